@@ -19,7 +19,7 @@ LATE ?= 1
 # What is imported again and again is compiled once, here too where Python is told to keep nothing of it.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo test unit simulate mutate live chaos linearizable soak page recipes beat etcd patroni lint format check bench bench-before bench-etcd bench-serf scale snapshots growth failover gossip-scale reference clean
+.PHONY: help setup demo test unit simulate mutate live chaos linearizable soak page recipes beat etcd patroni operating lint format check bench bench-before bench-etcd bench-serf scale snapshots growth failover gossip-scale reference clean
 
 help:           ## Show the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
@@ -95,6 +95,9 @@ patroni: ROUNDS = 1
 patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: ROUNDS=1 of two minutes (Debian: postgresql)
 	@$(RUN) -m tests.patroni.needs
 	@QUORATE_PATRONI_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/patroni -m patroni --quiet --capture=no --exitfirst
+
+operating: $(READY) ## Quorate beside the software of operators (Debian: prometheus)
+	@$(RUN) -m pytest tests/operating -m "operating and not long" -n 2 --dist loadfile
 
 lint: $(READY)  ## Style and types
 	@$(RUN) -m ruff check .

@@ -1,0 +1,7 @@
+"""Stories that need root or the software of operators get the fixtures of real servers."""
+
+from __future__ import annotations
+
+from tests.support.fixtures import cluster, old, pytest_runtest_makereport, shared
+
+__all__ = ["cluster", "old", "pytest_runtest_makereport", "shared"]

@@ -107,11 +107,11 @@ class EtcdKv:
         return Transaction(self.keys).run(request)
 
     def _compact(self, request: etcd.CompactionRequest) -> etcd.Result:
-        """The history stays: it is bounded anyway, and running watches may not have read all of it."""
         if request.revision <= self.keys.compacted:
             raise EtcdError(*etcd.COMPACTED)
         check_revision(self.keys, request.revision)
         self.keys.compacted = request.revision
+        self.keys.history.compact(request.revision)
         return etcd.CompactionResponse(self._header())
 
     def _raise(self, request: etcd.RaiseRevision) -> etcd.Result:

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from itertools import accumulate
+from collections.abc import Collection, Iterator, Sequence
+from itertools import accumulate, compress
+from operator import not_
 
 from msgspec import Struct
 
@@ -58,6 +59,8 @@ class History:
         self._after = [one.after for one in changes]
         self._bytes = _size(self._before)
         self._index: _KeyIndex | None = None
+        self.grown = 0
+        """By how many bytes of keys and records all added changes have grown the store."""
 
     def add(self, revision: int, key: bytes, before: bytes | None, after: bytes | None) -> None:
         """Add the change of a key, at the last revision or the next."""
@@ -66,18 +69,23 @@ class History:
         self._before.append(before)
         self._after.append(after)
         self._bytes += CHANGE_BYTES if before is None else CHANGE_BYTES + len(before)
+        self.grown += (len(after) if after else -len(key)) - (len(before) if before else -len(key))
         if (self._bytes > BYTES_MAX or len(self._keys) > CHANGES_MAX) and self._revisions[0] < revision:
             self._drop(revision)
 
     def add_all(
-        self, revision: int, keys: Collection[bytes], before: Collection[bytes | None], after: Iterable[bytes]
+        self, revision: int, keys: Collection[bytes], before: Collection[bytes | None], after: Collection[bytes]
     ) -> None:
         """Add the changes of keys at the next revision, with their records before and after in the same order."""
         self._revisions.extend([revision] * len(keys))
         self._keys += keys
         self._before += before
         self._after += after
-        self._bytes += _size(before)
+        replaced = sum(map(len, filter(None, before)))
+        self._bytes += CHANGE_BYTES * len(keys) + replaced
+        self.grown += sum(map(len, after)) - replaced
+        if not all(before):
+            self.grown += sum(map(len, compress(keys, map(not_, before))))
         if (self._bytes > BYTES_MAX or len(self._keys) > CHANGES_MAX) and self._revisions[0] < revision:
             self._drop(revision)
 
@@ -89,7 +97,15 @@ class History:
             len(self._keys) - CHANGES_MAX // 8 * 7,
             next(place for place, size in enumerate(sizes, 1) if size >= excess) if excess > 0 else 0,
         )
-        gone = min(gone, bisect_left(self._revisions, before))
+        self._forget(min(gone, bisect_left(self._revisions, before)))
+
+    def compact(self, before: int) -> None:
+        """Drop the changes before a revision. The last few stay: running watches may not have read them yet."""
+        gone = min(bisect_left(self._revisions, before), self._tail_place())
+        if gone:
+            self._forget(gone)
+
+    def _forget(self, gone: int) -> None:
         # Changes of one revision go together.
         self.floor = self._revisions[gone - 1]
         gone = bisect_right(self._revisions, self.floor)
@@ -125,6 +141,9 @@ class History:
 
     def tail(self) -> list[KeyChange]:
         """The last changes, as many as a snapshot holds, in whole revisions."""
+        return [*map(self._change, range(self._tail_place(), len(self._keys)))]
+
+    def _tail_place(self) -> int:
         revisions, place, size = self._revisions, len(self._keys), 0
         while place and len(revisions) - place < SNAPSHOT_CHANGES_MAX and size < SNAPSHOT_BYTES_MAX:
             place -= 1
@@ -132,7 +151,7 @@ class History:
         # Leave out a first revision that is not whole.
         while 0 < place < len(revisions) and revisions[place] == revisions[place - 1]:
             place += 1
-        return [self._change(one) for one in range(place, len(revisions))]
+        return place
 
     def _places_within(self, span: Span, revision: int) -> Iterator[int]:
         start, end = span

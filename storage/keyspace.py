@@ -31,6 +31,13 @@ class Keyspace:
     """Whether the cluster is at level 2 or above (records.py)."""
     has_spelled_keys: bool = False
     """Whether a key of level 1 is not its text (keys.py). Snapshots of that level are in the order of the texts."""
+    loaded_bytes: int = 0
+    """The size before the first change that was added to the history."""
+
+    @property
+    def size(self) -> int:
+        """The bytes of all keys and their records."""
+        return self.loaded_bytes + self.history.grown
 
     def put(self, revision: int, key: bytes, value: bytes, lease: int = 0) -> None:
         """Set a key, at the store's revision or the next."""
@@ -76,12 +83,13 @@ class Keyspace:
         """Take over keys of another store as they are. How they came about is unknown, so the history begins anew."""
         for kv in kvs:
             if kv.version:
-                self.records.block_for(kv.key)[kv.key] = record_of(kv)
+                record = record_of(kv)
+                self.history.add(revision, kv.key, self.records.put(kv.key, record), record)
                 self.leases.attach(kv.key, kv.lease)
             else:
                 self.remove(revision, kv.key)
         self.revision = self.compacted = revision
-        self.history = History(revision)
+        self.loaded_bytes, self.history = self.size, History(revision)
 
     def lease(self, lease_id: int) -> Lease | None:
         """A lease that has not ended. `leases` also has ended ones whose keys are not all removed yet."""

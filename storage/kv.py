@@ -104,6 +104,11 @@ class KeyValueStore(StateMachine):
         """How many changes there were."""
         return self._keys.revision
 
+    @property
+    def keyspace(self) -> Keyspace:
+        """The state, to be read only."""
+        return self._keys
+
     def apply(self, command: bytes) -> bytes:
         """The result of a command, encoded."""
         try:

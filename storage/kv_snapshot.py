@@ -79,6 +79,7 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
         raise BadSnapshotError("there is more behind the end of the snapshot")
     keys.history = History(changes[0].revision - 1 if changes else revision, changes)
     keys.time_ms, last_id, rows, keys.compacted = _rest(rest, is_first=is_first)
+    keys.loaded_bytes = keys.records.size()
     keys.leases = Leases(last_id, rows)
     return keys
 

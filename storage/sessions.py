@@ -176,6 +176,11 @@ class SessionMachine(StateMachine):
         """The size of all sessions."""
 
     @property
+    def inner(self) -> StateMachine:
+        """The application's state machine."""
+        return self._inner
+
+    @property
     def session_count(self) -> int:
         """How many sessions there are."""
         return len(self._sessions)

@@ -97,6 +97,18 @@ class SortedMap:
         outer = blocks if len(blocks) < 2 else (blocks[0], blocks[-1])
         return sum(map(len, blocks[1:-1])) + len([key for block in outer for key in block if start <= key < end])
 
+    def size(self) -> int:
+        """The bytes of all keys and values, by a look at each."""
+        return sum(sum(map(len, block)) + sum(map(len, block.values())) for block in self._blocks)
+
+    def copy(self) -> SortedMap:
+        """A map with the same pairs, which shares the blocks as a view does."""
+        made = SortedMap()
+        made._count, made._blocks, made._firsts = self._count, [*self._blocks], [*self._firsts]
+        made._epochs = [-1] * len(self._blocks)
+        self._epoch += 1
+        return made
+
     def freeze(self) -> Iterator[tuple[bytes, bytes]]:
         """All pairs as of now, in order, whatever happens to the map afterwards."""
         self._epoch += 1

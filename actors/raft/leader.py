@@ -20,7 +20,7 @@ BATCH_BYTES = 1024 * 1024
 WINDOW_BYTES = 8 * 1024 * 1024
 WINDOW_MESSAGES = 512
 
-QUICK = 0.2
+QUICK = 0.5
 """A part of ``spread_s``."""
 UNWATCHED = 5
 """Times ``spread_s``."""

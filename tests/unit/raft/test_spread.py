@@ -85,8 +85,8 @@ def test_nobody_waits_where_entries_take_long() -> None:
         stage.pass_time(0.02, step_s=0.02)
         return waits
 
-    assert [put(0.005) for _ in range(5)] == [True, True, True, True, False]
-    assert [put(0.001) for _ in range(5)] == [False, False, False, True, True]
+    assert [put(0.0125) for _ in range(5)] == [True, True, True, True, False]
+    assert [put(0.0025) for _ in range(5)] == [False, False, False, True, True]
 
 
 def test_nobody_waits_under_load() -> None:

@@ -74,10 +74,10 @@ class History:
             self._drop(revision)
 
     def add_all(
-        self, revision: int, keys: Collection[bytes], before: Collection[bytes | None], after: Collection[bytes]
+        self, revisions: list[int], keys: Collection[bytes], before: Collection[bytes | None], after: Collection[bytes]
     ) -> None:
-        """Add the changes of keys at the next revision, with their records before and after in the same order."""
-        self._revisions.extend([revision] * len(keys))
+        """Add the changes of keys at later revisions, with their records before and after in the same order."""
+        self._revisions.fromlist(revisions)
         self._keys += keys
         self._before += before
         self._after += after
@@ -86,8 +86,8 @@ class History:
         self.grown += sum(map(len, after)) - replaced
         if not all(before):
             self.grown += sum(map(len, compress(keys, map(not_, before))))
-        if (self._bytes > BYTES_MAX or len(self._keys) > CHANGES_MAX) and self._revisions[0] < revision:
-            self._drop(revision)
+        if (self._bytes > BYTES_MAX or len(self._keys) > CHANGES_MAX) and self._revisions[0] < revisions[-1]:
+            self._drop(revisions[-1])
 
     def _drop(self, before: int) -> None:
         """Drop the oldest eighth of the changes, so that this is seldom, but none from a revision on."""

@@ -56,17 +56,16 @@ class Keyspace:
         if lease or key in self.leases.of_key:
             self.leases.attach(key, lease)
 
-    def put_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Set each key to the value at its place, at the next revision and without a lease."""
-        revision = self.revision = self.revision + 1
+    def put_all(self, revisions: list[int], keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Set each key to the value at its place, without a lease. The revisions begin with the next one."""
+        self.revision = revisions[-1]
         if self.has_versions:
-            olds, news = put_records(self.records, revision, keys, values)
+            olds, news = put_records(self.records, revisions, keys, values)
         else:
-            head = first_head(revision)
-            news = [head + value for value in values]
+            news = [first_head(revision) + value for revision, value in zip(revisions, values, strict=True)]
             olds = [*map(self.records.put, keys, news)]
             self.has_spelled_keys |= not all(key.isascii() or is_text(key) for key in keys)
-        self.history.add_all(revision, keys, olds, news)
+        self.history.add_all(revisions, keys, olds, news)
         self.leases.detach_all(keys)
 
     def remove(self, revision: int, key: bytes) -> bool:

@@ -20,7 +20,9 @@ from storage.kv_protocol import (
     LIST_BYTES_MAX,
     LIST_LIMIT_MAX,
     LIST_PASSED_MAX,
+    NUMBER_MAX,
     TXN_ANSWER_BYTES_MAX,
+    TXN_OPS_MAX,
     VALUE_BYTES_MAX,
     Answered,
     Cas,
@@ -58,6 +60,7 @@ from storage.kv_protocol import (
     put_fault,
     puts_fault,
     shown,
+    surely_fit,
     txn_fault,
 )
 from storage.kv_snapshot import read_snapshot, write_snapshot
@@ -66,6 +69,9 @@ from storage.records import found, revision_of, value_of
 from storage.state_machine import StateMachine, frozen_view
 from transport.decoding import UNDECODABLE
 
+PUT_RESULT_BYTES: Final = len(encode(Changed(NUMBER_MAX)))
+
+_decode_put = msgspec.msgpack.Decoder(Put | PutMany).decode
 _TESTS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
 
 
@@ -116,6 +122,33 @@ class KeyValueStore(StateMachine):
         except UNDECODABLE as error:
             return _undecodable(error)
         return encode((self._handlers.get(type(decoded)) or self._etcd.apply)(decoded))
+
+    def apply_puts(self, commands: Sequence[bytes]) -> list[bytes] | None:
+        """What `apply` makes of each of these puts, at half the cost. Each result has at most PUT_RESULT_BYTES.
+
+        Returns None, and applies none, if one is another command, has a lease, or might be refused.
+        """
+        try:
+            puts = [*map(_decode_put, commands)]
+        except UNDECODABLE:
+            return None
+        first = self._keys.revision + 1
+        revisions, keys, values = [], [], []
+        for revision, put in enumerate(puts, first):
+            if type(put) is Put and not put.lease:
+                revisions.append(revision)
+                keys.append(put.key)
+                values.append(put.value)
+            elif type(put) is PutMany and 0 < len(put.keys) == len({*put.keys}) == len(put.values) <= TXN_OPS_MAX:
+                revisions += [revision] * len(put.keys)
+                keys += put.keys
+                values += put.values
+            else:
+                return None
+        if not surely_fit(keys, values):
+            return None
+        self._keys.put_all(revisions, all_key_bytes(keys), values)
+        return [*map(encode, map(Changed, range(first, first + len(puts))))]
 
     def at_cluster_level(self, level: int) -> None:
         """Refuse commands of later levels, as servers do that do not know them."""
@@ -182,7 +215,7 @@ class KeyValueStore(StateMachine):
         fault = puts_fault(command.keys, command.values)
         if fault:
             return fault
-        self._keys.put_all(all_key_bytes(command.keys), command.values)
+        self._keys.put_all([self._keys.revision + 1] * len(command.keys), all_key_bytes(command.keys), command.values)
         return Changed(self._keys.revision)
 
     def _delete(self, command: Delete | DeleteIf) -> KvResult:

@@ -412,10 +412,14 @@ def puts_fault(keys: Collection[str], values: Collection[bytes]) -> Failed | Non
         return fault
     if len(values) != len(keys):
         return Failed("bad_request", f"{len(keys)} keys and {len(values)} values; each key takes one")
-    # As a rule nothing is wrong, and the longest key and value show that sooner than each one.
-    if not (all(keys) and max(map(len, keys)) <= _SURELY_SHORT_CHARS and max(map(len, values)) <= VALUE_BYTES_MAX):
+    if not surely_fit(keys, values):
         fault = next(filter(None, map(put_fault, keys, values)), None)
     return fault or _repeat_fault(keys)
+
+
+def surely_fit(keys: Collection[str], values: Collection[bytes]) -> bool:
+    """Whether the longest key and value show that none has a `put_fault`, which is quicker than a look at each."""
+    return all(keys) and max(map(len, keys)) <= _SURELY_SHORT_CHARS and max(map(len, values)) <= VALUE_BYTES_MAX
 
 
 def put_fault(key: str, value: bytes) -> Failed | None:

@@ -55,17 +55,17 @@ def next_record(before: bytes | None, revision: int, value: bytes, lease: int = 
 
 
 def put_records(
-    records: SortedMap, revision: int, keys: Sequence[bytes], values: Sequence[bytes]
+    records: SortedMap, revisions: Sequence[int], keys: Sequence[bytes], values: Sequence[bytes]
 ) -> tuple[list[bytes | None], list[bytes]]:
     """Give each key its `next_record`, without a call in the usual cases. Returns the records before and after."""
-    head, pack, unpack, block_for = first_head(revision), _SHORT.pack, _SHORT.unpack_from, records.block_for
+    pack, unpack, block_for = _SHORT.pack, _SHORT.unpack_from, records.block_for
     olds, news = [], []
     block: dict[bytes, bytes] = {}
-    for key, value in zip(keys, values, strict=True):
+    for revision, key, value in zip(revisions, keys, values, strict=True):
         # Keys that are written together are often neighbours: one that is in the last block needs no search.
         before = block.get(key) or (block := block_for(key)).get(key)
         if before is None:
-            record = head + value
+            record = first_head(revision) + value
         elif before[0] == _IS_SHORT:
             _, _, created, version = unpack(before)
             try:

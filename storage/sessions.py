@@ -25,6 +25,7 @@ from attrs import frozen
 from storage.chunk_stream import ChunkStream, chunks_of
 from storage.envelope import EXPIRED, MALFORMED, MANY, OPEN, RAW, SESSION, unwrap_queries
 from storage.errors import BadSnapshotError
+from storage.kv import PUT_RESULT_BYTES, KeyValueStore
 from storage.kv_protocol import asks_much, is_long
 from storage.state_machine import (
     SNAPSHOT_CHUNK_BYTES_MAX,
@@ -109,6 +110,8 @@ def read_sessions(chunks: Iterable[bytes]) -> tuple[int, int, list[Record], Iter
 _NUMBER_BYTES: Final = SESSION_ID_BYTES - NONCE_BYTES
 _RESULT_OVERHEAD_BYTES: Final = 64
 """About what a kept result takes beside its bytes."""
+_TOGETHER_FROM: Final = 8
+"""Fewer puts are applied quicker one by one."""
 
 _ANSWER_BYTES_MAX: Final = 1 << 20
 """Queries that are asked together are answered until their results pass this; the others are asked again."""
@@ -167,6 +170,8 @@ class SessionMachine(StateMachine):
         self._sessions_max = min(self._limits.sessions_max, FIRST_SESSIONS_MAX)
         self._timed = inner if isinstance(inner, Timed) else None
         self._weighing = inner if isinstance(inner, Weighing) else None
+        # Not a subclass: its own `apply` has to see every command.
+        self._store = inner if type(inner) is KeyValueStore else None
         self.time_ms = 0
         """The log's time (actors/raft/turn.py). The snapshot has it for the next leader."""
         self._last_number = 0
@@ -231,7 +236,8 @@ class SessionMachine(StateMachine):
         before = session.size
         if batch.acknowledged > session.acknowledged:
             session.forget_below(batch.acknowledged)
-        outcomes = self._apply_once(session, batch.first, batch.commands)
+        together = self._apply_together(session, batch) if len(batch.commands) >= _TOGETHER_FROM else None
+        outcomes = together or self._apply_once(session, batch.first, batch.commands)
         self._size += session.size - before
         if self._size > self._limits.results_bytes_max or len(self._sessions) > self._sessions_max:
             self._expire()
@@ -325,6 +331,23 @@ class SessionMachine(StateMachine):
         if kind == OPEN and len(command) == 1 + NONCE_BYTES:
             return OPEN + self._open(command[1:])
         return MALFORMED + b"the command is in no envelope of this release"
+
+    def _apply_together(self, session: _Session, batch: SessionCommands) -> list[bytes] | None:
+        """A shorter way than `_apply_once` for puts that are all new and have room; None for other commands."""
+        count, limits = len(batch.commands), self._limits
+        sequences = range(batch.first, batch.first + count)
+        if (
+            self._store is None
+            or not session.acknowledged <= batch.first <= session.acknowledged + limits.sequences_max - count
+            or session.size + count * (_RESULT_OVERHEAD_BYTES + PUT_RESULT_BYTES) > limits.session_bytes_max
+            or not session.outcomes.keys().isdisjoint(sequences)
+        ):
+            return None
+        results = self._store.apply_puts(batch.commands)
+        if results is not None:
+            session.outcomes.update(zip(sequences, results, strict=True))
+            session.size += count * _RESULT_OVERHEAD_BYTES + sum(map(len, results))
+        return results
 
     def _apply_once(self, session: _Session, first: int, commands: list[bytes]) -> list[Outcome]:
         """The outcomes of commands with the sequences from `first` on. Only those that have none yet are applied."""

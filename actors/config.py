@@ -136,6 +136,8 @@ class NodeConfig:
     http_hosts: names under which browsers reach HTTP through a proxy, with the port if they show one.
     etcd: `HOST:PORT` for etcd's API; "" for none.  The tokens, names and `insecure_http` of HTTP hold there too.
     etcd_url: the URL that etcd's clients are told; "" for one that follows from `etcd` and `advertise`.
+    tls_cert, tls_key: PEM files, with which HTTP and etcd's API speak only TLS.
+    tls_client_ca: their clients need a certificate from a CA in this file.
     monitor_port: the first of the console's three ports; 0 for no console.
     profile: `lan`, `wan` or `local`; "" for `local` on loopback, otherwise `lan`.
     bootstrap_expect: so many servers, this one and its peers, start a cluster together; 0 to join one.
@@ -176,6 +178,9 @@ class NodeConfig:
     http_hosts: tuple[str, ...] = field(default=(), converter=_texts)
     etcd: str = ""
     etcd_url: str = ""
+    tls_cert: Path | None = field(default=None, converter=optional(_path))
+    tls_key: Path | None = field(default=None, converter=optional(_path))
+    tls_client_ca: Path | None = field(default=None, converter=optional(_path))
 
     @property
     def advertised(self) -> str:
@@ -214,7 +219,7 @@ class NodeConfig:
         address = parse_address(self.etcd)
         if address.is_wildcard or (address.host == parse_address(self.bind).host and not address.is_loopback):
             address = Address(parse_address(self.advertised).host, address.port)
-        return f"http://{address}"
+        return f"{'https' if self.tls_cert else 'http'}://{address}"
 
     @property
     def all_tags(self) -> dict[str, str]:
@@ -246,6 +251,8 @@ class NodeConfig:
             yield f"unknown profile {self.profile!r}: use one of {', '.join(PROFILES)}"
         yield from self._faults_of_etcd()
         yield from self._faults_of_ports()
+        if (self.tls_cert or self.tls_key or self.tls_client_ca) and not (self.tls_cert and self.tls_key):
+            yield "TLS needs both --tls-cert FILE and --tls-key FILE; one file may hold both"
         yield from refusals(self)
         yield from self._faults_of_bootstrap()
         if len(self.handlers) > HANDLERS_MAX:

@@ -1,7 +1,7 @@
 """Who can use a server without a key or a token: what a start refuses, warns of, and prints.
 
 A key (transport/keys.py) protects the server's port, which takes every command.  Tokens (gateway/http/tokens.py)
-protect HTTP and etcd's API, which read and write.
+or client certificates protect HTTP and etcd's API, which read and write.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def refusals(config: NodeConfig) -> Iterator[str]:
     if config.secure and config.key_file is None:
         yield "--secure needs --key FILE, the same file on every server: `keys generate` makes one"
     for api, address in _apis(config):
-        if _is_exposed(config, address, _asks_for_tokens(config), config.insecure_http):
+        if _is_exposed(config, address, _guards_apis(config), config.insecure_http):
             yield (
                 f"refusing to serve {api} on {address}: everybody in the network could read and write; "
                 "give --http-tokens FILE (`tokens generate` makes one), or --insecure-http if that is what you want"
@@ -55,7 +55,7 @@ def unprotected(config: NodeConfig) -> Iterator[str]:
     """A line for the port and one for each API, where they ask for no key or token."""
     if config.key_file is None:
         yield f"{_whom(config.bind)} can command the server at {config.bind}: --key prevents that"
-    for api, address in () if _asks_for_tokens(config) else _apis(config):
+    for api, address in () if _guards_apis(config) else _apis(config):
         # A proxy lets others in, and only the operator knows whom.
         sites = " or ".join([*config.http_hosts, *([config.etcd_url] if config.etcd_url and api != "HTTP" else [])])
         whom = f"everybody who reaches {sites}" if sites else _whom(address)
@@ -63,17 +63,24 @@ def unprotected(config: NodeConfig) -> Iterator[str]:
 
 
 def warn_of_exposure(config: NodeConfig) -> None:
-    """Warn of what is probably not intended: `--insecure`, and files that other users can change."""
+    """Warn of what is probably not intended, such as `--insecure`, or files that other users can change."""
     if config.insecure:
         _log.warning("--insecure opens the port and HTTP: use --insecure-port or --insecure-http for one of them")
-    for path in filter(None, (config.data_dir, config.http_tokens)):
+    for api, address in _apis(config):
+        if config.secure and not config.http_tokens:
+            _log.warning("with --secure nobody can read or write by %s: give --http-tokens FILE to let some in", api)
+        if config.http_tokens and not config.tls_cert and not parse_address(address).is_loopback:
+            _log.warning("tokens for %s cross the network unencrypted: give --tls-cert and --tls-key", api)
+    if config.tls_cert and config.etcd_url.startswith("http:"):
+        _log.warning("--etcd speaks only TLS, but --etcd-url tells its clients http://: write https://")
+    for path in filter(None, (config.data_dir, config.http_tokens, config.tls_key, config.tls_client_ca)):
         with suppress(OSError):  # raised again, with more to say, when the file is read
             if path.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH):
                 _log.warning("%s can be changed by other users: chmod go-w %s", path, path)
 
 
-def _asks_for_tokens(config: NodeConfig) -> bool:
-    return config.secure or config.http_tokens is not None
+def _guards_apis(config: NodeConfig) -> bool:
+    return config.secure or config.http_tokens is not None or config.tls_client_ca is not None
 
 
 def _whom(address: str) -> str:

@@ -56,6 +56,7 @@ from transport.links.links import check_free
 from transport.logs import logger
 
 if TYPE_CHECKING:
+    from actors.gateway.http.certificates import Certificates
     from actors.gateway.http.tokens import Tokens
     from actors.runtime.actor import Ref
     from actors.runtime.supervisor import Supervisor
@@ -89,6 +90,7 @@ class Node:
         self.identity: Identity
         self.system: System
         self.tokens: Tokens | None = None
+        self.tls: Certificates | None = None
         self.logs = LogTap(f"{random.SystemRandom().getrandbits(32):08x}")
         self.remembered: list[str] = []
         """Addresses of the members known before this start, also of those that are down."""
@@ -192,6 +194,7 @@ class Node:
             check_http(config.etcd, "etcd")
         if config.http_address or config.etcd:
             self.tokens = _read_tokens(config)
+            self.tls = _read_certificates(config)
         warn_of_exposure(config)
         check_console_ports(config.monitor_port)
         # Both are made before either starts, so that mail between their actors is kept.
@@ -436,6 +439,15 @@ def _read_tokens(config: NodeConfig) -> Tokens | None:
     from actors.gateway.http.tokens import Tokens
 
     return Tokens.load(config.http_tokens) if config.http_tokens is not None else Tokens([])
+
+
+def _read_certificates(config: NodeConfig) -> Certificates | None:
+    """Those for TLS.  Raises ConfigError."""
+    if config.tls_cert is None or config.tls_key is None:
+        return None
+    from actors.gateway.http.certificates import Certificates
+
+    return Certificates(config.tls_cert, config.tls_key, config.tls_client_ca)
 
 
 def _default_name(config: NodeConfig) -> str:

@@ -41,10 +41,11 @@ _log = logger("quorate.node")
 def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] = (), newer_key: str = "") -> str:
     """Where the server is, and the line that starts one more, at a port that no remembered member has."""
     joined = ("joining by " + ", ".join(config.peers)) if config.peers else f"cluster {identity.cluster_id}"
+    scheme = "https://" if config.tls_cert else ""
     lines = [
         f"server    {identity.name} ({identity.id[:8]}), {joined}",
         f"address   {identity.address}" + (" (encrypted)" if config.key_file else ""),
-        f"http      {config.http_address or 'off'}",
+        f"http      {scheme + config.http_address if config.http_address else 'off'}",
         *([f"etcd      {config.etcd_advertised}"] if config.etcd else []),
         f"data      {config.data_dir.absolute()}",
     ]
@@ -82,8 +83,9 @@ def _protecting_options(config: NodeConfig, newer_key: str) -> Iterator[str]:
         # Only the operator knows where the file of a newer key is.
         key_file = f"the file with key {newer_key}" if newer_key else str(config.key_file)
         yield f" --key {quote(key_file)}"
-    if config.http_tokens is not None:
-        yield f" --http-tokens {quote(str(config.http_tokens))}"
+    for name in ("http_tokens", "tls_cert", "tls_key", "tls_client_ca"):
+        if path := getattr(config, name):
+            yield f" --{name.replace('_', '-')} {quote(str(path))}"
     if config.http == "off":
         yield " --http off"
     for name in ("secure", "insecure", "insecure_port", "insecure_http"):

@@ -183,7 +183,13 @@ class Wiring:
     def _http(self, context: Context, *, address: str) -> Actor:
         from actors.gateway.http.actor import HttpActor
 
-        return HttpActor(context, address=address, tokens=self.server.tokens, names=self.server.config.http_hosts)
+        return HttpActor(
+            context,
+            address=address,
+            tokens=self.server.tokens,
+            names=self.server.config.http_hosts,
+            tls=self.server.tls,
+        )
 
     def _etcd(self, context: Context) -> Actor:
         from actors.gateway.etcd.actor import EtcdActor

@@ -111,6 +111,18 @@ def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Com
     "--advertise for 0.0.0.0]",
 )
 @_option(
+    "--tls-cert",
+    type=FILE,
+    help="Serve HTTP and --etcd only by TLS, with this certificate and its chain (PEM).  etcd calls it --cert-file.",
+)
+@_option("--tls-key", type=FILE, help="The key of --tls-cert (PEM, no password).  etcd calls it --key-file.")
+@_option(
+    "--tls-client-ca",
+    type=FILE,
+    help="Admit only clients with a certificate from a CA in this file (PEM).  To revoke certificates, append a CRL of "
+    "each CA.  etcd calls it --trusted-ca-file.",
+)
+@_option(
     "--monitor-port",
     type=click.IntRange(0, 65_535),
     default=0,

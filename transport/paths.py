@@ -22,3 +22,12 @@ def lacks_home(path: str) -> bool:
 def is_quoted(text: str) -> bool:
     """Whether quotes around the text are a part of it: Docker's --env-file and arguments in YAML keep them."""
     return len(text) > 1 and text[0] in "'\"" and text.endswith(text[0]) and text.count(text[0]) == 2
+
+
+def state_of(path: os.PathLike[str] | None) -> tuple[int, int, int] | None:
+    """A value that changes when the file is written, replaced or made readable, behind links too; None without one."""
+    try:
+        found = None if path is None else os.stat(path)
+    except OSError:
+        return None
+    return None if found is None else (found.st_ino, found.st_size, found.st_ctime_ns)

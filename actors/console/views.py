@@ -100,6 +100,7 @@ def peers_view(peers: Sequence[Row]) -> str:
 def status_view(status: Row) -> str:
     """One server's view of itself and its cluster."""
     members = status.get("members") or {}
+    http, tls = status.get("http"), status.get("tls")
     return fields(
         [
             ("server", f"{status['node']} ({status['id'][:ID_CHARS]}) at {status.get('address', _NONE)}"),
@@ -115,7 +116,8 @@ def status_view(status: Row) -> str:
             *((("turned away", _turned_away(one))) for one in status.get("turned_away") or ()),
             ("log", f"commit {status['commit_index']}, applied {status['applied_index']}"),
             *([("diverged", f"YES: {status['divergence']}")] if status.get("divergence") else ()),
-            ("http", status.get("http") or "off"),
+            ("http", f"https://{http}" if http and tls else http or "off"),
+            *([("tls", tls["fault"] or f"the certificate expires at {tls['expires']}")] if tls else ()),
             *([("tokens", status["http_tokens_fault"])] if status.get("http_tokens_fault") else ()),
             ("console", status.get("monitor_port") or "off"),
             ("data", status.get("data_dir")),

@@ -16,6 +16,7 @@ from attrs import asdict
 from msgspec import Struct
 
 if TYPE_CHECKING:
+    from actors.gateway.http.certificates import Certificates
     from actors.gateway.requests import GatewayCore
 
 
@@ -138,6 +139,8 @@ DEFINITIONS: Final = (
         {"route": "the routes of the API, else unmatched", "status": "1xx to 5xx"},
     ),
     Metric("http_streams", "gauge", "Streams of server-sent events that are open."),
+    Metric("tls_expiry_timestamp_seconds", "gauge", "When the certificate in use expires; absent without TLS."),
+    Metric("tls_failing", "gauge", "1 while the files of TLS are refused, or the certificate is out of date."),
 )
 """In the order of the page; a counter's name gets _total in Prometheus' text."""
 
@@ -194,6 +197,11 @@ def storage_samples(storage: Json) -> Samples:
         "storage_commit_seconds": [([file], times) for file, times in sorted(storage["commits"].items())],
         "storage_bytes": [([file], size) for file, size in sorted(storage["bytes"].items())],
     }
+
+
+def tls_samples(tls: Certificates) -> Samples:
+    """From the certificates."""
+    return {"tls_expiry_timestamp_seconds": _one(tls.expires.timestamp()), "tls_failing": _one(int(bool(tls.fault)))}
 
 
 def gateway_samples(core: GatewayCore, watches: int) -> Samples:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from actors.events.messages import EventsStatusRequest, FollowQuery, WatchEvents
 from actors.gateway.log_tap import Level
 from actors.gateway.messages import OperatorRequest
-from actors.gateway.metrics import Samples, actor_samples, gossip_samples, raft_samples, storage_samples
+from actors.gateway.metrics import Samples, actor_samples, gossip_samples, raft_samples, storage_samples, tls_samples
 from actors.gateway.reports import (
     force_leave_report,
     health_report,
@@ -275,6 +275,8 @@ class Operations:
         samples = self._own_samples() | actor_samples(
             system.actors(), system.mailboxes(), system.dead_letters(), system.loop_lag_s()
         )
+        if self._server.tls:
+            samples |= tls_samples(self._server.tls)
         for part in (self._raft_samples, self._gossip_samples, self._storage_samples):
             samples |= await _or_none(part()) or {}
         return samples

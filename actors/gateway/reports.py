@@ -62,6 +62,7 @@ def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping
         "turned_away": gossip["turned_away"],
         "http": server.config.http_address,
         "http_tokens_fault": server.tokens.fault if server.tokens else "",
+        "tls": {"expires": server.tls.expires.isoformat(), "fault": server.tls.fault} if server.tls else None,
         "starting": server.is_starting,
         "monitor_port": server.config.monitor_port or None,
         "data_dir": str(server.config.data_dir.absolute()),

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from actors.config import NodeConfig
+    from actors.gateway.http.certificates import Certificates
     from actors.gateway.http.tokens import Tokens
     from actors.gateway.log_tap import LogTap
     from actors.identity import Identity
@@ -78,6 +79,10 @@ class Server(Protocol):
     @property
     def tokens(self) -> Tokens | None:
         """The tokens of HTTP, None if no request needs one."""
+
+    @property
+    def tls(self) -> Certificates | None:
+        """The certificates of HTTP, None without TLS."""
 
     @property
     def is_starting(self) -> bool:

@@ -138,7 +138,9 @@ def test_metrics(shared: Cluster) -> None:
     families = {family.name: family for family in text_string_to_metric_families(text)}
     assert status == 200
     # No letter is dead in a healthy cluster.
-    assert {PREFIX + one.name for one in DEFINITIONS} - {"quorate_dead_letters"} <= set(families)
+    assert {PREFIX + one.name for one in DEFINITIONS if not one.name.startswith("tls_")} - {
+        "quorate_dead_letters"
+    } <= set(families)
     assert len(families["quorate_raft_peer_lag"].samples) == 3
     members = {sample.labels["status"]: sample.value for sample in families["quorate_gossip_members"].samples}
     assert members["alive"] == 3

@@ -17,8 +17,8 @@ pytestmark = pytest.mark.cluster
 
 PAGES = ("operating", "upgrades", "access")
 MAKE_KEY = "python cli.py keys generate cluster.key"
-NOT_PASTED = re.compile(r"cli\.py (start|monitor)\b|TOKEN")
-"""What runs until it is stopped, and what has a place to fill in."""
+NOT_PASTED = re.compile(r"cli\.py (start|monitor)\b|TOKEN|--cacert")
+"""What runs until it is stopped, has a place to fill in, or needs TLS (tests/operating/test_tls.py)."""
 
 
 def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:

@@ -37,8 +37,9 @@ class EtcdActor(HttpActor):
     def __init__(self, context: Context, server: Server) -> None:
         config = server.config
         names = (*config.http_hosts, config.etcd_advertised.partition("://")[2])
-        super().__init__(context, config.etcd, server.tokens, names)
-        self._reads_tokens = config.http_address is None
+        super().__init__(context, config.etcd, server.tokens, names, server.tls)
+        if config.http_address is not None:
+            self._watched = []
         self._services = Services(Backend(context, server.identity), server.tokens)
         self._json = JsonApi(self._services, self._admission, self._address, names)
         self._grpc = GrpcApi(self._services, self._admission) if _missing is None else None

@@ -2,6 +2,7 @@
 
 - actor.py, app.py, api.py: the actor, the routes, and their handlers
 - port.py: the check whether HTTP can listen
+- tls.py, certificates.py: TLS on a connection, and its files
 - openapi.py: the OpenAPI document, which also names the parameters of each route
 - guard.py, tokens.py: the checks that each request passes
 - preconditions.py: If-Match and If-None-Match

@@ -11,9 +11,10 @@ from __future__ import annotations
 import asyncio
 import resource
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from socket import socket
 from time import monotonic
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -31,6 +32,9 @@ from transport.address import parse_address
 from transport.forks import mark
 from transport.logs import logger
 from transport.wire import Json
+
+if TYPE_CHECKING:
+    from actors.gateway.http.certificates import Certificates
 
 CONNECTIONS_MAX: Final = 2_048
 SPARE: Final = 16
@@ -152,7 +156,7 @@ def connections_max() -> int:
 
 
 class Look(Struct, frozen=True):
-    """A timer: check the file of the tokens."""
+    """A timer: check the files of tokens and certificates."""
 
 
 class HttpActor(Actor):
@@ -163,7 +167,12 @@ class HttpActor(Actor):
     """The system's queue of new connections.  A client that finds it full waits a second, which slows a flood down."""
 
     def __init__(
-        self, context: Context, address: str, tokens: Tokens | None = None, names: tuple[str, ...] = ()
+        self,
+        context: Context,
+        address: str,
+        tokens: Tokens | None = None,
+        names: tuple[str, ...] = (),
+        tls: Certificates | None = None,
     ) -> None:
         super().__init__(context)
         self._names = names
@@ -172,8 +181,10 @@ class HttpActor(Actor):
         self._runner: BaseRunner | None = None
         self._listener: asyncio.Server | None = None
         self._admission = Admission(self.api, self._make_protocol, connections_max())
-        self._reads_tokens = True
-        """Of two actors with the same tokens, one reads their file."""
+        self._tls = tls
+        self._handshakes = ThreadPoolExecutor(1, "tls")
+        self._watched = [files for files in (tokens, tls) if files is not None]
+        """Of two actors with the same files, one watches them."""
 
     def _make_runner(self, shutdown_timeout: float, **options: Any) -> BaseRunner:
         app = make_app(self.context.ref("gateway"), self._address, self._tokens, self._names)
@@ -186,10 +197,18 @@ class HttpActor(Actor):
         assert self._runner.server is not None, "it was set up"
         return self._runner.server()
 
+    def _acceptor(self) -> Callable[[], asyncio.BaseProtocol]:
+        """What makes the protocol of each new socket."""
+        if (tls := self._tls) is None:
+            return self._admission
+        from actors.gateway.http.tls import TlsConnection
+
+        return lambda: TlsConnection(self._admission(), tls.context, self._handshakes)
+
     async def on_start(self) -> None:
         """Listen.  Raises HttpError, for the person who starts the server, if that is impossible."""
-        if self._tokens is not None and self._reads_tokens:
-            await self._tokens.look()
+        if self._watched:
+            await self._look()
             self.context.every(1.0, Look())
         self._runner = self._make_runner(
             access_log=None,
@@ -203,7 +222,7 @@ class HttpActor(Actor):
         try:
             # backlog: asyncio accepts as many at a time, before any of them can be refused.
             self._listener = await asyncio.get_running_loop().create_server(
-                self._admission, self._address.host, self._address.port, reuse_address=True, backlog=32
+                self._acceptor(), self._address.host, self._address.port, reuse_address=True, backlog=32
             )
         except OSError as error:
             raise why_not_served(self._address, error, self.api) from None
@@ -211,12 +230,15 @@ class HttpActor(Actor):
             mark(listening)
             with listening.dup() as same:
                 same.listen(self.backlog)
-        log.info("%s: http://%s", self.api, self._address)
+        log.info("%s: %s://%s", self.api, "https" if self._tls else "http", self._address)
 
     @handles(Look)
     async def _on_look(self, msg: Look, sender: Sender) -> None:
-        assert self._tokens is not None, "it is looked at where there is one"
-        await self._tokens.look()
+        await self._look()
+
+    async def _look(self) -> None:
+        for files in self._watched:
+            await files.look()
 
     @handles(Finish)
     async def _on_finish(self, msg: Finish, sender: Sender) -> Json:
@@ -244,3 +266,4 @@ class HttpActor(Actor):
             self._runner = None
         for transport in self._admission.connections():
             transport.abort()
+        self._handshakes.shutdown(wait=False, cancel_futures=True)

@@ -155,6 +155,8 @@ def _errors_as_json(bound: Address, names: Collection[str], tokens: Tokens | Non
     async def answer(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
             check_request(request, bound, names)
+            if request.match_info.http_exception and request.path.startswith(("/v3", "/version")):
+                raise ApiError(404, "not_found", "etcd's API has a port of its own: `start --etcd HOST:PORT` opens it")
             if tokens is not None:
                 tokens.check(request)
             return await handler(request)

@@ -21,7 +21,6 @@ import asyncio
 import hmac
 import re
 from collections.abc import Iterable
-from contextlib import suppress
 from hashlib import sha256
 from http import HTTPStatus
 from pathlib import Path
@@ -34,6 +33,7 @@ from actors.gateway.http.guard import ApiError
 from actors.gateway.permissions import missing_right
 from transport.errors import QuorateError
 from transport.logs import logger
+from transport.paths import state_of
 from transport.text import content_of, escaped, shortened, toml_of
 
 Role = Literal["read", "write"]
@@ -82,7 +82,7 @@ class Tokens:
 
     def __init__(self, grants: Iterable[Grant], path: Path | None = None) -> None:
         self._path = path
-        self._read = self._seen = _state_of(path)
+        self._read = self._seen = state_of(path)
         self._take(grants)
         self.fault = ""
         """Why the present content of the file is not used; "" if it is."""
@@ -94,7 +94,7 @@ class Tokens:
 
     async def look(self) -> None:
         """Read the file again if it has changed, but not since the last look: it could be half written."""
-        before, self._seen = self._seen, _state_of(self._path)
+        before, self._seen = self._seen, state_of(self._path)
         if self._path is None or self._seen == self._read or self._seen != before:
             return
         self._read = self._seen
@@ -190,15 +190,6 @@ def _with_plain_roles(tables: dict[str, Any]) -> dict[str, Any]:
         if isinstance(entry, dict) and isinstance(entry.get("role"), str):
             entry["role"] = entry["role"].lower()
     return tables
-
-
-def _state_of(path: Path | None) -> tuple[int, int, int] | None:
-    """A value that changes when the file is written or replaced; None without a file."""
-    if path is not None:
-        with suppress(OSError):
-            found = path.stat()
-            return found.st_ino, found.st_size, found.st_mtime_ns
-    return None
 
 
 def _needs(request: web.Request, route: str) -> tuple[Role, list[str]]:

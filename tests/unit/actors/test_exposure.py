@@ -121,3 +121,19 @@ def test_what_others_can_change_is_warned_of(tmp_path: Path, caplog: pytest.LogC
     data.chmod(0o770)
     warn_of_exposure(NodeConfig(data, http_tokens=tokens, insecure=True))
     assert [word in caplog.text for word in ("--insecure-port", f"go-w {tokens}", f"go-w {data}")] == [True] * 3
+
+
+@pytest.mark.parametrize(
+    ("settings", "cure", "line"),
+    [
+        (KEY | {"secure": True}, TOKENS, "give --http-tokens"),
+        (HTTP | TOKENS, {"tls_cert": "c"}, "unencrypted"),
+        ({"tls_cert": "c", "etcd_url": "http://a:1"}, {"etcd_url": "https://a:1"}, "write https://"),
+    ],
+)
+def test_a_missing_option_is_named(caplog, settings, cure, line):
+    """The warning is gone once its advice is taken."""
+    warn_of_exposure(NodeConfig("data", **settings | cure))
+    assert not caplog.records
+    warn_of_exposure(NodeConfig("data", **settings))
+    assert line in caplog.text

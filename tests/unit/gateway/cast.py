@@ -279,6 +279,10 @@ class Server:
         return self._logs
 
     @property
+    def tls(self) -> None:
+        """HTTP is plain."""
+
+    @property
     def tokens(self) -> None:
         """No request needs one."""
 

@@ -21,18 +21,20 @@ class Undecided(asyncio.BufferedProtocol):
     def __init__(self, http: Callable[[], asyncio.BaseProtocol], grpc: Callable[[], asyncio.BaseProtocol]) -> None:
         self._http, self._grpc = http, grpc
         self._buffer = memoryview(bytearray(4_096))
-        self._size = 0
+        self._data = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = transport
         self._silence = asyncio.get_running_loop().call_later(IDLE_S, transport.close)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._buffer[self._size :]
+        return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._size += nbytes
-        data = bytes(self._buffer[: self._size])
+        self.data_received(bytes(self._buffer[:nbytes]))
+
+    def data_received(self, data: bytes) -> None:
+        self._data = data = self._data + data
         if len(data) < len(PREFACE) and PREFACE.startswith(data):
             return
         self._silence.cancel()

@@ -378,6 +378,10 @@ class Node:
         """Counters of the links."""
         return self._wiring.links.links.stats() if self._wiring.links else {}
 
+    def client_host(self, routing_id: bytes) -> str:
+        """The host of a client at the links; "" if it has gone."""
+        return self._wiring.links.links.client_host(routing_id) if self._wiring.links else ""
+
     # --- identity, keys and exit ---
 
     def _identify(self, known: SerfState) -> Identity:

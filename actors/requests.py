@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from actors.runtime.actor import ActorDied, MailboxFull, Timeout
+from transport import tracing
 from transport.client.errors import IN_DOUBT, OutcomeUnknown, Overloaded, error_of
 from transport.client.protocol import Code, Request, Response, decode_payload, encode_payload
 
@@ -22,13 +23,18 @@ class Requests:
     def __init__(self, gateway: Callable[[], Ref]) -> None:
         self._gateway = gateway
         self._sent = 0
+        self._parents: Callable[[], tracing.Parents] = tuple
+        if tracing.is_on():
+            from transport.spans import present
+
+            self._parents = present
 
     async def send(self, op: str, payload: object, timeout_s: float | None) -> Any:
         """Send a request and wait for its answer, 10 s unless `timeout_s` says otherwise.  Raises ClientError."""
         gateway = self._gateway()
         self._sent += 1
         limit_s = REQUEST_TIMEOUT_S if timeout_s is None else timeout_s
-        request = Request(self._sent, op, encode_payload(payload), int(limit_s * 1000))
+        request = Request(self._sent, op, encode_payload(payload), int(limit_s * 1000), self._parents())
         # The gateway answers within the limit.  The grace is for one that is being restarted.
         try:
             response: Response = await gateway.ask(request, timeout_s=limit_s + GATEWAY_GRACE_S)

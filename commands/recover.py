@@ -5,6 +5,7 @@ The new configuration is made in actors/raft/recovery.py, and written in storage
 
 from __future__ import annotations
 
+import os
 import sys
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,10 +18,14 @@ from commands.environment import environment
 from commands.option_types import FOLDER, TEXT
 from commands.printing import say_lines
 from commands.start import DEFAULTS
+from storage.errors import DataDirError
+from storage.raft_db import FILE_NAME as RAFT_DB
 from storage.raft_messages import RaftLoaded
-from storage.recovery import Recovered, Stopped, recovered_server, stopped_server
+from storage.recovery import Recovered, Stopped, UnsoundError, recovered_server, stopped_server
 from storage.serf_db import KnownMember
 from transport.address import parse_address
+from transport.audit import OK, REFUSED, UNKNOWN, Change, logfmt
+from transport.client.sync_client import login_name
 
 _STAMP = "%Y%m%d-%H%M%S"
 
@@ -54,13 +59,40 @@ def recover(data_dir: Path, servers: tuple[str, ...], undo: bool, yes: bool) -> 
 
     A copy of the old data stays in the directory, and --undo puts it back.
     """
-    if undo:
-        if servers:
-            raise click.UsageError("--undo takes no --server")
-        _undo(data_dir.absolute(), yes)
-        return
+    if undo and servers:
+        raise click.UsageError("--undo takes no --server")
     survivors = read_survivors(servers)
-    with stopped_server(data_dir.absolute()) as stopped:
+    details = {"user": login_name(), "servers": ",".join(servers)}
+    change = Change("recover.undo" if undo else "recover", f"uid:{os.getuid()}", "command", details=details)
+    outcome = UNKNOWN
+    try:
+        if undo:
+            _undo(data_dir.absolute(), yes)
+        else:
+            _recover(data_dir.absolute(), survivors, yes)
+        outcome = OK
+    except (DataDirError, RecoveryError, UnsoundError):
+        outcome = REFUSED
+        raise
+    finally:
+        _audit(data_dir, change.fields(outcome))
+
+
+def _audit(data_dir: Path, fields: dict[str, str]) -> None:
+    """No server runs that could log the line, so it goes to a file beside the data."""
+    line = logfmt({"time": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"), **fields})
+    path = data_dir / "audit.log"
+    try:
+        if os.path.exists(data_dir / RAFT_DB):
+            # root may run this in a folder of the server's user, who could have put a link there.
+            with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600), "a") as file:
+                file.write(f"{line}\n")
+    except OSError as error:
+        say_lines(f"cannot write {path} ({error.strerror}): {line}", err=True)
+
+
+def _recover(data_dir: Path, survivors: dict[str, str], yes: bool) -> None:
+    with stopped_server(data_dir) as stopped:
         recovery = plan_recovery(stopped.raft, stopped.serf.id, survivors)
         say_lines(_plan(stopped, recovery))
         _confirm("Recover?", yes)

@@ -14,6 +14,7 @@ from commands.environment import Setting, environment, unknown_variables
 from commands.logs import FORMATS, LEVELS, LoggedCommand, configure_logs
 from commands.option_types import FILE, FOLDER, NON_EMPTY, TAGS, TEXT, Choice, Seconds, Text, joined, non_empty
 from commands.options import CLIENT_OPTIONS, Command, config_option
+from commands.traces import configure_traces
 from transport.logs import logger
 from transport.paths import is_quoted
 
@@ -200,6 +201,7 @@ def start(tags: tuple[dict[str, str], ...], **options: Any) -> None:
     configure_logs(config.log_level, config.log_format)
     for line in doubts:
         _log.warning("%s", line)
+    configure_traces()
     from actors.serving import run
 
     click.get_current_context().exit(asyncio.run(run(config)))

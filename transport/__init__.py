@@ -6,6 +6,6 @@
 - keys.py: the key file, limited keys, the ring of a rotation
 - silence.py: whether the other end is slow or gone; forks.py, forked_loop.py, descriptors.py: processes, their event
   loops and files; greenlets.py: threads under gevent
-- logs.py: rules for every log line
+- logs.py: rules for every log line; audit.py: the lines of operators' changes; tracing.py, spans.py: traces
 - address.py, text.py, paths.py, decoding.py, errors.py, limits.py, clock.py: what all of it uses
 """

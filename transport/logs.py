@@ -2,8 +2,8 @@
 
 1. An exception is logged by its type and its place. Its text may hold a key, a value or a token, as that of
    `int("secret")` does. The text is logged only if Quorate or the system wrote it.
-2. Lines with one format are one kind. Each kind may have some at once, and then one in PERIOD_S, which says how many
-   were left out. Debug lines are never left out: only those who ask for them get them.
+2. Lines with one format are one kind, unless they name a `kind`. Each kind may have some at once, and then one in
+   PERIOD_S, which says how many were left out. Debug lines are never left out: only those who ask for them get them.
 
 Where the lines go is decided in commands/logs.py and actors/gateway/log_tap.py.
 """
@@ -121,7 +121,7 @@ class Rules(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Whether the line is logged; it is changed to be fit for that."""
         if record.levelno > logging.DEBUG:
-            kind = (record.name, str(record.msg))
+            kind = (record.name, str(getattr(record, "kind", record.msg)))
             missed = self._rate.take(kind)
             if missed is None:
                 if self._rate.missed(kind) == 1:

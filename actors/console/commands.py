@@ -13,6 +13,7 @@ Only the console actor imports this module, since aiomonitor takes a third of a 
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections.abc import Awaitable, Callable, Mapping
 from concurrent.futures import Future
 from functools import wraps
@@ -22,12 +23,13 @@ from typing import Any, cast
 import click
 from aiomonitor import Monitor, monitor_cli
 from aiomonitor.context import command_done, current_monitor
-from aiomonitor.termui.commands import auto_async_command_done, custom_help_option, print_fail
+from aiomonitor.termui.commands import auto_async_command_done, custom_help_option, do_signal, print_fail
 
 from actors.console.guard import SECRET, install
 from actors.console.views import actors_view, dead_letters_view, list_view, members_view, peers_view, status_view
 from actors.runtime.actor import AskError
 from transport.address import Address
+from transport.audit import ANONYMOUS, OK, REFUSED, Change
 from transport.errors import QuorateError
 from transport.text import escaped, escaped_lines, with_texts
 
@@ -59,6 +61,11 @@ class NodeMonitor(Monitor):
         self._operate = operate
         register_commands()
         install()
+
+    async def cancel_monitored_task(self, task_id: str | int) -> str:
+        """Cancel a task, for the command `cancel` or the web page."""
+        with Change("task.cancel", ANONYMOUS, "console", details={"target": task_id}).logged():
+            return await super().cancel_monitored_task(task_id)
 
     def on_server_loop(self, op: str, arguments: Mapping[str, Any]) -> Future[Any]:
         """Run an operation on the server's event loop, from any thread."""
@@ -148,8 +155,15 @@ async def web(monitor: NodeMonitor) -> str:
     return f"http://{monitor.page}/?{SECRET}={monitor.secret}"
 
 
+def _audited_signal(signame: str, send: Any = do_signal.callback) -> None:
+    # The line comes first: the signal may end the process.
+    Change("signal", ANONYMOUS, "console", details={"name": signame}).log(OK if hasattr(signal, signame) else REFUSED)
+    send(signame=signame)
+
+
 def register_commands() -> None:
     """Add the commands to aiomonitor's, once in a process."""
+    do_signal.callback = _audited_signal
     for name, ask in {"members": members, "raft": raft, "actors": actors, "mailboxes": mailboxes, "web": web}.items():
         _register(name, ask)
     _register("dead-letters", dead_letters)

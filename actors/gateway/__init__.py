@@ -1,12 +1,13 @@
 """Requests of clients, over ZeroMQ and HTTP, and of other servers' gateways.
 
 - actor.py, messages.py, limits.py: the actor, messages between gateways, and its limits
-- requests.py: requests about data: who gets them, and when they are sent again
+- requests.py: requests about data: who gets them, and when they are sent again; traced.py: their spans
 - watches.py, questions.py: questions that wait for a change
 - etcd_store.py: etcd's requests as commands and queries of the store
 - permissions.py: the operations and keys that a client's role allows
 - leaderless.py: the reason why no leader can be reached
 - operations.py, server_interface.py: operators' requests, and what they need of the server
+- audit.py: which of them are logged as changes
 - reports.py, metrics.py, log_tap.py: their longer answers
 - http/: the HTTP API and the status page, which ask the gateway as any client does
 - etcd/: etcd's API, which does the same

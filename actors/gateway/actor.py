@@ -8,11 +8,14 @@ It carries messages to the cores (requests.py, watches.py) and their effects out
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from actors.gateway.audit import CHANGES, details_of, log_answer
 from actors.gateway.leaderless import Leaderless
 from actors.gateway.limits import GatewayLimits
 from actors.gateway.messages import Continue, Finish, Forward, Forwarded, OperatorRequest, Tick
@@ -37,6 +40,8 @@ from actors.gossip.messages import MemberChanged
 from actors.keyring.keyring import Keyring
 from actors.raft.messages import Follow, LeaderChanged, Read, Results, Stirred, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
+from transport import tracing
+from transport.audit import ANONYMOUS, DENIED, Change
 from transport.client.frames import CHANGES_NOTHING
 from transport.client.protocol import NO_GATEWAY, Code, LimitedRequest, Request, Response
 from transport.logs import logger
@@ -70,11 +75,17 @@ class Gateway(Actor):
         """keyring: the keys whose holders may give rights to clients."""
         super().__init__(context)
         self._keyring = keyring or Keyring(None)
+        self._server = server
         self._app = server.identity.app
         self._limits = limits or GatewayLimits()
         first_key = context.incarnation << _KEYS_PER_INCARNATION_BITS
         epoch = server.identity.boot
-        self._core = GatewayCore(self._limits, epoch=epoch, first_key=first_key, is_full=context.is_full)
+        make_core: Callable[..., GatewayCore] = GatewayCore
+        if tracing.is_on():
+            from actors.gateway.traced import TracedCore
+
+            make_core = partial(TracedCore, server.identity.name)
+        self._core = make_core(self._limits, epoch=epoch, first_key=first_key, is_full=context.is_full)
         self._watches = Watches(self._limits, first_key)
         self._leaderless = Leaderless(context, server.identity)
         self._operations = Operations(context, server, self._core, self._leaderless, self._samples)
@@ -95,16 +106,18 @@ class Gateway(Actor):
     # --- data -------------------------------------------------------------------------------------------------------
 
     @handles(Request)
-    def on_request(self, msg: Request, sender: Sender) -> None:
-        """From a client, or from the HTTP actor."""
+    def on_request(self, msg: Request, sender: Sender, role: str = "all") -> None:
+        """From a client whose key file has this role, or from the HTTP actor."""
         if self._stopping.is_set():
+            log_answer(self._change_of(msg, sender, role), NO_GATEWAY)
             self.context.reply(sender, Response(msg.id, NO_GATEWAY, b"", _STOPPING))
         elif msg.op in DATA:
             self._core.request(self.context.boot_now(), sender, msg)
         elif msg.op == WATCH:
             self._watches.request(self.context.boot_now(), sender, msg)
         else:
-            self._operate(OperatorRequest(msg.op, msg.payload, msg.timeout_ms), sender, msg.id, hop=True)
+            request = OperatorRequest(msg.op, msg.payload, msg.timeout_ms, is_audited=True)
+            self._operate(request, sender, msg.id, self._change_of(msg, sender, role))
 
     @handles(LimitedRequest)
     def on_limited(self, msg: LimitedRequest, sender: Sender) -> None:
@@ -116,9 +129,13 @@ class Gateway(Actor):
             why = why_refused(grant.role, grant.prefixes, request, self._app)
             why = why and f"this key file {why}"
         if why:
+            if change := self._change_of(
+                request, sender, grant.role if self._keyring.has_granted(grant) else "invalid"
+            ):
+                change.log(DENIED)
             self.context.reply(sender, Response(request.id, Code.REFUSED, b"", why))
         else:
-            self.on_request(request, sender)
+            self.on_request(request, sender, grant.role)
 
     @handles(Forward)
     def on_forward(self, msg: Forward, sender: Sender) -> None:
@@ -243,23 +260,41 @@ class Gateway(Actor):
     @handles(OperatorRequest)
     def on_operation(self, msg: OperatorRequest, sender: Sender) -> None:
         """From another gateway, which has used the one hop, or from this server's console."""
-        self._operate(msg, sender, 0, hop=not sender.address)
+        change = None
+        if msg.op in CHANGES and not msg.is_audited:
+            via = "server" if sender.address else "console"
+            change = Change(msg.op, ANONYMOUS, via, sender.address, details_of(msg.payload))
+        self._operate(replace(msg, is_audited=True), sender, 0, change)
+
+    def _change_of(self, request: Request, sender: Sender, role: str) -> Change | None:
+        """What the audit says of a request.  etcd's API writes its own lines, as it knows its callers."""
+        if request.op not in CHANGES or sender.actor == "etcd":
+            return None
+        who = f"key:{role}" if self._keyring.ring else ANONYMOUS
+        host = self._server.client_host(sender.routing_id) if sender.routing_id else ""
+        details = {"user": request.user, **details_of(request.payload)}
+        return Change(request.op, who, sender.actor or "port", host, details)
 
     def _samples(self) -> Samples:
         return gateway_samples(self._core, self._watches.count)
 
-    def _operate(self, request: OperatorRequest, sender: Sender, request_id: int, *, hop: bool) -> None:
+    def _operate(self, request: OperatorRequest, sender: Sender, request_id: int, change: Change | None) -> None:
         if self._operations_running >= self._limits.operations_max:
             why = f"{self._operations_running} operators' requests are in progress; try again later"
+            log_answer(change, Code.OVERLOADED)
             self.context.reply(sender, Response(request_id, Code.OVERLOADED, b"", why))
             return
         self._operations_running += 1
-        self.context.spawn(self._run_operation(request, sender, request_id, hop=hop), name=escaped(request.op))
+        self.context.spawn(self._run_operation(request, sender, request_id, change), name=escaped(request.op))
 
-    async def _run_operation(self, request: OperatorRequest, sender: Sender, request_id: int, *, hop: bool) -> None:
+    async def _run_operation(
+        self, request: OperatorRequest, sender: Sender, request_id: int, change: Change | None
+    ) -> None:
+        answer = Response(0, Code.OUTCOME_UNKNOWN, b"")  # if the gateway ends meanwhile
         try:
-            answer = await self._answer(request, hop=hop)
+            answer = await self._answer(request, hop=not sender.address)
         finally:
+            log_answer(change, answer.code)
             self._operations_running -= 1
         if request.op not in LONG_POLLS:
             # Without the answer's message, which may name a key or a tag.

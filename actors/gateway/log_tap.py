@@ -15,6 +15,7 @@ from functools import cache
 from typing import Any, Final, Literal
 
 from actors.events.stream import Feed, Page
+from transport.audit import AUDIT
 from transport.logs import trace_of
 
 ROOT: Final = "quorate"
@@ -33,13 +34,15 @@ NUMBERS: Final[dict[str, int]] = {
 
 
 def entry_of(record: logging.LogRecord) -> dict[str, Any]:
-    """A record as JSON: time (UTC, RFC 3339), level, logger, message, and the traceback if there is one."""
+    """A record as JSON: time (UTC, RFC 3339), level, logger, message, and traceback or audit if it has one."""
     entry = {
         "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
         "level": record.levelname.lower(),
         "logger": record.name,
         "message": record.getMessage(),
     }
+    if hasattr(record, "audit"):
+        entry["audit"] = record.audit
     if record.exc_info and record.exc_info[1]:
         entry["traceback"] = record.exc_text or trace_of(record.exc_info[1])
     return entry
@@ -76,7 +79,8 @@ class LevelOverride(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Pass on the records that the logger would have made itself."""
         parent = self._logger.parent
-        if record.levelno >= self._own_level and parent is not None and self._before is not None and self._before[1]:
+        is_wanted = record.levelno >= self._own_level or record.name.startswith(AUDIT)
+        if is_wanted and parent is not None and self._before is not None and self._before[1]:
             parent.callHandlers(record)
 
     def _set(self) -> None:

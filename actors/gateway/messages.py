@@ -20,6 +20,8 @@ class Forward(Struct, frozen=True, array_like=True):
     reads: bool
     batch: list[tuple[int, bytes]]
     timeout_ms: int
+    traces: tuple[tuple[int, tuple[str, ...]], ...] = ()
+    """The first key of each traced request, and its traceparents."""
 
 
 @message("gateway.forwarded", retry=False)
@@ -34,11 +36,15 @@ class Forwarded(Struct, frozen=True, array_like=True):
 
 @message("gateway.admin", retry=False)
 class OperatorRequest(Struct, frozen=True):
-    """An operator's request (an ask, answered with `Response`): from this server, or forwarded to the leader."""
+    """An operator's request (an ask, answered with `Response`): from this server, or forwarded to the leader.
+
+    is_audited: whether the server that took it writes its audit line.  Older releases write none.
+    """
 
     op: str
     payload: bytes
     timeout_ms: int
+    is_audited: bool = False
 
 
 @message("gateway.finish", retry=False)

@@ -132,6 +132,7 @@ DEFINITIONS: Final = (
         {"kind": "read, write"},
     ),
     Metric("gateway_watches", "gauge", "Watches that wait for a change."),
+    Metric("audit_changes", "counter", "Changes that operators tried.", {"outcome": "ok, denied, refused, unknown"}),
     Metric(
         "http_requests",
         "counter",

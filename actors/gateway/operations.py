@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -48,6 +48,7 @@ from actors.raft.messages import RaftStatusRequest, TakeSnapshot, TransferLeader
 from actors.reconciler.messages import ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
 from storage.commit_times import PersistenceStatusRequest
+from transport import audit
 from transport.client.protocol import Code, Response, encode_payload
 from transport.decoding import decoder
 from transport.errors import QuorateError
@@ -107,6 +108,14 @@ class KeyArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     stage: str
     new: str
     proof: str
+
+
+class RestoreArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What `restore` says of itself for the audit: to a server its writes look like any others."""
+
+    stage: Literal["begun", "done", "failed"]
+    revision: int
+    force: bool
 
 
 class CutArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -181,6 +190,7 @@ class Operations:
             "actors.kill": (KillArguments, self._actors_kill),
             "keys.list": (NoArguments, self._keys_list),
             "keys.step": (KeyArguments, self._keys_step),
+            "restore": (RestoreArguments, _report(dict)),
             "fault.cut": (CutArguments, self._fault_cut),
             "fault.heal": (NoArguments, self._fault_heal),
             "fault.crash": (CrashArguments, self._fault_crash),
@@ -277,6 +287,7 @@ class Operations:
         )
         if self._server.tls:
             samples |= tls_samples(self._server.tls)
+        samples["audit_changes"] = [([outcome], count) for outcome, count in audit.counts.items()]
         for part in (self._raft_samples, self._gossip_samples, self._storage_samples):
             samples |= await _or_none(part()) or {}
         return samples

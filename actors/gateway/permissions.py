@@ -62,6 +62,7 @@ ROLES: Final[dict[str, Role]] = {
     "event.send": "write",
     "query.send": "write",
     "info": "write",  # it has the commands of event handlers, and they may have passwords in them
+    "restore": "write",
     "monitor": "operate",
     "tags": "operate",
     "join": "operate",

@@ -94,6 +94,9 @@ class Server(Protocol):
     def link_stats(self) -> dict[str, Any]:
         """Counters of the links to other servers."""
 
+    def client_host(self, routing_id: bytes) -> str:
+        """The host of a client at the links; "" if it has gone."""
+
     async def leave(self) -> dict[str, Any]:
         """Hand leadership over, leave Raft, leave gossip; {"left": True, …} when the others have acknowledged it.
 

@@ -5,4 +5,5 @@
 - blocking.py, entered_loop.py: the same for threads
 - sync_client.py: for the command line, asking one server once
 - connection.py, dealer.py, frames.py, errors.py: what they are made of
+- traced.py: spans of OpenTelemetry
 """

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from threading import get_ident
 from types import TracebackType
@@ -20,6 +20,7 @@ from attrs import evolve
 from tenacity import RetryCallState, Retrying
 from tenacity.wait import wait_random_exponential
 
+from transport import tracing
 from transport.address import DEFAULT_PORT, parse_address, parse_addresses
 from transport.client.connection import ClientLink, asks_for_keys
 from transport.client.dealer import FAILED_HANDSHAKES_MAX, key_trouble, make_context
@@ -96,6 +97,7 @@ class Client:
         self._timeout_s = _checked_s(timeout_s)
         self._command_kind = SESSION_COMMANDS if exactly_once else COMMANDS
         """What a command is sent as."""
+        self._trace: Callable[[Call], None] | None = None
         self._limits = limits or CallLimits()
         if self._key is not None and self._key.grant is not None:
             # Calls that share a request are refused together: one without the right to its key would take others along.
@@ -153,6 +155,10 @@ class Client:
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
         """Begin to connect, and do not wait: calls that come before there is a connection do."""
         self._forget_closed_loop()
+        if tracing.is_on():
+            from transport.client.traced import trace
+
+            self._trace = trace
         self._loop = loop
         self._context = make_context()
         self._up = asyncio.Event()
@@ -255,7 +261,10 @@ class Client:
     def _make_call(self, op: str, body: Any, timeout_s: float | None, promise: Promise) -> Call:
         """A call for `_begin`.  Raises TypeError, ValueError or TooLarge for one that cannot be sent."""
         wait_s = self._timeout_s if timeout_s is None else _checked_s(timeout_s)
-        return Call(op, checked_body(op, body), self._loop.time() + wait_s, promise)
+        call = Call(op, checked_body(op, body), self._loop.time() + wait_s, promise)
+        if self._trace is not None:
+            self._trace(call)
+        return call
 
     def _begin(self, call: Call) -> None:
         """Send a call, or queue it.  The client has to be open."""

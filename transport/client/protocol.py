@@ -67,12 +67,17 @@ NO_GATEWAY = "no_gateway"
 
 @message(REQUEST, retry=False)
 class Request(Struct, frozen=True, array_like=True):
-    """A client's request. `payload` is MessagePack; its shape depends on `op`."""
+    """A client's request. `payload` is MessagePack; its shape depends on `op`.
+
+    traces: the W3C traceparent of each traced call in it.  user: who typed the command, by its own word.
+    """
 
     id: int
     op: str
     payload: bytes
     timeout_ms: int
+    traces: tuple[str, ...] = ()
+    user: str = ""
 
 
 @message(LIMITED_REQUEST, retry=False)

@@ -39,7 +39,8 @@ class QuorumReads:
         ends = min(call.deadline, now + PATIENCE_S)
         read = _Read(self, call, 1 + len(followers), ends + PAUSE_S)
         for address in (leader, *followers):
-            if not self._calls.send_to(now, address, [Call(ATTESTED, call.body, ends, _AnswerPromise(read))]):
+            asked = Call(ATTESTED, call.body, ends, _AnswerPromise(read), traces=call.traces)
+            if not self._calls.send_to(now, address, [asked]):
                 read.outstanding = 0  # the answers to what was sent are ignored
                 return False
         return True

@@ -30,6 +30,7 @@ from typing import Any, Final, Protocol
 import msgspec
 from attrs import define, field, frozen
 
+from transport import tracing
 from transport.client.errors import (
     IN_DOUBT,
     ClientError,
@@ -206,6 +207,7 @@ class Call:
     doubt: bool = False
     silences: int = 0
     trouble: ClientError | None = None
+    traces: tracing.Parents = ()
 
     def finish(self) -> None:
         """Nobody waits for the answer any more."""
@@ -460,7 +462,8 @@ class Calls:
             ends = min(ends, now + travel_s + WATCH_S * 2.0 ** min(calls[0].silences, _WATCH_DOUBLINGS_MAX))
             timeout_s = min(timeout_s, WATCH_S)
             timeout_s = max(timeout_s - _WATCH_MARGIN_S, timeout_s / 2)
-        request = Request(self._last_id, op, payload, max(1, round(timeout_s * 1000)))
+        traces = tracing.chosen(tuple(one for call in calls for one in call.traces)) if calls[0].traces else ()
+        request = Request(self._last_id, op, payload, max(1, round(timeout_s * 1000)), traces)
         if not self.send(address, encode_request(request, self.origin, self.grant)):
             return False
         self._sent[request.id] = _Sent(address, calls, len(payload), now, now + travel_s, ends, leads)

@@ -5,6 +5,7 @@ It does not try again, and imports no event loop: a command has 0.3 s from start
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Collection
 from math import inf
@@ -30,6 +31,7 @@ from transport.client.errors import IN_DOUBT, ClientError, OutcomeUnknown, Turne
 from transport.client.frames import CHANGES_NOTHING, check_command, check_size, decode_answer, encode_request
 from transport.client.protocol import Code, Request, Stale, age_s, decode_payload, encode_payload
 from transport.names import Answer, probe
+from transport.text import escaped
 from transport.wire import WireError
 
 if TYPE_CHECKING:
@@ -40,6 +42,11 @@ TRY_TCP_AFTER_S: Final = 0.5
 
 ANSWER_MARGIN_S: Final = 0.5
 """The server answers at the request's deadline; this is the time for that answer to arrive."""
+
+
+def login_name() -> str:
+    """The user of this process, as its environment has it."""
+    return escaped(os.getenv("SUDO_USER") or os.getenv("LOGNAME") or os.getenv("USER") or f"uid:{os.getuid()}")
 
 
 class SyncClient:
@@ -56,6 +63,7 @@ class SyncClient:
         self._context = make_context()
         self._open()
         self._last_id = 0
+        self._user = login_name()
         self.has_connected = False
         """Whether it ever had a connection."""
 
@@ -94,7 +102,7 @@ class SyncClient:
         if not self._connected or self._was_lost():
             self._connect(time.monotonic() + self._timeout_s)
         self._last_id += 1
-        request = Request(self._last_id, op, payload, max(1, round(wait_s * 1000)))
+        request = Request(self._last_id, op, payload, max(1, round(wait_s * 1000)), user=self._user)
         grant = self._key.grant if self._key is not None else None
         try:
             self._socket.send(encode_request(request, grant=grant), zmq.NOBLOCK)

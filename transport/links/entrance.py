@@ -22,7 +22,7 @@ from transport.errors import LinkError
 from transport.keys import ClusterKey
 from transport.limits import LinkLimits
 from transport.links.listener import Listener, OnFrames
-from transport.links.port import bound_address, take_port
+from transport.links.port import bound_address, peer_host, take_port
 from transport.links.shared import Cuts, Drops, LinkConfig
 from transport.links.sockets import ZapHandler
 from transport.wire import Letter, Stamp
@@ -98,6 +98,8 @@ class Caller(asyncio.Protocol):
         self._callee: _Callee | None = None
         self._calling: asyncio.Task[None] | None = None
         self.is_led = False
+        self.inner: tuple[str, int] | None = None
+        """The address from which its listener sees it come."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Wait for the caller's first bytes: a port scan costs no listener anything."""
@@ -162,6 +164,7 @@ class Caller(asyncio.Protocol):
     def reached(self, callee: _Callee) -> None:
         """A listener is connected: send it what the caller has sent so far."""
         self._callee = callee
+        self.inner = callee.transport.get_extra_info("sockname")
         callee.transport.write(bytes(self._opening))
 
     def answered(self, callee: _Callee, data: bytes) -> None:
@@ -303,6 +306,12 @@ class Entrance:
         """Whether a client has to read before it gets another large answer."""
         listener = self._by_mark.get(routing_id[-1:])
         return listener is not None and listener.is_full(routing_id)
+
+    def client_host(self, routing_id: bytes) -> str:
+        """The host of a client, also behind the demultiplexer; "" if it has gone."""
+        listener = self._by_mark.get(routing_id[-1:])
+        peer = listener.peer(routing_id) if listener else ("", 0)
+        return next((peer_host(caller.outer) for caller in self._demux.callers if caller.inner == peer), peer[0])
 
     def unread_bytes(self) -> int:
         """Answers that wait in memory for clients to read them."""

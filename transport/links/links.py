@@ -65,6 +65,7 @@ class Links:
         self.look_elsewhere = self._dialer.look_elsewhere
         self.reply = self._entrance.reply
         self.is_full = self._entrance.is_full
+        self.client_host = self._entrance.client_host
         self._bound: Address | None = None
         self._advertised = config.advertise
 

@@ -246,16 +246,17 @@ def _inode(fd: int) -> int:
         return 0
 
 
-def _host_of(fd: int) -> str:
-    """The other end of a connection of ZeroMQ; "" if it has ended."""
+def _peer_of(fd: int) -> tuple[str, int]:
+    """The other end of a connection of ZeroMQ; its host is "" if it has ended."""
     try:
         connection = net.socket(net.AF_INET, net.SOCK_STREAM, 0, fileno=fd)
     except OSError:
-        return ""
+        return "", 0
     try:
-        return str(connection.getpeername()[0])
-    except OSError:
-        return ""
+        host, port, *_ = connection.getpeername()
+        return host, port
+    except (OSError, ValueError):
+        return "", 0
     finally:
         connection.detach()
 
@@ -429,6 +430,11 @@ class Listener:
         """Whether a client has to read before it gets another large answer."""
         return self.unread.is_full(routing_id[: -len(self.mark)])
 
+    def peer(self, routing_id: bytes) -> tuple[str, int]:
+        """The other end of a client's connection; its host is "" if it has ended."""
+        reader = self.unread.readers.get(routing_id[: -len(self.mark)])
+        return _peer_of(reader.fd) if reader and _inode(reader.fd) == reader.inode else ("", 0)
+
     def _send(self, routing_id: bytes, frame: bytes) -> bool:
         try:
             self._socket_send(routing_id, _NOBLOCK_MORE)
@@ -574,7 +580,7 @@ class Listener:
 
     def _note(self, event: int, value: int) -> None:
         if event == zmq.EVENT_ACCEPTED:
-            self._callers[value] = _host_of(value)
+            self._callers[value] = _peer_of(value)[0]
         elif event == zmq.EVENT_DISCONNECTED:
             caller = self._callers.pop(value, "")
             fault, self._fault = self._fault, 0

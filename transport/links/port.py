@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import socket
+from typing import TYPE_CHECKING
 
 from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_fixed
 
@@ -16,6 +17,9 @@ from transport.address import Address, parse_address
 from transport.errors import LinkError
 from transport.forks import mark
 from transport.silence import notice_silent_callers
+
+if TYPE_CHECKING:
+    from asyncio import BaseTransport
 
 _REOPEN_S = 0.5
 """ZeroMQ closes in the background: a port just closed is free only after a moment."""
@@ -115,3 +119,9 @@ def _explain(bind: str, error: OSError) -> LinkError:
         errno.EACCES: f"address {bind} may not be used by this user; choose a port above 1023 with --bind",
     }
     return LinkError(reasons.get(error.errno or 0, f"cannot listen on {bind}: {error.strerror}"))
+
+
+def peer_host(transport: BaseTransport | None) -> str:
+    """The host at the other end of a connection; "" if it has ended."""
+    peer = transport and transport.get_extra_info("peername")
+    return str(peer[0]) if peer else ""

@@ -8,4 +8,5 @@
 - actor.py: the port
 - json_api.py, json_codec.py: the methods as JSON over HTTP/1
 - grpc_api.py, grpc_codec.py: the methods over gRPC, on the connections of grpc/
+- traced.py: spans of OpenTelemetry
 """

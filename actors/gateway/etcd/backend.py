@@ -22,6 +22,7 @@ from actors.gateway.requests import READ
 from actors.gateway.watches import WATCH
 from actors.runtime.actor import AskError, MailboxFull
 from storage.etcd_protocol import TOO_LARGE, ResponseHeader, Revisions, RevisionsRequest
+from transport import tracing
 from transport.client.protocol import (
     LINEARIZABLE,
     NO_GATEWAY,
@@ -95,17 +96,21 @@ class _Batcher:
         self._loop = asyncio.get_running_loop()
         self._batch: _Batch = []
         self._bytes = 0
+        self._parents: list[str] = []
 
     def add(self, item: bytes) -> asyncio.Future[bytes]:
         self._bytes += len(item)
         if not 0 < len(self._batch) < self._count_max or self._bytes > BATCH_BYTES_MAX:
-            self._batch, self._bytes = [], len(item)
-            _spawn(self._context, self._run(self._batch), "batch")
+            self._batch, self._parents, self._bytes = [], [], len(item)
+            _spawn(self._context, self._run(self._batch, self._parents), "batch")
         future = self._loop.create_future()
         self._batch.append((item, future))
+        self._parents += tracing.parents.get()
         return future
 
-    async def _run(self, batch: _Batch) -> None:
+    async def _run(self, batch: _Batch, parents: list[str]) -> None:
+        if parents:
+            tracing.parents.set(tuple(parents))
         if batch is self._batch:
             self._batch = []
         failure: tuple[int, str] = errors.TIMED_OUT
@@ -181,7 +186,7 @@ class Backend:
         self._asks -= 1
 
     async def _request(self, op: str, payload: object, timeout_s: float) -> Response:
-        request = Request(0, op, encode_payload(payload), round(timeout_s * 1000))
+        request = Request(0, op, encode_payload(payload), round(timeout_s * 1000), tracing.parents.get())
         try:
             # The gateway answers at the deadline, and says how the request ended.  With thousands it takes seconds.
             response: Response = await self._gateway.ask(request, timeout_s=timeout_s + 30.0)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, suppress
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
@@ -76,7 +76,7 @@ class GrpcApi:
         if method is None:
             raise EtcdError(errors.UNIMPLEMENTED, f"quorate: unknown method {shortened(path.decode('latin-1'))}")
         token = (get(b"token") or get(b"authorization", b"")).decode("latin-1")
-        self._services.admit(method, token)
+        self._services.admit(method, token, transport=connection.transport)
         if self._calls >= (limits.WAITING_CALLS_MAX if method.name in _WAITING else limits.CALLS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         self._calls += 1
@@ -90,7 +90,12 @@ class GrpcApi:
         codec, unsent = self._codecs[method], self._services.unsent
         bytes_max = SHORT_BYTES_MAX if method.needs is Needs.NOTHING else limits.MESSAGE_BYTES_MAX
         request = codec.decode(await self._only_message(call, bytes_max))
-        message = await _encode(codec, await self._services.answer(method, request, token, needs_leader))
+        answering: Awaitable[Any] = self._services.answer(
+            method, request, token, needs_leader, call.connection.transport
+        )
+        if trace := self._services.trace:
+            answering = trace(method, call.headers.get(b"traceparent", b"").decode("latin-1"), answering)
+        message = await _encode(codec, await answering)
         del request  # a slow reader must not keep it in memory
         if len(message) <= SMALL_ANSWER_BYTES:
             await call.send(message)

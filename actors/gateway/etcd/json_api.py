@@ -115,9 +115,15 @@ class JsonApi:
 
     async def _unary(self, method: Method, request: web.BaseRequest) -> web.StreamResponse:
         token, needs_leader = _metadata(request)
-        self._services.admit(method, token)
+        transport = request.transport
+        self._services.admit(method, token, transport=transport)
         body = await _body(request, SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX)
-        body = await _encode(await self._services.answer(method, decode(method.request, body), token, needs_leader))
+        answering: Awaitable[Any] = self._services.answer(
+            method, decode(method.request, body), token, needs_leader, transport
+        )
+        if trace := self._services.trace:
+            answering = trace(method, request.headers.get("traceparent", ""), answering)
+        body = await _encode(await answering)
         response = web.Response(body=body, headers=_HEADERS)
         if len(body) > SMALL_BYTES:
             if self._services.unsent.is_full:

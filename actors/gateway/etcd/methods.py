@@ -145,3 +145,9 @@ METHODS: Final = (
     Method("Quorate/Load", "quorate/load", kv.LoadRequest, kv.LoadResponse, "keys.load", Needs.WRITE_ALL),
 )
 # fmt: on
+
+_ONLY_READ: Final = ("Auth/UserList", "Auth/RoleList", "Maintenance/Snapshot")
+CHANGES: Final = frozenset(
+    one for one in METHODS if (one.instead or one.needs is Needs.WRITE_ALL) and one.name not in _ONLY_READ
+)
+"""Operators' changes, which are audited.  So are those calls of Alarm that do more than list."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator
+from asyncio import BaseTransport
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any
@@ -13,10 +14,14 @@ from actors.gateway.etcd.cluster import Cluster
 from actors.gateway.etcd.errors import EtcdError
 from actors.gateway.etcd.keys import Keys, Leases
 from actors.gateway.etcd.locks import Locks
-from actors.gateway.etcd.methods import METHODS, Method
+from actors.gateway.etcd.messages import AlarmRequest, MoveLeaderRequest
+from actors.gateway.etcd.methods import CHANGES, METHODS, Method
 from actors.gateway.etcd.watch import Watches
 from actors.gateway.http.watch import Unsent
 from actors.gateway.requests import SMALL_ANSWER_BYTES
+from transport import tracing
+from transport.audit import ANONYMOUS, DENIED, OK, REFUSED, UNKNOWN, Change
+from transport.links.port import peer_host
 
 if TYPE_CHECKING:
     from actors.gateway.etcd.backend import Backend
@@ -38,11 +43,26 @@ class Services:
         self.cluster = Cluster(backend)
         self.auth = Auth(tokens)
         self._handlers = {method: attrgetter(method.handler)(self) for method in METHODS if method.handler}
+        self.trace: Callable[[Method, str, Awaitable[Any]], Awaitable[Any]] | None = None
+        if tracing.is_on():
+            from actors.gateway.etcd.traced import trace
 
-    async def answer(self, method: Method, request: Any, token: str = "", needs_leader: bool = False) -> Any:
+            self.trace = trace
+
+    async def answer(
+        self,
+        method: Method,
+        request: Any,
+        token: str = "",
+        needs_leader: bool = False,
+        transport: BaseTransport | None = None,
+    ) -> Any:
         """The response to a unary call."""
-        caller = self.admit(method, token, needs_leader)
-        response = await self._handlers[method](request, caller)
+        caller = self.admit(method, token, needs_leader, transport)
+        answering = self._handlers[method](request, caller)
+        if method in CHANGES or (type(request) is AlarmRequest and request.action.value):
+            answering = _audited(_change(method, caller, transport, request), answering)
+        response = await answering
         self.backend.sign(response.header)
         return response
 
@@ -56,12 +76,52 @@ class Services:
                 self.backend.sign(response.header)
                 yield response
 
-    def admit(self, method: Method, token: str, needs_leader: bool = False) -> Caller:
+    def admit(
+        self, method: Method, token: str, needs_leader: bool = False, transport: BaseTransport | None = None
+    ) -> Caller:
         """The checks that need no request.  A transport may make them before it reads one."""
         caller = Caller(self.tokens, token, needs_leader)
-        caller.admit(method.needs)
-        if method.instead:
-            raise EtcdError(errors.UNIMPLEMENTED, f"quorate: {method.instead}")
-        if needs_leader and not self.backend.has_leader:
-            raise EtcdError(*errors.NO_LEADER)
+        try:
+            caller.admit(method.needs)
+            if method.instead:
+                raise EtcdError(errors.UNIMPLEMENTED, f"quorate: {method.instead}")
+            if needs_leader and not self.backend.has_leader:
+                raise EtcdError(*errors.NO_LEADER)
+        except EtcdError as error:
+            if method in CHANGES:
+                _change(method, caller, transport).log(_outcome(error), error.message)
+            raise
         return caller
+
+
+def _change(method: Method, caller: Caller, transport: BaseTransport | None, request: Any = None) -> Change:
+    try:
+        grant = caller.grant()
+    except EtcdError:
+        grant = None
+    details: dict[str, object] = {"revision": getattr(request, "revision", 0)}
+    if type(request) is AlarmRequest:
+        details = {"alarm": f"{request.action.name}:{request.alarm.name}"}
+    elif type(request) is MoveLeaderRequest:
+        details = {"target": f"{request.targetID:016x}"}
+    return Change(method.name, f"token:{grant.name}" if grant else ANONYMOUS, "etcd", peer_host(transport), details)
+
+
+async def _audited(change: Change, answering: Awaitable[Any]) -> Any:
+    outcome, why = UNKNOWN, ""
+    try:
+        response = await answering
+        outcome = OK
+        return response
+    except EtcdError as error:
+        outcome, why = _outcome(error), error.message
+        raise
+    finally:
+        change.log(outcome, why if why.startswith("etcdserver:") else "")  # other texts may name a key
+
+
+def _outcome(error: EtcdError) -> str:
+    failure = error.code, error.message
+    if failure in (errors.NO_TOKEN, errors.BAD_TOKEN, errors.DENIED) or error.code == errors.UNIMPLEMENTED:
+        return DENIED
+    return UNKNOWN if failure == errors.TIMED_OUT or error.code == errors.UNKNOWN else REFUSED

@@ -9,4 +9,5 @@
 - watch.py: watches as server-sent events, and the limit for unsent responses
 - metrics.py: metrics as Prometheus' text
 - page_files.py, page/: the status page
+- traced.py: spans of OpenTelemetry
 """

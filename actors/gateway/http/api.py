@@ -28,6 +28,7 @@ from actors.runtime.actor import AskError, MailboxFull, Ref
 from storage import kv_protocol as store
 from storage.kv_json import TransactionError, answer_report, fault_of, keys_of, lease_report, pair_report, parse_txn
 from storage.leases import TTL_MAX_MS, TTL_MIN_MS
+from transport import tracing
 from transport.client.protocol import (
     LINEARIZABLE,
     NO_GATEWAY,
@@ -297,7 +298,7 @@ class HttpApi:
 
     async def _ask(self, request: web.Request, op: str, payload: Any, *, timeout_s: float | None = None) -> Any:
         timeout_s = _timeout_s(request) if timeout_s is None else timeout_s
-        message = Request(0, op, encode_payload(payload), round(timeout_s * 1000))
+        message = Request(0, op, encode_payload(payload), round(timeout_s * 1000), tracing.parents.get())
         try:
             # A little longer: the gateway answers at the deadline, and says how the request ended.
             answer: Response = await self._gateway.ask(message, timeout_s=timeout_s + 0.5)

@@ -22,6 +22,7 @@ from actors.gateway.http.tokens import Tokens
 from actors.gateway.http.watch import Unsent
 from actors.runtime.actor import Ref
 from storage.kv_protocol import VALUE_BYTES_MAX
+from transport import tracing
 from transport.address import Address
 from transport.client.protocol import Code
 from transport.text import escaped, shortened
@@ -76,6 +77,10 @@ def make_app(gateway: Ref, bound: Address, tokens: Tokens | None = None, names: 
         # One more, as aiohttp need not take as many as it says.
         client_max_size=VALUE_BYTES_MAX + 1,
     )
+    if tracing.is_on():
+        from actors.gateway.http.traced import trace
+
+        app.middlewares.insert(0, trace)
     router = app.router
     router.add_get("/v1/kv", api.list_keys)
     router.add_get(_KEY_ROUTE, api.get_key)

@@ -299,6 +299,9 @@ class Server:
         """There are no links."""
         return {}
 
+    def client_host(self, routing_id: bytes) -> str:
+        return ""
+
     async def leave(self) -> dict[str, Any]:
         """Leave, or say why not."""
         if not self.may_leave:

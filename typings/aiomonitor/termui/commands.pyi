@@ -7,6 +7,7 @@ _F = TypeVar("_F", bound=Callable[..., Any])
 _A = TypeVar("_A", bound=Callable[..., Awaitable[Any]])
 
 monitor_cli: click.Group
+do_signal: click.Command
 
 def print_ok(msg: str) -> None: ...
 def print_fail(msg: str) -> None: ...

@@ -1,0 +1,57 @@
+"""Which operations are operators' changes, and what their audit lines say (transport/audit.py)."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from actors.gateway.permissions import ROLES
+from transport.audit import OK, REFUSED, UNKNOWN, VALUE_CHARS_MAX, Change
+from transport.client.protocol import Code, decode_payload
+from transport.wire import WireError
+
+CHANGES: Final = {op for op, role in ROLES.items() if role == "operate"} - {"monitor"} | {"restore"}
+
+_SHOWN = (
+    "actor",
+    "address",
+    "force",
+    "member",
+    "name",
+    "peers",
+    "prune",
+    "put",
+    "remove",
+    "revision",
+    "stage",
+    "target",
+)
+"""Other arguments stay out of the log: that of a rotation is a secret key."""
+
+_OUTCOMES: Final[dict[str, str]] = {
+    Code.OK: OK,
+    Code.OUTCOME_UNKNOWN: UNKNOWN,
+    Code.TIMEOUT: UNKNOWN,
+    Code.FAILED: UNKNOWN,
+}
+
+
+def details_of(payload: bytes) -> dict[str, object]:
+    """The arguments that may be logged.  Of tags these are the names."""
+    try:
+        arguments = decode_payload(payload) if len(payload) < 64 << 10 else None
+    except WireError:
+        return {}
+    return {name: _flat(arguments.get(name)) for name in _SHOWN} if isinstance(arguments, dict) else {}
+
+
+def _flat(value: object) -> object:
+    if isinstance(value, dict | list):
+        return ",".join(one for one in islice(value, VALUE_CHARS_MAX) if isinstance(one, str))
+    return value
+
+
+def log_answer(change: Change | None, code: str) -> None:
+    """Write the line of a change, if it is one, by the code of its answer."""
+    if change is not None:
+        change.log(_OUTCOMES.get(code, REFUSED), "" if code in (Code.OK, Code.REFUSED) else code)

@@ -1,0 +1,21 @@
+"""A span for each unary call, by JSON or gRPC.  Imported only where requests are traced."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Any
+
+from actors.gateway.etcd.errors import EtcdError
+from actors.gateway.etcd.methods import Method
+from transport.spans import begin, within
+
+
+async def trace(method: Method, parent: str, answering: Awaitable[Any]) -> Any:
+    """The response.  The span has the name that etcd gives it."""
+    name = method.route.removeprefix("/")
+    with within(begin(name, parent, {"rpc.method": name})) as span:
+        try:
+            return await answering
+        except EtcdError as error:
+            span.set_attribute("rpc.grpc.status_code", error.code)
+            raise

@@ -355,7 +355,8 @@ def _refuse(fault: Failed | None) -> None:
 
 def _checked_put(key: str, value: bytes | str) -> bytes:
     """The value as it is stored.  Raises an error if the store would refuse it or the key."""
-    _check_utf8(key)
+    if type(key) is not str or not key.isascii():
+        _check_utf8(key)
     raw = value if type(value) is bytes else value_bytes(value)
     fault = put_fault(key, raw)
     if fault is not None:

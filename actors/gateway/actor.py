@@ -35,7 +35,7 @@ from actors.gateway.requests import (
     ToRaft,
     refusal,
 )
-from actors.gateway.watches import WATCH, Watches
+from actors.gateway.watches import WATCH, WATCH_KEYS_FROM, Watches
 from actors.gossip.messages import MemberChanged
 from actors.keyring.keyring import Keyring
 from actors.raft.messages import Follow, LeaderChanged, Read, Results, Stirred, WhoLeads
@@ -150,9 +150,8 @@ class Gateway(Actor):
     @handles(Results)
     def on_results(self, msg: Results, sender: Sender) -> None:
         """From this server's Raft."""
-        others = self._watches.results(msg.batch)
-        if others is not msg.batch:
-            msg = replace(msg, batch=others)
+        if msg.batch and max(msg.batch)[0] >= WATCH_KEYS_FROM:
+            msg = replace(msg, batch=self._watches.results(msg.batch))
         self._core.results(self.context.boot_now(), msg)
 
     @handles(Stirred)

@@ -51,7 +51,7 @@ WATCH: Final = "watch"
 LATE_S: Final = 0.25
 """An answer that takes longer is late.  Raft's actor is also asked this often to tell of applied entries."""
 
-_KEYS_FROM: Final = 1 << 62
+WATCH_KEYS_FROM: Final = 1 << 62
 """Keys of these queries are higher than those of the gateway's other queries (requests.py)."""
 
 _PROBE: Final = watch("", 1 << 62, is_prefix=True)
@@ -118,7 +118,7 @@ class Watches:
         """Questions whose answer is still to be sent."""
         self._queries: list[tuple[int, bytes, str]] = []
         self._follow: Follow | None = None
-        self._last_key = _KEYS_FROM + first_key
+        self._last_key = WATCH_KEYS_FROM + first_key
         self._checked = 0.0
         """When late answers were last looked for."""
         self._last_key_then = 0
@@ -160,11 +160,9 @@ class Watches:
 
     def results(self, batch: list[tuple[int, str, bytes]]) -> list[tuple[int, str, bytes]]:
         """Raft answers.  Returns the answers to other queries of the gateway."""
-        if not self._reader.query_key and not self._searches:
-            return batch
         last = 0
         for key, code, result in batch:
-            if key >= _KEYS_FROM:
+            if key >= WATCH_KEYS_FROM:
                 last = key
             if key == self._reader.query_key:
                 self._reader.query_key = 0
@@ -172,7 +170,7 @@ class Watches:
             elif key in self._searches:
                 self._on_searched(self._searches.pop(key), code, result)
         self._repeat_lost(last)
-        return [answer for answer in batch if answer[0] < _KEYS_FROM]
+        return [answer for answer in batch if answer[0] < WATCH_KEYS_FROM]
 
     def applied(self, index: int) -> None:
         """Raft has applied entries up to this index."""

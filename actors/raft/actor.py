@@ -677,7 +677,8 @@ class RaftActor(Actor):
         if applier.has_due:
             applier.read_on()
         if applier.answers:
-            self._gateway.tell(Results(applier.take_answers(), applier.applied, self._age_ms()))
+            age_ms = self._age_ms() if applier.needs_age else AGE_UNKNOWN_MS
+            self._gateway.tell(Results(applier.take_answers(), applier.applied, age_ms))
         if applier.has_due and not self._is_turn_for_reads_due:
             # By a timer: a message to oneself would overtake what sockets have brought meanwhile.
             self._is_turn_for_reads_due = True

@@ -78,6 +78,8 @@ class Applier:
         """How many turns there were since something was written."""
         self.has_due = False
         """Whether queries wait for the next turn."""
+        self.needs_age = False
+        """Whether one of the answers comes with the age of the state. Those of writes and attested reads do not."""
         self._read_bytes = 0
         """Of this turn's answers to queries."""
         self.next_end_ms = None if self._timed is None else self._timed.next_end_ms
@@ -197,7 +199,7 @@ class Applier:
     def take_answers(self) -> list[Answer]:
         """The answers since the last call. To be called once, at the end of a turn."""
         answers, self.answers = self.answers, []
-        self._read_bytes = 0
+        self._read_bytes, self.needs_age = 0, False
         return answers
 
     def _use(self, machine: StateMachine) -> None:
@@ -217,6 +219,7 @@ class Applier:
             # A list may have looked at many keys for a short answer.
             self._read_bytes += max(len(answer), LIST_BYTES if asks_much(body) else 0)
             self.answers.append((key, "ok", answer))
+            self.needs_age |= not word
 
     def _is_large(self, query: bytes) -> bool:
         return self._weighing is not None and self._weighing.answer_bytes(query) >= LARGE_BYTES

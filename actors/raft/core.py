@@ -272,7 +272,7 @@ class RaftCore:
                     leader.committed(commit)
             if self.handover.attempt is not None:
                 self.handover.flush()
-            if leader.is_replication_due or self.sender.outgoing:
+            if self.sender.outgoing or (leader.is_replication_due and leader.has_peer_behind_log):
                 self.sender.flush()
             if leader.is_replication_due:
                 leader.flush()

@@ -235,6 +235,11 @@ class Leader:
             self.is_replication_due = True
 
     @property
+    def has_peer_behind_log(self) -> bool:
+        """Whether a peer needs entries that only the snapshot still holds."""
+        return min(self._state.engine.next_index.values(), default=inf) <= self._state.journal.anchor_index
+
+    @property
     def _has_unsaved_change(self) -> bool:
         return self._state.configurations.latest_index > self._state.journal.durable_index
 

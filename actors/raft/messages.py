@@ -195,7 +195,7 @@ class Results(Struct, frozen=True, array_like=True):
     code: ``ok``, or ``not_leader``, ``no_leader``, ``overloaded``, ``too_large``: certainly not applied; or
     ``outcome_unknown``; or, of a read, ``diverged``, and the result says how (actors/raft/state.py).
     applied: the index the answers reflect. age_ms: how long ago that was all there was, as far as this server knows
-    (actors/raft/state.py); AGE_UNKNOWN_MS if it never knew.
+    (actors/raft/state.py); AGE_UNKNOWN_MS if it never knew, or if no answer needs it.
     """
 
     batch: list[tuple[int, str, bytes]]

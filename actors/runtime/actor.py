@@ -403,7 +403,8 @@ class Context:
 
     def excuse(self) -> None:
         """The handler at work logs itself if it takes long: the runtime need not say so, too."""
-        self._life.system.handler_watch.excuse()
+        watch = self._life.system.handler_watch
+        watch.excused = watch.current
 
     def watch(self, actor: str) -> None:
         """Get a `Died` for each incarnation of an actor of this server that ends, and one at once if none is alive."""

@@ -40,7 +40,8 @@ class HandlerWatch:
         self._clock = clock
         self._period_s = period_s
         self._reported: Running | None = None
-        self._excused: Running | None = None
+        self.excused: Running | None = None
+        """A handler that logs itself how long it takes."""
         self._watched_thread = threading.get_ident()
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
@@ -56,10 +57,6 @@ class HandlerWatch:
         if self._thread is not None:
             self._thread.join()
 
-    def excuse(self) -> None:
-        """The handler at work logs itself how long it takes."""
-        self._excused = self.current
-
     def look(self) -> None:
         """Log the handler at work with its stack, once, if it has run for too long."""
         running = self.current
@@ -67,7 +64,7 @@ class HandlerWatch:
             return
         actor, kind, began = running
         elapsed_s = self._clock() - began
-        if elapsed_s < (HANGS_S if running is self._excused else self.slow_s):
+        if elapsed_s < (HANGS_S if running is self.excused else self.slow_s):
             return
         frame = sys._current_frames().get(self._watched_thread)
         self._reported = running
@@ -76,7 +73,7 @@ class HandlerWatch:
 
     def finished(self, running: Running) -> None:
         """Log a handler that took longer than `slow_s`, unless it does so itself."""
-        if running is self._excused:
+        if running is self.excused:
             return
         actor, kind, began = running
         log.warning("%s took %.0f ms to handle %s", actor, (self._clock() - began) * 1000, kind)

@@ -141,7 +141,7 @@ def test_a_handler_that_reports_itself_is_reported_only_if_it_hangs(caplog: pyte
     now = [0.0]
     watch = HandlerWatch(lambda: now[0], slow_s=0.1, period_s=0.1)
     watch.current = running = ("disk@1", "write", 0.0)
-    watch.excuse()
+    watch.excused = watch.current
     now[0] = HANGS_S / 2
     watch.look()
     watch.finished(running)

@@ -22,7 +22,7 @@ from actors.identity import Identity
 from actors.raft.applier import Applier, Query
 from actors.raft.configuration import Configuration, Server
 from actors.raft.core import RaftCore
-from actors.raft.disk import RETRY_S, Disk
+from actors.raft.journal import RETRY_S, Disk
 from actors.raft.messages import (
     Append,
     AppendReply,

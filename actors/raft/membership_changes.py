@@ -18,12 +18,12 @@ The reconciler says which change is wanted; here is whether it may be made now. 
 from msgspec.structs import replace
 
 from actors.raft.configuration import ChangeRefusedError, Configuration, Server
+from actors.raft.election import Transfer
 from actors.raft.entries import encode_configuration
 from actors.raft.journal import FRESH_ANCHOR_INDEX
 from actors.raft.leader import Leader
 from actors.raft.messages import Configure
 from actors.raft.state import RaftState
-from actors.raft.transfer import Transfer
 from transport.logs import logger
 
 _log = logger("quorate.raft")

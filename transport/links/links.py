@@ -1,6 +1,6 @@
 """All network traffic of one server, with other servers and with clients, on its one address.
 
-Data flows from DEALER to ROUTER only: a server sends on links of its own (dialer.py, link.py) and receives at one
+Data flows from DEALER to ROUTER only: a server sends on links of its own (dialer.py) and receives at one
 entrance (entrance.py, listener.py). Two lanes to a server keep gossip, votes and heartbeats ahead of entries and
 snapshots. Everything runs on the event loop given to `open`, and nothing here ever waits.
 """

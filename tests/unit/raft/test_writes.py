@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.raft.disk import Disk
+from actors.raft.journal import Disk
 from storage.raft_messages import RaftWrite, RaftWritten, SnapshotSave
 
 

@@ -12,7 +12,7 @@ from tests.unit.transport.links.network import PATIENCE_S, RawPeer, Server, head
 from transport import keys
 from transport.client.protocol import GATEWAY, REQUEST
 from transport.limits import LinkLimits
-from transport.links.link import WHO_KIND, Link
+from transport.links.dialer import WHO_KIND, Link
 from transport.links.listener import Listener
 from transport.wire import pack
 

@@ -35,6 +35,8 @@ $(RUN):
 
 $(READY): pyproject.toml hatch_build.py | $(RUN)
 	@echo "installing Quorate and the tools to develop it into $(VENV) (once) ..."
+	@# Release 0.1.0 was called quorate, and owns the same command.
+	@$(RUN) -m pip uninstall -qq --yes quorate
 	@$(INSTALL) --editable '.[dev]'
 	@$(RUN) -c 'from bench.needs import compile_modules; compile_modules()'
 	@touch $@

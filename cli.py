@@ -29,7 +29,7 @@ def main() -> None:
         if find_spec(package) is not None:
             raise
         is_installed = __name__.startswith("quorate.")
-        advice = "install quorate again" if is_installed else "run 'make setup', then '. .venv/bin/activate'"
+        advice = "install quorate-ha again" if is_installed else "run 'make setup', then '. .venv/bin/activate'"
         sys.exit(f"error: the package {package} is not installed for {sys.executable}: {advice}")
 
 

@@ -1,4 +1,4 @@
-"""The build hook that turns the checkout's top-level packages into one package, quorate.
+"""The build's hooks: one finds the project's address, one turns the checkout's top-level packages into one, quorate.
 
 In the checkout `actors`, `transport`, `storage`, `commands` and `cli.py` are plain top-level modules, so that
 `python cli.py`, pytest, mypy and editors work without an install. A wheel that put those names into site-packages
@@ -10,15 +10,49 @@ name means inside the module, so `import NAME` of one of them stops the build.
 from __future__ import annotations
 
 import ast
+import os
 import shutil
+import subprocess
 import tempfile
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 PACKAGE = "quorate"
 MOVED = ("actors", "cli", "commands", "storage", "transport")
+
+
+def project_urls(root: Path) -> dict[str, str]:
+    """The links of the package: to $PROJECT_URL, or to the checkout's origin. Only an https address gives any."""
+    given = os.environ.get("PROJECT_URL")
+    url = urlsplit(_origin(root) if given is None else given)
+    if url.scheme != "https" or not url.hostname:
+        if given:
+            raise ValueError("PROJECT_URL is no https address: give the repository's page, or leave it empty")
+        return {}
+    # The user, the password and the query may hold a token.
+    page = f"https://{url.netloc.rpartition('@')[2]}{url.path.rstrip('/').removesuffix('.git')}"
+    return {"Homepage": page, "Source": page}
+
+
+def _origin(root: Path) -> str:
+    # Without a .git here, git would answer for another project that holds a copy of this one.
+    if not (root / ".git").exists() or not shutil.which("git"):
+        return ""
+    ask = ["git", "config", "--local", "remote.origin.url"]
+    return subprocess.run(ask, cwd=root, capture_output=True, text=True, check=False).stdout.strip()
+
+
+class CustomMetadataHook(MetadataHookInterface):
+    """Fills in what pyproject.toml leaves open."""
+
+    def update(self, metadata: dict[str, Any]) -> None:
+        """Add the links, unless a source archive has brought its own."""
+        if not metadata.get("urls"):
+            metadata["urls"] = project_urls(Path(self.root))
 
 
 class UnmovableImportError(Exception):

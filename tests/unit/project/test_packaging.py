@@ -20,18 +20,19 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from hatch_build import MOVED, UnmovableImportError, rewrite
+from hatch_build import MOVED, UnmovableImportError, project_urls, rewrite
+from quorate import __version__
 from tests.ports import free_ports
 from tests.unit.project import running
 from tests.unit.project.sources import ROOT
 
 BUILD_TIMEOUT_S = 150
+AWAY = {key: value for key, value in os.environ.items() if not key.startswith(("PYTHON", "QUORATE_"))}
 
 
 def run(*command: str | Path, cwd: Path) -> str:
     """What a command prints away from the checkout."""
-    environment = {key: value for key, value in os.environ.items() if not key.startswith(("PYTHON", "QUORATE_"))}
-    return running.run(*command, cwd=cwd, env=environment, timeout_s=BUILD_TIMEOUT_S)
+    return running.run(*command, cwd=cwd, env=AWAY, timeout_s=BUILD_TIMEOUT_S)
 
 
 def build(checkout: Path, target: str, folder: Path) -> Path:
@@ -70,7 +71,7 @@ def contents(wheel: Path) -> dict[str, bytes]:
 
 def test_the_wheel_holds_quorate_and_nothing_else(wheel: Path) -> None:
     """A top-level `storage` in site-packages would overwrite another package's, and be overwritten by it."""
-    assert {name.split("/")[0].split("-")[0] for name in contents(wheel)} == {"quorate"}
+    assert {name.split("/")[0] for name in contents(wheel)} == {"quorate", f"quorate_ha-{__version__}.dist-info"}
     assert {"quorate/py.typed", "quorate/cli.py", "quorate/actors/config.py"} <= contents(wheel).keys()
     page = {f"quorate/{path.relative_to(ROOT)}" for path in (ROOT / "actors/gateway/http/page").iterdir()}
     assert page <= contents(wheel).keys()
@@ -81,11 +82,38 @@ def test_a_source_archive_gives_the_same_wheel(wheel: Path, tmp_path: Path) -> N
     archive = build(ROOT, "sdist", tmp_path / "sdist")
     # By tar: Python 3.11.2, Debian's, knows none of the filters that later ones ask for.
     running.run("tar", "-xf", archive, cwd=tmp_path, env=os.environ)
-    (checkout,) = tmp_path.glob("quorate-*")
+    (checkout,) = tmp_path.glob("quorate_ha-*")
 
     again = build(checkout, "wheel", tmp_path / "wheel")
 
     assert contents(again) == contents(wheel)
+
+
+@pytest.mark.parametrize(
+    ("origin", "page"),
+    [
+        ("https://example.org/team/quorate.git", "https://example.org/team/quorate"),
+        ("https://me:secret@example.org:8443/quorate/?token=secret", "https://example.org:8443/quorate"),
+        ("git@example.org:team/quorate.git", None),
+        ("/home/me/quorate", None),
+    ],
+)
+def test_the_links_lead_to_the_origin(origin, page, tmp_path, monkeypatch) -> None:
+    """A package names no secret, no folder of its builder and no project that merely holds a copy of it."""
+    monkeypatch.delenv("PROJECT_URL", raising=False)
+    run("git", "init", cwd=tmp_path)
+    run("git", "remote", "add", "origin", origin, cwd=tmp_path)
+    (tmp_path / "copy").mkdir()
+
+    assert project_urls(tmp_path).get("Source") == page
+    assert project_urls(tmp_path / "copy") == {}
+
+
+def test_a_given_link_that_is_none_stops_the_build(monkeypatch) -> None:
+    """Otherwise a release would lack its links unnoticed."""
+    monkeypatch.setenv("PROJECT_URL", "example.org/quorate")
+    with pytest.raises(ValueError, match="PROJECT_URL is no https address"):
+        project_urls(ROOT)
 
 
 def test_the_checkouts_names_do_not_leak(installed: Path, tmp_path: Path) -> None:
@@ -112,7 +140,9 @@ def test_the_installed_command_runs_a_server(installed: Path, tmp_path: Path) ->
     quorate = installed.parent / "quorate"
     address = f"127.0.0.1:{free_ports(1)}"
     start: list[str | Path] = [quorate, "start", "--bind", address, "--http", "off", "--data-dir", tmp_path / "data"]
-    with subprocess.Popen(start, cwd=tmp_path, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as server:
+    with subprocess.Popen(
+        start, cwd=tmp_path, env=AWAY, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as server:
         try:
             assert server.stdout is not None
             banner = next((line for line in server.stdout if address in line), None)

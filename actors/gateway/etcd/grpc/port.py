@@ -9,7 +9,7 @@ from typing import Final, cast
 from actors.gateway.http.actor import IDLE_S
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-NO_EXTRA: Final = "this server answers JSON only: for gRPC run pip install 'quorate[grpc]' there, and start it again"
+NO_EXTRA: Final = "this server answers JSON only: for gRPC run pip install '.[grpc]' in its checkout, and restart it"
 
 _HEADERS, _SETTINGS = 1, 4
 _HEAD_BYTES: Final = 9

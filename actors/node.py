@@ -275,6 +275,13 @@ class Node:
         """Make `wait` return 0."""
         self._end(EXIT_OK)
 
+    async def reload(self) -> None:
+        """Read tokens and certificates again, now.  A file with a mistake is logged, and changes nothing."""
+        for files in (self.tokens, self.tls):
+            if files is not None:
+                files.reload()
+                await files.look()
+
     # --- requests of the same program ---
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
@@ -320,6 +327,11 @@ class Node:
         """This server's role, its leader and the members.  It needs no quorum.  Raises ClientError."""
         report = await self._requests.send("status", {}, None)
         return msgspec.convert({**report, "members": await self.members()}, Status)
+
+    async def health(self) -> dict[str, Any]:
+        """What `GET /health` answers: `healthy`, `ready` and the `checks`.  Raises ClientError."""
+        report: dict[str, Any] = await self._requests.send("health", {}, None)
+        return report
 
     async def watch_status(self) -> AsyncIterator[Status]:
         """The status, now and whenever it has changed, until this node stops.  Raises ClientError.

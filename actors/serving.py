@@ -9,6 +9,7 @@ import resource
 import signal
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing
 from itertools import chain
 from logging import INFO
 from shlex import quote
@@ -20,6 +21,7 @@ from actors.gateway.log_tap import json_line
 from actors.identity import Identity
 from actors.node import Node
 from actors.program import PROGRAM
+from actors.systemd import Systemd
 from transport.address import PORT_MAX, Address, format_address, parse_address
 from transport.errors import QuorateError
 from transport.links.port import why_not_free
@@ -133,9 +135,10 @@ def second_port(config: NodeConfig, members: Collection[int] = (), is_free: Call
 # --- the process ---
 
 
-async def run(config: NodeConfig) -> int:
+async def run(config: NodeConfig, reload_settings: Callable[[], None] = lambda: None) -> int:
     """Run one server until it is stopped (SIGINT, SIGTERM, SIGHUP), has left, or gives up; returns the exit code.
 
+    SIGUSR1 reloads.  So does SIGHUP under systemd, where no terminal can end.
     Raises QuorateError when it cannot start.
     """
     _raise_open_files()
@@ -144,16 +147,41 @@ async def run(config: NodeConfig) -> int:
     for number in _stop_signals():
         # Before the start, since other servers know of this one before its start has ended.
         loop.add_signal_handler(number, node.request_stop)
-    await node.start()
+    with closing(Systemd()) as systemd:
+        reload = asyncio.Event()
+        for number in (signal.SIGUSR1, signal.SIGHUP) if systemd.address else (signal.SIGUSR1,):
+            loop.add_signal_handler(number, reload.set)
+        await node.start()
+        chores = systemd.feed_watchdog(), systemd.report(node.health), _reload(reload, reload_settings, node, systemd)
+        tasks = [loop.create_task(chore) for chore in chores]
+        try:
+            return await _serve(node)
+        finally:
+            for task in tasks:
+                task.cancel()
+            systemd.notify("STOPPING=1", "STATUS=")
+            await node.stop()
+
+
+async def _serve(node: Node) -> int:
     # The objects that exist now will stay: the garbage collector need not search them.
     gc.collect()
     gc.freeze()
-    try:
-        text = banner(node.config, node.identity, node.remembered, node.newer_key)
-        _print(_as_json_log(text) if config.log_format == "json" else text)
-        return await node.wait()
-    finally:
-        await node.stop()
+    text = banner(node.config, node.identity, node.remembered, node.newer_key)
+    _print(_as_json_log(text) if node.config.log_format == "json" else text)
+    return await node.wait()
+
+
+async def _reload(asked: asyncio.Event, reload_settings: Callable[[], None], node: Node, systemd: Systemd) -> None:
+    while await asked.wait():
+        asked.clear()
+        with systemd.reloading():
+            try:
+                reload_settings()
+                await node.reload()
+            except Exception:
+                # Otherwise this task would end unseen, and systemd would wait for it.
+                _log.exception("the reload failed")
 
 
 def _stop_signals() -> list[signal.Signals]:

@@ -27,6 +27,8 @@ from transport.text import escaped_lines, toml_of
 
 LEVELS: Final = tuple(NUMBERS)
 FORMATS: Final = ("text", "json")
+ARGUMENTS: Final = "quorate.arguments"
+"""The name under which a click context has its command line, which a reload reads again."""
 
 _log = logger("quorate.start")
 
@@ -63,11 +65,13 @@ class LoggedCommand(click.Command):
         """Read the command line."""
         given = list(args)
         try:
-            return super().make_context(info_name, args, parent, **extra)
+            context = super().make_context(info_name, args, parent, **extra)
         except (QuorateError, click.UsageError) as error:
             if str(self._log_format(given)).strip().lower() != "json":
                 raise
             raise _logged(error) from None
+        context.meta[ARGUMENTS] = given
+        return context
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the command."""

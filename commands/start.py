@@ -10,11 +10,13 @@ from typing import Any, Final
 import click
 
 from actors.config import BOOTSTRAP_EXPECT_MAX, DEFAULT_PORT, PROFILES, ConfigError, NodeConfig
+from actors.gateway.log_tap import NUMBERS, ROOT, level_override
 from commands.environment import Setting, environment, unknown_variables
-from commands.logs import FORMATS, LEVELS, LoggedCommand, configure_logs
+from commands.logs import ARGUMENTS, FORMATS, LEVELS, LoggedCommand, configure_logs
 from commands.option_types import FILE, FOLDER, NON_EMPTY, TAGS, TEXT, Choice, Seconds, Text, joined, non_empty
 from commands.options import CLIENT_OPTIONS, Command, config_option
 from commands.traces import configure_traces
+from transport.errors import QuorateError
 from transport.logs import logger
 from transport.paths import is_quoted
 
@@ -188,15 +190,16 @@ def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Com
 @_option("--log-format", type=Choice(FORMATS), show_default=True, help="json: one object per line.")
 @_option("--fault-hooks", is_flag=True, hidden=True)
 @config_option()
-def start(tags: tuple[dict[str, str], ...], **options: Any) -> None:
+def start(**options: Any) -> None:
     """Run a server until it is stopped.
 
     With an empty data directory it joins the cluster of --peer, or starts a new cluster if there is no --peer.  Later
     it returns to its cluster, so the same command line is right for every start.
+
+    SIGTERM, SIGINT and SIGHUP stop it in order.  SIGUSR1 reloads tokens, certificates and the log level of --config;
+    under systemd SIGHUP does that too, and does not stop it.
     """
-    given = {name: value for name, value in options.items() if value is not None}
-    config = NodeConfig(tags=joined(tags), **given)
-    config.check()
+    config = _config(**options)
     doubts = _doubts_about_variables(config)
     configure_logs(config.log_level, config.log_format)
     for line in doubts:
@@ -204,7 +207,32 @@ def start(tags: tuple[dict[str, str], ...], **options: Any) -> None:
     configure_traces()
     from actors.serving import run
 
-    click.get_current_context().exit(asyncio.run(run(config)))
+    context = click.get_current_context()
+    context.exit(asyncio.run(run(config, lambda: _reload_settings(context))))
+
+
+def _reload_settings(started: click.Context) -> None:
+    """Read the configuration file again: take its log level, and name the changes that need a restart."""
+    now = click.Context(start)
+    try:
+        start.parse_args(now, list(started.meta[ARGUMENTS]))
+        config = _config(**now.params)
+    except (QuorateError, click.UsageError) as error:
+        why = error.format_message() if isinstance(error, click.UsageError) else str(error)
+        _log.error("the settings from before stay in force: %s", why)
+        return
+    level_override(ROOT).set_own(NUMBERS[config.log_level])
+    _log.info("reloaded the settings: the log level is %s", config.log_level)
+    changed = {name for name, value in now.params.items() if value != started.params[name]} - {"log_level"}
+    if changed:
+        names = [option.opts[0] for option in start.params if option.name in changed]
+        _log.warning("restart this server to change %s", ", ".join(names))
+
+
+def _config(tags: tuple[dict[str, str], ...], **options: Any) -> NodeConfig:
+    config = NodeConfig(tags=joined(tags), **{name: value for name, value in options.items() if value is not None})
+    config.check()
+    return config
 
 
 def _doubts_about_variables(config: NodeConfig) -> list[str]:

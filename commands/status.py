@@ -24,12 +24,13 @@ def status(remote: Remote) -> None:
 
 
 @click.command()
+@click.option("--ready", is_flag=True, help="Also fail until the server has joined and caught up, as /ready does.")
 @remote_command()
-def health(remote: Remote) -> None:
+def health(remote: Remote, ready: bool) -> None:
     """Check a server and its cluster.  The exit code is 5 if a check fails."""
     report = remote.ask("health")
     remote.show(report, health_view)
-    if not report["healthy"]:
+    if not report["ready" if ready else "healthy"]:
         failed = ", ".join(check["name"] for check in report["checks"] if not check["ok"])
         raise UnhealthyError(f"{report['node']} is unhealthy: {failed}")
 

@@ -76,6 +76,14 @@ class LevelOverride(logging.Handler):
         self._wanted.pop(who, None)
         self._set()
 
+    def set_own(self, level: int) -> None:
+        """Change the level that the logger has for its other handlers."""
+        self._own_level = level
+        self._logger.setLevel(level)
+        if self._before is not None:
+            self._before = (level, self._before[1])
+        self._set()
+
     def emit(self, record: logging.LogRecord) -> None:
         """Pass on the records that the logger would have made itself."""
         parent = self._logger.parent

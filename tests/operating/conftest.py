@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.operating.hosts import hosts
 from tests.support.fixtures import cluster, old, pytest_runtest_makereport, shared
 
-__all__ = ["cluster", "old", "pytest_runtest_makereport", "shared"]
+__all__ = ["cluster", "hosts", "old", "pytest_runtest_makereport", "shared"]

@@ -92,6 +92,10 @@ class Tokens:
         """Read them from a file.  Raises TokenFileError."""
         return cls(read_grants(path), path)
 
+    def reload(self) -> None:
+        """Make the next look read the file, changed or not."""
+        self._read, self._seen = None, state_of(self._path)
+
     async def look(self) -> None:
         """Read the file again if it has changed, but not since the last look: it could be half written."""
         before, self._seen = self._seen, state_of(self._path)

@@ -1,0 +1,91 @@
+"""The advice of docs/operating.md on ports and addresses, on three hosts with firewalls (Debian: nftables)."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.command import PROGRAM
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.operating
+
+KEY = ("--key", "cluster.key")
+
+
+@pytest.fixture
+def three(hosts):
+    """Hosts with a cluster key."""
+    made = [hosts.add(f"h{number}") for number in (1, 2, 3)]
+    assert made[0].cli("keys", "generate", "cluster.key").code == 0
+    return made
+
+
+def at(host):
+    """The address of a host's server."""
+    return f"{host.address}:7946"
+
+
+def start(host, peers, *options):
+    """Start a server."""
+    named = [f"--peer={peer}" for peer in peers]
+    return host.spawn(*PROGRAM, "start", "--bind", at(host), "--data-dir", host.name, *KEY, *named, *options)
+
+
+def ask(host, *command):
+    """Run a command on a host, for its own server."""
+    return host.cli(*command, "--address", at(host), *KEY)
+
+
+def firewall(host, incoming=7946, outgoing=7946):
+    """Drop everything but new connections to one TCP port in each direction, and their answers."""
+    chain = "{{ type filter hook {} priority 0; policy drop; {} lo accept; ct state established accept; {}; }}"
+    host.sh(f"""nft 'flush ruleset; table inet wall {{
+        chain incoming {chain.format("input", "iif", f"tcp dport {incoming} accept")}
+        chain outgoing {chain.format("output", "oif", f"tcp dport {outgoing} accept")}
+    }}'""")
+
+
+def all_write(three):
+    """Wait until a write succeeds at each server."""
+    for host in three:
+        wait_until(f"{host.name} writes", lambda host=host: ask(host, "kv", "put", host.name, "v").code == 0)
+
+
+def test_one_tcp_port_is_enough_and_is_needed_in_both_directions(three):
+    """A server with one direction closed stays outside, and `status` says which."""
+    first, deaf, mute = three
+    firewall(first)
+    firewall(deaf, incoming=22)
+    firewall(mute, outgoing=22)
+    start(first, [])
+    all_write([first])
+    for host in (deaf, mute):
+        start(host, [at(first)])
+
+    wait_until("the way back is named", lambda: f"can it reach this server at {at(deaf)}" in ask(deaf, "status").out)
+    wait_until("the way there is named", lambda: "no answer within" in ask(mute, "status").out)
+    assert [ask(host, "health").code for host in three] == [0, 5, 5]
+
+    firewall(deaf)
+    firewall(mute)
+    all_write(three)
+
+
+def test_join_brings_servers_together_that_have_all_moved(hosts, three):
+    """Their peers, and all addresses that they remember, lead nowhere."""
+    old = [at(host) for host in three]
+    servers = [start(host, old, "--bootstrap-expect=3") for host in three]
+    all_write(three)
+    for server in servers:
+        server.kill()
+        server.wait()
+    for host in three:
+        hosts.move(host)
+        start(host, old, "--bootstrap-expect=3")
+    wait_until("all run without a leader", lambda: all(ask(host, "health").code == 5 for host in three))
+
+    assert ask(three[0], "join", at(three[1]), at(three[2]), "--timeout=60").code == 0
+
+    wait_until("old data is read", lambda: ask(three[2], "kv", "get", "h1").out.strip() == "v")
+    all_write(three)
+    wait_until("Raft has the new addresses", lambda: not any(one in ask(three[0], "raft", "peers").out for one in old))

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import NoneType
 from typing import Any, cast
 
-from attrs import Factory, field, fields, frozen
+from attrs import Factory, evolve, field, fields, frozen
 from attrs.converters import optional
 
 from actors.events.handlers import HANDLERS_MAX, Handler, parse_handler
@@ -147,6 +147,10 @@ class NodeConfig:
     replay: whether a server that joins gets the latest user events, too.
     event_handlers: commands that are run on events, each FILTER=COMMAND.
     app: the state machine as MODULE:CLASS, the same on all servers; "" for the key-value store, or the Node's own.
+    quota: the store takes no puts from so many bytes on.  0 is off, as for the next two.
+    rate_limit: reads and writes a second for each client.
+    compact_after: history that is so many seconds old is compacted.
+    snapshot_count: entries of the log after which a snapshot is due; 0 for the default.
     fault_hooks: cut links and crash actors on request, for local clusters and tests.
     """
 
@@ -181,6 +185,10 @@ class NodeConfig:
     tls_cert: Path | None = field(default=None, converter=optional(_path))
     tls_key: Path | None = field(default=None, converter=optional(_path))
     tls_client_ca: Path | None = field(default=None, converter=optional(_path))
+    quota: int = 0
+    rate_limit: int = 0
+    compact_after: float = 0.0
+    snapshot_count: int = 0
 
     @property
     def advertised(self) -> str:
@@ -202,7 +210,8 @@ class NodeConfig:
     @property
     def raft_timing(self) -> RaftTiming:
         """Raft's timing for this server's profile."""
-        return RAFT_TIMING[self.timing_profile]
+        timing = RAFT_TIMING[self.timing_profile]
+        return evolve(timing, snapshot_entries=self.snapshot_count) if self.snapshot_count else timing
 
     @property
     def http_address(self) -> str | None:
@@ -258,6 +267,7 @@ class NodeConfig:
         if len(self.handlers) > HANDLERS_MAX:
             yield f"{len(self.handlers)} event handlers are given: at most {HANDLERS_MAX} are allowed"
         yield from self._faults_of_voters()
+        yield from self._faults_of_limits()
         if not self.dead_server_timeout >= 0:
             yield f"--dead-server-timeout must be 0 (never) or more, not {self.dead_server_timeout:g}"
 
@@ -353,6 +363,12 @@ class NodeConfig:
                 f"--bootstrap-expect {expect} needs a --peer for each of the other {expect - 1} servers, not for "
                 f"{len(others)}: they start one cluster only when all of them have answered each other"
             )
+
+    def _faults_of_limits(self) -> Iterator[str]:
+        for name in ("quota", "rate_limit", "compact_after", "snapshot_count"):
+            value = getattr(self, name)
+            if value != 0 and not 1 <= value < 1 << 63:
+                yield f"--{name.replace('_', '-')} must be 0, or from 1 to 2**63 - 1"
 
     def _faults_of_voters(self) -> Iterator[str]:
         if self.max_voters < 1:

@@ -102,6 +102,8 @@ class Node:
         self._started_at = boot_time()
         self._machine = machine or (load_app(config.app) if config.app else None)
         self._app = app_name(self._machine) if self._machine else STORE
+        if (config.quota or config.compact_after) and self._app != STORE:
+            raise ConfigError(f"--quota and --compact-after are for the key-value store, not for {self._app}")
         if config.etcd and self._app != STORE:
             raise ConfigError(
                 f"etcd's API needs the key-value store, and this server runs {self._app}: leave --etcd out"

@@ -73,7 +73,7 @@ def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] =
 def _shared_options(config: NodeConfig) -> Iterator[str]:
     """Options that have to be the same on all servers of a cluster, where they are not the default."""
     defaults = NodeConfig(data_dir=config.data_dir)
-    for name in ("app", "profile", "max_voters", "min_voters", "dead_server_timeout"):
+    for name in ("app", "profile", "max_voters", "min_voters", "dead_server_timeout", "quota", "compact_after"):
         value = getattr(config, name)
         if value != getattr(defaults, name):
             yield f" --{name.replace('_', '-')} {quote(str(value))}"

@@ -1,7 +1,7 @@
 """The supervision tree of one server, and what each actor is made with.
 
     root  persistence → links → gossip → raft → reconciler → keys
-    edge  events, console, gateway
+    edge  events, console, gateway, compactor
     web   http, etcd
 
 `root` is *rest for one*: each actor may depend on those before it, so a crash restarts it and all after it.  `edge` and
@@ -14,6 +14,7 @@ The actors that join a cluster are imported with this module.  The others are im
 from __future__ import annotations
 
 from functools import partial
+from time import monotonic
 from typing import TYPE_CHECKING
 
 from attrs import define, evolve
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from types import ModuleType
 
+    from actors.gateway.rate_limit import RateLimit
     from actors.gateway.server_interface import Server
     from actors.gossip.actor import Process
     from actors.keyring.keyring import Keyring
@@ -84,6 +86,8 @@ class Wiring:
     process: Process
     on_escalate: Callable[[str], None]
     links: LinksActor | None = None
+    rate: RateLimit | None = None
+    """One for all ports."""
 
     def root(self, *, found_cluster: bool) -> Supervisor:
         """The actors that a server cannot do without."""
@@ -99,9 +103,17 @@ class Wiring:
 
     def edge(self) -> Supervisor:
         """The actors that serve clients and people."""
+        if self.server.config.rate_limit:
+            from actors.gateway.rate_limit import RateLimit
+
+            self.rate = RateLimit(self.server.config.rate_limit, monotonic)
         children = [ChildSpec("events", self._events), ChildSpec("gateway", self._gateway)]
         if self.server.config.monitor_port:
             children.insert(1, ChildSpec("console", self._console))
+        if self.server.config.compact_after:
+            from actors.gateway.compactor import Compactor
+
+            children.append(ChildSpec("compactor", partial(Compactor, age_s=self.server.config.compact_after)))
         return self._supervisor("edge", Strategy.ONE_FOR_ONE, children)
 
     def web(self) -> Supervisor:
@@ -178,7 +190,7 @@ class Wiring:
     def _gateway(self, context: Context) -> Actor:
         from actors.gateway.actor import Gateway
 
-        return Gateway(context, server=self.server, keyring=self.keyring)
+        return Gateway(context, server=self.server, keyring=self.keyring, rate=self.rate)
 
     def _http(self, context: Context, *, address: str) -> Actor:
         from actors.gateway.http.actor import HttpActor
@@ -189,9 +201,10 @@ class Wiring:
             tokens=self.server.tokens,
             names=self.server.config.http_hosts,
             tls=self.server.tls,
+            rate=self.rate,
         )
 
     def _etcd(self, context: Context) -> Actor:
         from actors.gateway.etcd.actor import EtcdActor
 
-        return EtcdActor(context, self.server)
+        return EtcdActor(context, self.server, self.rate)

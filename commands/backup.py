@@ -1,249 +1,153 @@
-"""The commands `backup` and `restore`: write all keys to a file, and back into a store.
+"""The command `backup`: write all keys to a file, once or again and again.
 
-A backup has the keys as they were at one revision, that of its first page, whatever is written meanwhile.  It has no
-leases, sessions, members or cluster keys, and restored keys get new revisions.  The format of the file is in
-storage/backup_file.py.
+backup_source.py reads the keys.  The format of the file is in storage/backup_file.py.
 """
 
 from __future__ import annotations
 
-import asyncio
+import fcntl
+import os
+import signal
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from shutil import copyfileobj
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final
 
 import click
 
-from commands.option_types import INPUT_PATH, OUTPUT_PATH, STDIO
+from commands.backup_source import Source
+from commands.option_types import STDIO, OutputPath, Seconds
 from commands.options import Remote, remote_command
-from commands.printing import is_terminal, overwrite, say
+from commands.printing import say
 from commands.whole_file import whole_file
-from quorate.errors import Compacted, Conflict
-from quorate.version import __version__
-from storage.backup_file import BackupError, BackupReader, BackupWriter, Head, Pair
-from storage.kv_protocol import TXN_OPS_MAX, Compare, Put
-from transport.limits import COMMAND_BYTES_MAX
-from transport.text import counted
+from storage.backup_file import BackupError, BackupReader, BackupWriter
+from storage.sqlite_file import sync
+from transport.client.errors import ClientError
+from transport.errors import QuorateError
+from transport.text import amount, counted
 
-if TYPE_CHECKING:
-    from quorate.client import Client
-
-BATCH_BYTES_MAX: Final = COMMAND_BYTES_MAX // 4
-"""Of the keys and values of a batch.  A larger one is a batch by itself."""
-
-PROGRESS_LINES_S: Final = 10.0
-
-
-class Progress:
-    """The progress on stderr, every half second on a terminal, else every ten seconds."""
-
-    def __init__(self, verb: str) -> None:
-        self._verb = verb
-        self._period_s = 0.5 if is_terminal(err=True) else PROGRESS_LINES_S
-        self._began = self._shown = time.monotonic()
-
-    def show(self, keys: int, size: int) -> None:
-        """Show how much is done, unless it was shown just before."""
-        now = time.monotonic()
-        if now >= self._shown + self._period_s:
-            self._shown = now
-            rate = size / max(now - self._began, 1e-3)
-            overwrite(f"{self._verb}: {counted(keys, 'key')}, {_amount(size)}, {_amount(rate)}/s")
-
-    def end(self) -> None:
-        """End the line on a terminal."""
-        if self._shown > self._began and is_terminal(err=True):
-            say(err=True)
+RETRY_S: Final = 30.0
+_DRAFT: Final = ".quorate-backup"
+_ANY_TIME: Final = f"{'[0-9]' * 8}T{'[0-9]' * 6}Z"
 
 
 @click.command()
-@click.argument("file", type=OUTPUT_PATH)
-@remote_command()
-def backup(remote: Remote, file: str) -> None:
-    """Write all keys and their values to FILE (- for stdout).
-
-    They are as they were at one revision.  An existing FILE is replaced, but only once the backup is complete.
-    """
-    _show(remote, file, asyncio.run(_backup(remote, file)), "backed up")
-
-
-@click.command()
-@click.argument("file", type=INPUT_PATH)
+@click.argument("file", type=OutputPath(allow_dash=True), metavar="FILE|DIR")
 @click.option(
-    "--force",
-    is_flag=True,
-    help="Restore into a store that has keys.  Those in FILE are overwritten, and the others stay.",
+    "--every",
+    type=Seconds(1, 366 * 86_400),
+    help="Write a backup into DIR so often, such as 1h, until stopped.  A restart keeps the schedule, and a failed "
+    f"backup is tried again within {RETRY_S:g} s.",
+)
+@click.option(
+    "--keep",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="After a good backup into DIR, remove all but the N newest of this cluster.  [default: keep all]",
 )
 @remote_command()
-def restore(remote: Remote, file: str, force: bool) -> None:
-    """Write the keys of a backup FILE into an empty store.
+def backup(remote: Remote, file: str, every: float | None, keep: int | None) -> None:
+    """Write all keys and their values to FILE (- for stdout).
 
-    FILE can be - for stdin.  It is checked before the first key is written.  If the command is interrupted, run it
-    again with --force.
+    They are as they were at one revision.  The file gets its name once it is on disk, and was read back and checked.
+    With --every or --keep it is DIR/quorate-TIME-CLUSTER.backup, with the time in UTC.
     """
-    _show(remote, file, asyncio.run(_restore(remote, file, force=force)), "restored")
-
-
-# --- backup -----------------------------------------------------------------------------------------------------------
-
-
-async def _backup(remote: Remote, name: str) -> dict[str, Any]:
-    async with remote.cluster_client() as client:
-        cluster_id = str((await client.call("status"))["cluster_id"])
-        page = await client.kv.list()
-        revision = page.revision
-        progress = Progress("backed up")
-        try:
-            with whole_file(name) as file:
-                writer = BackupWriter(file, Head(revision, cluster_id, time.time(), __version__))
-                while True:
-                    writer.add([(found.key, found.value) for found in page.items])
-                    progress.show(writer.keys, writer.bytes)
-                    if not page.next:
-                        break
-                    page = await _page(client, page.next, revision)
-                writer.end()
-        finally:
-            progress.end()
-    return {"keys": writer.keys, "bytes": writer.bytes, "revision": revision, "cluster_id": cluster_id}
-
-
-async def _page(client: Client, start: str, revision: int) -> Any:
+    if (every or keep) and (file == STDIO or os.path.isfile(file)):
+        raise click.UsageError(f"--every and --keep need a folder, and {file} is none")
+    if not (every or keep) and file != STDIO and os.path.isdir(file):
+        raise click.UsageError(f"{file} is a directory: name a file, or give --keep or --every")
+    source = Source(remote)
+    # An exception removes the unfinished file on its way out.
+    before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(0 if every else 128 + number))
     try:
-        return await client.kv.list(start=start, revision=revision)
-    except Compacted:
-        raise BackupError(
-            f"revision {revision} is so many changes ago that the servers have dropped it: "
-            "back up again when less is written, or over a faster network"
-        ) from None
-
-
-# --- restore ----------------------------------------------------------------------------------------------------------
-
-
-async def _restore(remote: Remote, name: str, *, force: bool) -> dict[str, Any]:
-    shown = _shown(name)
-    with _read(name) as file:
-        try:
-            checked = BackupReader(file, shown)
-            for _ in checked.pairs():
-                pass
-            file.seek(0)
-            async with remote.cluster_client() as client:
-                if not force and (await client.kv.list(limit=1)).items:
-                    raise BackupError("the store has keys: restore into an empty one, or overwrite them with --force")
-                await _write(client, BackupReader(file, shown), force=force)
-        except OSError as error:
-            raise BackupError(f"cannot read {shown}: {error.strerror or error}") from None
-    head = checked.head
-    return {"keys": checked.keys, "bytes": checked.bytes, "revision": head.revision, "cluster_id": head.cluster_id}
-
-
-async def _write(client: Client, backup: BackupReader, *, force: bool) -> None:
-    progress = Progress("restored")
-    on_way: set[asyncio.Task[None]] = set()
-    try:
-        for batch in _batches(backup):
-            # So many keep the log busy, and are at most 8 MiB.
-            if len(on_way) >= 8:
-                done, on_way = await asyncio.wait(on_way, return_when=asyncio.FIRST_COMPLETED)
-                await asyncio.gather(*done)
-            on_way.add(asyncio.create_task(_put(client, batch, force=force)))
-            progress.show(backup.keys, backup.bytes)
-        await asyncio.gather(*on_way)
+        if every:
+            _repeat(remote, source, Path(file), every, keep)
+        else:
+            made = _add(source, Path(file), keep) if keep else report_of(file, _write(source, file))
+            # The backup itself may be on stdout.
+            remote.show(made, _line, err=file == STDIO)
     finally:
-        progress.end()
-        for task in on_way:
-            task.cancel()
+        signal.signal(signal.SIGTERM, before)
 
 
-async def _put(client: Client, batch: list[Pair], *, force: bool) -> None:
-    """Write one batch; without `force`, only if none of its keys exists."""
-    if force:
-        await client.kv.put_many(dict(batch))
-        return
-    if len(batch) == 1:
-        # Not as a transaction: beside the largest value there is no room for a comparison.
-        key, value = batch[0]
-        try:
-            await client.kv.put(key, value, revision=0)
-            return
-        except Conflict:
-            is_done = False
-    else:
-        absent = [Compare(key, "revision", "==", 0) for key, _ in batch]
-        is_done = (await client.kv.txn(absent, [Put(key, value) for key, value in batch])).succeeded
-    if not is_done:
-        raise BackupError(
-            f"another client writes to this store: a key from {batch[0][0]!r} to {batch[-1][0]!r} exists already. "
-            "The keys restored so far stay; --force overwrites them"
-        )
+def _write(source: Source, name: str) -> BackupWriter:
+    with whole_file(name) as file:
+        written = source.write(file, is_pipe=name == STDIO)
+        if name != STDIO:
+            file.flush()
+            os.fsync(file.fileno())
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, not the cache
+            file.seek(0)
+            BackupReader(file, f"what was written to {name}").check()
+    if not source.knows_leases:
+        say("the servers did not say which keys have a lease: a restore makes such keys permanent", err=True)
+    return written
 
 
-def _batches(backup: BackupReader) -> Iterator[list[Pair]]:
-    """The keys in batches, each for one command."""
-    batch: list[Pair] = []
-    size = 0
-    for pairs in backup.pairs():
-        for key, value in pairs:
-            # The command has each key twice: in its comparison and in its put.
-            cost = 2 * len(key.encode()) + len(value)
-            if batch and (len(batch) >= TXN_OPS_MAX or size + cost > BATCH_BYTES_MAX):
-                yield batch
-                batch, size = [], 0
-            batch.append((key, value))
-            size += cost
-    if batch:
-        yield batch
+def _add(source: Source, folder: Path, keep: int | None) -> dict[str, Any]:
+    """Add a backup to a folder, then remove the oldest."""
+    with _locked(folder):
+        for unfinished in folder.glob(f".{_DRAFT}.*.part"):
+            unfinished.unlink()
+        written = _write(source, str(folder / _DRAFT))
+        cluster_id, when = written.head.cluster_id, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(written.head.made_at))
+        path = (folder / _DRAFT).replace(folder / _name(when, cluster_id))
+        sync(folder)
+        # Only this cluster's: a new, empty cluster at the old address must not push out the backups that it needs.
+        others = sorted(set(folder.glob(_name(_ANY_TIME, cluster_id))) - {path}, reverse=True)
+        for old in others[keep - 1 :] if keep else ():
+            old.unlink()
+    return report_of(str(path), written)
 
 
-@contextmanager
-def _read(name: str) -> Iterator[BinaryIO]:
-    """The file, open for reading it twice.  A pipe is copied to a temporary file first."""
-    if name == STDIO and sys.stdin is None:
-        raise BackupError("cannot read the backup: stdin is closed")
-    with ExitStack() as opened:
-        try:
-            file = sys.stdin.buffer if name == STDIO else opened.enter_context(open(name, "rb"))
-            if not file.seekable() or name == STDIO:
-                file = opened.enter_context(_copied(file))
-        except OSError as error:
-            raise BackupError(f"cannot read {_shown(name)}: {error.strerror or error}") from None
-        yield file
+def _repeat(remote: Remote, source: Source, folder: Path, every_s: float, keep: int | None) -> None:
+    newest = 0.0
+    with _locked(folder), suppress(ClientError):
+        made = folder.glob(_name(_ANY_TIME, source.cluster_id()))
+        newest = max((path.stat().st_mtime for path in made), default=0.0)
+    age_s = time.time() - newest
+    if 0 <= age_s < every_s:
+        say(f"the newest backup is {age_s:.0f} s old: the next follows in {every_s - age_s:.0f} s", err=True)
+        time.sleep(every_s - age_s)
+    while True:
+        due = time.monotonic() + every_s
+        with suppress(OSError):  # the output may go to the disk that is full
+            try:
+                remote.show_row(_add(source, folder, keep), _line)
+            except QuorateError as error:
+                due = min(due, time.monotonic() + RETRY_S)
+                say(f"error: {error}; the backup is tried again", err=True)
+        time.sleep(max(0.0, due - time.monotonic()))
 
 
 @contextmanager
-def _copied(pipe: BinaryIO) -> Iterator[BinaryIO]:
-    with tempfile.TemporaryFile() as copy:
-        try:
-            copyfileobj(pipe, copy, 1 << 20)
-            copy.seek(0)
-        except OSError as error:
-            where = tempfile.gettempdir()
-            raise BackupError(f"cannot copy the backup to {where}: {error.strerror or error}") from None
-        yield copy
+def _locked(folder: Path) -> Iterator[None]:
+    """Make the folder, and wait until no other backup is written to it."""
+    try:
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with (folder / f"{_DRAFT}.lock").open("ab") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+    except OSError as error:
+        raise BackupError(f"cannot keep backups in {folder}: {error.strerror or error}") from None
 
 
-# --- both -------------------------------------------------------------------------------------------------------------
+def _name(when: str, cluster_id: str) -> str:
+    return f"quorate-{when}-{cluster_id[:8]}.backup"
 
 
-def _show(remote: Remote, file: str, report: dict[str, Any], verb: str) -> None:
-    line = f"{verb} {counted(report['keys'], 'key')}, {_amount(report['bytes'])}, of revision {report['revision']}"
-    # The backup itself may be on stdout.
-    remote.show({"file": file, **report}, lambda _: line, err=file == STDIO)
+def report_of(file: str, content: BackupReader | BackupWriter) -> dict[str, Any]:
+    """What `backup` and `restore` print as JSON."""
+    sizes = {"keys": content.keys, "bytes": content.bytes}
+    return {"file": file, **sizes, "revision": content.head.revision, "cluster_id": content.head.cluster_id}
 
 
-def _shown(name: str) -> str:
-    return "stdin" if name == STDIO else name
+def summary(report: dict[str, Any]) -> str:
+    """The same for people."""
+    return f"{counted(report['keys'], 'key')}, {amount(report['bytes'])}, of revision {report['revision']}"
 
 
-def _amount(size: float) -> str:
-    for unit in ("bytes", "KiB", "MiB"):
-        if size < 1024:
-            return f"{size:.0f} {unit}" if unit == "bytes" else f"{size:.1f} {unit}"
-        size /= 1024
-    return f"{size:.1f} GiB"
+def _line(report: dict[str, Any]) -> str:
+    return f"backed up {summary(report)}" + ("" if report["file"] == STDIO else f", to {report['file']} (verified)")

@@ -16,6 +16,7 @@ from commands.groups import Group
 from commands.option_types import OPEN_INPUT, STDIO, TEXT, Choice, Text
 from commands.options import Remote, remote_command
 from commands.printing import is_terminal, say, say_lines
+from quorate.errors import StoreFull
 from storage import kv_protocol as store
 from storage.kv_json import TransactionError, answer_report, fault_of, pair_report, parse_txn, update_report
 from transport.client.protocol import LINEARIZABLE, STALE
@@ -204,6 +205,28 @@ async def _watch(remote: Remote, prefix: str, *, exact: bool, after: int | None)
             remote.show_row(_for_format(remote, update_report(update.revision, update.changes)), _update_view)
 
 
+@kv.command()
+@click.argument("revision", type=click.IntRange(1, store.NUMBER_MAX), required=False)
+@remote_command()
+def compact(remote: Remote, revision: int | None) -> None:
+    """Drop the history before REVISION, or all of it, on every server.
+
+    Keys stay as they are.  Earlier revisions cannot be read any more, and watches that are far behind end.
+    """
+    from actors.gateway.etcd_store import result_of
+    from storage.etcd_protocol import COMPACTED, CompactionRequest, EtcdError
+
+    with remote.client() as client:
+        revision = revision or answer_of(client.read(store.list_keys(limit=1)), store.Page).revision
+        try:
+            result_of(client.propose(store.encode(CompactionRequest(revision))))
+        except EtcdError as error:
+            if (error.code, error.message) != COMPACTED:
+                why = error.message.removeprefix("etcdserver: mvcc: ").removeprefix("quorate: ")
+                raise QuorateError(f"cannot compact at revision {revision}: {why}") from None
+    remote.show({"revision": revision}, lambda _: f"the history before revision {revision} is compacted")
+
+
 # --- requests and answers ---------------------------------------------------------------------------------------------
 
 
@@ -214,6 +237,8 @@ def answer_of(result: bytes, kind: type[T]) -> T:
     except ValueError:
         decoded = None
     if isinstance(decoded, store.Failed):
+        if decoded.is_over_quota:
+            raise StoreFull(store.STORE_FULL)
         raise QuorateError(decoded.message)
     if not isinstance(decoded, kind):
         raise QuorateError("the servers run another state machine than the key-value store: `info` names it")

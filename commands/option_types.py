@@ -7,7 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from math import isnan
+from math import ceil, isnan
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -145,6 +145,19 @@ class Seconds(click.FloatRange):
         if isnan(seconds):  # it passes every comparison with a limit
             self.fail(f"{value!r} is not a number of seconds", param, ctx)
         return seconds
+
+
+class Size(StringParamType):
+    """A number of bytes, or with a unit.  kB, MB, GB and TB count in thousands; KiB, Ki and K and so on in 1024s."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """The bytes, or the usage error."""
+        found = re.fullmatch(r"(\d{1,19}(?:\.\d+)?)\s*(?:([kmgt])(i?b?)|b|bytes)?", str(value).strip().lower())
+        if found is None:
+            self.fail(f"{shortened(str(value))} is not a size: write bytes, or a unit as in 500MB or 2GiB", param, ctx)
+        return ceil(float(found[1]) * (1000 if found[3] == "b" else 1024) ** " kmgt".index(found[2] or " "))
 
 
 class NonEmptyPath(PathType):

@@ -21,7 +21,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from commands.environment import environment, unknown_variables
-from commands.option_types import FILE, TIMEOUT, Choice, Seconds, Tags
+from commands.option_types import FILE, TIMEOUT, Choice, Seconds, Size, Tags
 from commands.printing import plain, say, say_json, say_lines
 from transport.errors import QuorateError
 from transport.text import content_of, escaped, shortened, toml_of
@@ -184,6 +184,8 @@ def _kind(parameter: click.Parameter) -> str:
         return "true or false"
     if isinstance(of, IntParamType):
         return "a whole number"
+    if isinstance(of, Size):
+        return "text or a whole number"
     if isinstance(of, Seconds):
         return "seconds, or text such as '5min'"
     return "a number" if isinstance(of, FloatParamType) else "text"

@@ -52,7 +52,7 @@ COMMANDS: Final = {
     "cluster": "cluster",
     "console": "console",
     "backup": "backup",
-    "restore": "backup",
+    "restore": "restore",
     "move": "move",
     "check": "check",
     "recover": "recover",

@@ -9,11 +9,11 @@ from typing import Any, Final
 
 import click
 
-from actors.config import BOOTSTRAP_EXPECT_MAX, DEFAULT_PORT, PROFILES, ConfigError, NodeConfig
+from actors.config import BOOTSTRAP_EXPECT_MAX, DEFAULT_PORT, PROFILES, ConfigError, NodeConfig, RaftTiming
 from actors.gateway.log_tap import NUMBERS, ROOT, level_override
 from commands.environment import Setting, environment, unknown_variables
 from commands.logs import ARGUMENTS, FORMATS, LEVELS, LoggedCommand, configure_logs
-from commands.option_types import FILE, FOLDER, NON_EMPTY, TAGS, TEXT, Choice, Seconds, Text, joined, non_empty
+from commands.option_types import FILE, FOLDER, NON_EMPTY, TAGS, TEXT, Choice, Seconds, Size, Text, joined, non_empty
 from commands.options import CLIENT_OPTIONS, Command, config_option
 from commands.traces import configure_traces
 from transport.errors import QuorateError
@@ -163,6 +163,33 @@ def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Com
     show_default="72 hours",
     metavar="SECONDS",
     help="Remove a server from Raft when it has failed for so long; 0 for never.",
+)
+@_option(
+    "--quota",
+    type=Size(),
+    help="Refuse puts and new leases while keys and values take so much, such as 2GiB or 500MB.  Like etcd's "
+    "--quota-backend-bytes.  [default: no limit]",
+)
+@_option(
+    "--rate-limit",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Take so many reads and writes a second from each client.  Watches, renewals and revocations of leases, "
+    "probes and operators' requests are free.  [default: no limit]",
+)
+@_option(
+    "--compact-after",
+    type=Seconds(min=0),
+    metavar="SECONDS",
+    help="Compact history of this age, such as 5min.  Like etcd's --auto-compaction-retention, but history is also "
+    "limited in size.  [default: by size alone]",
+)
+@_option(
+    "--snapshot-count",
+    type=click.IntRange(min=0),
+    metavar="N",
+    help="Write a snapshot and shorten the log after N entries, or 64 MiB, once they have half the size of the last "
+    f"snapshot.  [default: {RaftTiming().snapshot_entries}]",
 )
 @_option(
     "--event-handler",

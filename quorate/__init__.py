@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from actors.node import Node
     from actors.node_status import Member, Status
     from quorate.client import Client
-    from quorate.errors import Compacted, Conflict, LeaseLost, LockBusy
+    from quorate.errors import Compacted, Conflict, LeaseLost, LockBusy, StoreFull
     from quorate.key_value import KeyValue
     from quorate.lease import Lease
     from quorate.lock import Lock
@@ -81,6 +81,7 @@ __all__ = [
     "Stale",
     "StateMachine",
     "Status",
+    "StoreFull",
     "SyncClient",
     "SyncKeyValue",
     "SyncLease",
@@ -135,7 +136,7 @@ def _home(name: str) -> ModuleType:
         from quorate import watch
 
         return watch
-    if name in ("Compacted", "Conflict", "LeaseLost", "LockBusy"):
+    if name in ("Compacted", "Conflict", "LeaseLost", "LockBusy", "StoreFull"):
         from quorate import errors
 
         return errors

@@ -27,6 +27,12 @@ class Compacted(ClientError):  # noqa: N818 - as above
         self.revision = revision
 
 
+class StoreFull(ClientError):  # noqa: N818 - as above
+    """The store has reached its quota, and takes no puts or new leases.  Nothing was changed."""
+
+    exit_code = 6
+
+
 class LockBusy(ClientError, TimeoutError):  # noqa: N818 - as above
     """Another one holds the lock, and did so for as long as this call was to wait."""
 

@@ -10,12 +10,13 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from contextlib import suppress
 from typing import Protocol, TypeVar, cast
 
-from quorate.errors import Compacted, Conflict
+from quorate.errors import Compacted, Conflict, StoreFull
 from quorate.watch import Caller, Watch
 from storage.kv_protocol import (
     LIST_BYTES_MAX,
     LIST_LIMIT_MAX,
     NUMBER_MAX,
+    STORE_FULL,
     VALUE_BYTES_MAX,
     Answered,
     Changed,
@@ -417,6 +418,8 @@ def _result(encoded: bytes, kind: type[T]) -> T:
 
 
 def _error(failed: Failed) -> ClientError:
+    if failed.is_over_quota:
+        return StoreFull(STORE_FULL)
     if failed.code == "conflict":
         return Conflict(failed.message, failed.revision)
     if failed.code == "compacted":

@@ -63,6 +63,13 @@ SECTIONS: Final = {
             "storage.kv_protocol TXN_ANSWER_BYTES_MAX",
             "refused, at [level 2](upgrades.md#levels-and-formats)",
         ),
+        Limit("backups that read one server at a time", _count, "actors.raft.backups VIEWS_MAX", "one begins anew"),
+        Limit(
+            "clients whose rate a server remembers",
+            _count,
+            "actors.gateway.rate_limit CLIENTS_MAX",
+            "the one that was quiet for longest is forgotten",
+        ),
         Limit("the file of `kv txn`", _size, "commands.kv TXN_TEXT_BYTES_MAX", "refused"),
         Limit(
             "keys in one page of a list",

@@ -29,8 +29,8 @@ CLI_HEAD: Final = """\
 <!-- made by make reference -->
 
 `python cli.py` in a checkout, `quorate` where it is installed. Exit codes: 0 done; 1 failed; 2 wrong usage; 3 no server
-reached; 4 no leader, no quorum or an unknown outcome; 5 unhealthy; 70 the server gave up; 122 another one holds the
-lock; 130 interrupted.
+reached; 4 no leader, no quorum or an unknown outcome; 5 unhealthy; 6 the store is full; 70 the server gave up; 122
+another one holds the lock; 130 interrupted.
 
 ## Options of every command for a server
 

@@ -1,12 +1,14 @@
 """The file of a backup: every key with its value, as they were at one revision.
 
-It is written and read as a stream. commands/backup.py asks a cluster for its keys, and gives them back.
+It is written and read as a stream. commands/backup.py writes it, and commands/restore.py reads it.
 
     QUORATE BACKUP 1\n                      the format and its version
     blocks, each: length, CRC-32, payload   both big-endian, 4 bytes; the payload is MessagePack
         ["head", revision, cluster id, time made (seconds since the epoch), release]
-        ["pairs", [[key, value], ...]]      any number of them, the keys in order
+        ["pairs", [[key, value], ...], {key: ttl in ms}]    any number of them, the keys in order
         ["end", keys, bytes of keys and values]
+
+The map has the keys with a lease. Earlier releases do not write it, and pass over it when they read.
 
 The CRC of a block goes on from that of the block before it, so a block cannot be missing, repeated or moved unnoticed.
 A file without its end, or with anything after it, is refused.
@@ -50,6 +52,16 @@ class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
     """Some keys with their values."""
 
     pairs: list[Pair]
+    ttls_ms: dict[str, int] = {}
+
+
+class BackupPage(msgspec.Struct, frozen=True):
+    """A server's answer with the keys for one block. next: the first key of the next page, "" after the last."""
+
+    revision: int
+    pairs: list[Pair]
+    ttls_ms: dict[str, int]
+    next: str
 
 
 class End(msgspec.Struct, tag="end", array_like=True, frozen=True):
@@ -69,6 +81,7 @@ class BackupWriter:
     """Writes one backup. What it raises is the file's OSError."""
 
     def __init__(self, file: BinaryIO, head: Head) -> None:
+        self.head = head
         self.keys = 0
         self.bytes = 0
         self._file = file
@@ -76,11 +89,11 @@ class BackupWriter:
         file.write(MAGIC)
         self._block(head)
 
-    def add(self, pairs: list[Pair]) -> None:
+    def add(self, pairs: list[Pair], ttls_ms: dict[str, int] | None = None) -> None:
         """Write some keys, in order."""
         self.keys += len(pairs)
         self.bytes += sum(len(key.encode()) + len(value) for key, value in pairs)
-        self._block(Pairs(pairs))
+        self._block(Pairs(pairs, ttls_ms or {}))
 
     def end(self) -> None:
         """Write the end. The file is not synced yet."""
@@ -112,6 +125,8 @@ class BackupReader:
         self.bytes = 0
         self._file = file
         self._name = name
+        self.ttls_ms: dict[str, int] = {}
+        """Of the leased keys among the latest pairs."""
         self._crc = 0
         magic = file.read(len(MAGIC))
         if magic != MAGIC:
@@ -128,11 +143,17 @@ class BackupReader:
                 raise self._damaged("it has two heads")
             self.keys += len(block.pairs)
             self.bytes += sum(len(key.encode()) + len(value) for key, value in block.pairs)
+            self.ttls_ms = block.ttls_ms
             yield block.pairs
         if (block.keys, block.bytes) != (self.keys, self.bytes):
             raise self._damaged(f"it has {self.keys} keys, and {block.keys} were written")
         if self._file.read(1):
             raise self._damaged("something follows its end")
+
+    def check(self) -> None:
+        """Read it to its end."""
+        for _ in self.pairs():
+            pass
 
     def _block(self) -> Block:
         length, crc = _PREFIX.unpack(self._take(_PREFIX.size))

@@ -411,6 +411,7 @@ TOO_LARGE: Final = 3, "etcdserver: request is too large"
 LEASE_NOT_FOUND: Final = 5, "etcdserver: requested lease not found"
 LEASE_EXISTS: Final = 9, "etcdserver: lease already exists"
 TTL_TOO_LARGE: Final = 11, "etcdserver: too large lease TTL"
+NO_SPACE: Final = 8, "etcdserver: mvcc: database space exceeded"
 COMPACTED: Final = 11, "etcdserver: mvcc: required revision has been compacted"
 FUTURE_REVISION: Final = 11, "etcdserver: mvcc: required revision is a future revision"
 

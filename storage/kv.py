@@ -369,7 +369,7 @@ class KeyValueStore(StateMachine):
     def _list(self, query: List | ListDown) -> KvResult:
         if query.limit < 1:
             return Failed("bad_request", f"a page of {query.limit} keys; ask for 1 to {LIST_LIMIT_MAX}")
-        fault = self._time_fault(query.revision) if query.revision else None
+        fault = self._time_fault(query.revision, has_begun=bool(query.start)) if query.revision else None
         if fault:
             return fault
         start, end = prefix_span(key_bytes(query.prefix))
@@ -412,13 +412,13 @@ class KeyValueStore(StateMachine):
         # This server may be behind the one that was asked before: then the watch goes on from where it was.
         return KeyChanges(changes, max(self._keys.revision, query.after))
 
-    def _time_fault(self, revision: int) -> Failed | None:
+    def _time_fault(self, revision: int, *, has_begun: bool = False) -> Failed | None:
         if revision > self._keys.revision:
             return Failed("bad_request", f"revision {revision} is not reached yet; the last is {self._keys.revision}")
-        return self._past_fault(revision)
+        return self._past_fault(revision, 0 if has_begun else self._keys.compacted)
 
-    def _past_fault(self, revision: int) -> Failed | None:
-        floor = self._keys.history.floor
+    def _past_fault(self, revision: int, compacted: int = 0) -> Failed | None:
+        floor = max(self._keys.history.floor, compacted)
         if revision >= floor:
             return None
         return Failed("compacted", f"what was before revision {floor} is not known any more; start again there", floor)

@@ -262,6 +262,11 @@ class Failed(msgspec.Struct, tag="failed", array_like=True, frozen=True, gc=Fals
     revision: int = 0
     """With "conflict": the key's revision, 0 when it is not there. With "compacted": the oldest known one."""
 
+    @property
+    def is_over_quota(self) -> bool:
+        """Whether it is the result of `OVER_QUOTA`."""
+        return self.code == "bad_request" and STORE_FULL in self.message
+
 
 Command: TypeAlias = Put | PutMany | Delete | Cas | PutIf | DeleteIf | Txn | Grant | Renew | Revoke
 COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
@@ -279,6 +284,11 @@ decode_query = msgspec.msgpack.Decoder(Query | etcd.Query).decode
 
 decode_result: Decode[KvResult] = decoder(KvResult)
 """The result of a command or query. Raises ValueError when the bytes are none."""
+
+STORE_FULL: Final = "the store is full: delete keys, or raise --quota; nothing was changed"
+OVER_QUOTA: Final = encode(["txn", [], [[STORE_FULL]], []])
+"""Stands in the log for a refused command (quota.py). No release knows this operation, so each refuses it and quotes
+its name. That needs no new level, and clients of earlier releases show the reason too. The text must never change."""
 
 LONG_MARK: Final = b"list"
 """What all queries have in them that may be long, and few others."""

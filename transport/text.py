@@ -172,3 +172,12 @@ def odd_character(text: str) -> str:
     if char.isascii() or char.isalnum():
         return ""
     return f"type a plain character instead of this {unicodedata.name(char, 'one').lower()} (U+{ord(char):04X})"
+
+
+def amount(size: float) -> str:
+    """A number of bytes for people."""
+    for unit in ("bytes", "KiB", "MiB"):
+        if size < 1024:
+            return f"{size:.0f} {unit}" if unit == "bytes" else f"{size:.1f} {unit}"
+        size /= 1024
+    return f"{size:.1f} GiB"

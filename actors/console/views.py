@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from transport.text import escaped
+from transport.text import amount, counted, escaped
 
 ID_CHARS = 8
 """So much of an id is shown."""
@@ -115,6 +115,8 @@ def status_view(status: Row) -> str:
             ("looking for", "; ".join(map(_seek, status.get("seeking") or ())) or "nobody"),
             *((("turned away", _turned_away(one))) for one in status.get("turned_away") or ()),
             ("log", f"commit {status['commit_index']}, applied {status['applied_index']}"),
+            *([("store", _store(status))] if "store_bytes" in status else ()),
+            *([("ALARM", status["store_full"])] if status.get("store_full") else ()),
             *([("diverged", f"YES: {status['divergence']}")] if status.get("divergence") else ()),
             ("http", f"https://{http}" if http and tls else http or "off"),
             *([("tls", tls["fault"] or f"the certificate expires at {tls['expires']}")] if tls else ()),
@@ -126,6 +128,11 @@ def status_view(status: Row) -> str:
             *([("level", status["level"])] if status.get("level") else ()),
         ]
     )
+
+
+def _store(status: Row) -> str:
+    quota = f" of {amount(status['store_quota_bytes'])}" if status["store_quota_bytes"] else ""
+    return f"{counted(status['store_keys'], 'key')}, {amount(status['store_bytes'])}{quota}"
 
 
 def _quorum(status: Row) -> str:
@@ -149,6 +156,7 @@ def health_view(health: Row) -> str:
     """The verdict, and the checks with their results."""
     head = f"{health['node']} is {'healthy' if health['healthy'] else 'UNHEALTHY'}"
     lines = [f"[{'+' if check['ok'] else '-'}]{check['name']}: {check['detail']}" for check in health["checks"]]
+    lines += [f"[!]alarm: {alarm}" for alarm in health.get("alarms", ())]
     return "\n".join([head, *lines])
 
 

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from actors.gateway.metrics import Samples
+    from actors.gateway.rate_limit import RateLimit
     from actors.gateway.server_interface import Server
 
 LONG_POLLS: Final = frozenset({"monitor", "event.watch", "query.follow"})
@@ -70,7 +71,12 @@ class Gateway(Actor):
     """One incarnation of the gateway of a server."""
 
     def __init__(
-        self, context: Context, server: Server, limits: GatewayLimits | None = None, keyring: Keyring | None = None
+        self,
+        context: Context,
+        server: Server,
+        limits: GatewayLimits | None = None,
+        keyring: Keyring | None = None,
+        rate: RateLimit | None = None,
     ) -> None:
         """keyring: the keys whose holders may give rights to clients."""
         super().__init__(context)
@@ -85,7 +91,7 @@ class Gateway(Actor):
             from actors.gateway.traced import TracedCore
 
             make_core = partial(TracedCore, server.identity.name)
-        self._core = make_core(self._limits, epoch=epoch, first_key=first_key, is_full=context.is_full)
+        self._core = make_core(self._limits, epoch=epoch, first_key=first_key, is_full=context.is_full, rate=rate)
         self._watches = Watches(self._limits, first_key)
         self._leaderless = Leaderless(context, server.identity)
         self._operations = Operations(context, server, self._core, self._leaderless, self._samples)

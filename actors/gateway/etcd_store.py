@@ -173,6 +173,8 @@ def result_of(answer: bytes) -> Any:
     if type(result) is etcd.Refusal:
         raise EtcdError(result.code, result.message, result.compact_revision)
     if type(result) is Failed:
+        if result.is_over_quota:
+            raise EtcdError(*etcd.NO_SPACE)
         # Below level 2 a store knows no such command, and says so in its own way.
         if result.message.endswith("`$[0]`"):
             raise EtcdError(*etcd.LEVEL_TOO_LOW)

@@ -118,6 +118,11 @@ DEFINITIONS: Final = (
     Metric("storage_commit_seconds", "histogram", "How long transactions took to be on the disk.", _FILE),
     Metric("storage_bytes", "gauge", "Size of a file with its write-ahead log.", _FILE),
     Metric("storage_failing", "gauge", "1 while the disk refuses writes."),
+    Metric("store_keys", "gauge", "Keys in the store."),
+    Metric("store_bytes", "gauge", "Size of the keys and values, with 8 to 33 bytes more for each."),
+    Metric("store_quota_bytes", "gauge", "This server's `--quota`; 0 without one."),
+    Metric("store_full", "gauge", "1 while the store has reached the quota."),
+    Metric("rate_limited", "counter", "Requests that `--rate-limit` turned away, wholly or in part."),
     Metric("gateway_pending", "gauge", "Commands and queries in progress."),
     Metric("gateway_requests", "counter", "Requests of clients for data."),
     Metric("gateway_forwards", "counter", "Batches that other servers' gateways sent."),
@@ -160,6 +165,8 @@ def raft_samples(raft: Json) -> Samples:
         "raft_standbys": _one(len(raft["standbys"])),
         "raft_peer_lag": _known(peers, "lag"),
         "raft_peer_heard_seconds": _known(peers, "heard_s_ago"),
+        **{name: _one(raft.get(name, 0)) for name in ("store_keys", "store_bytes", "store_quota_bytes")},
+        "store_full": _one(int(bool(raft.get("store_full")))),
         "storage_failing": _one(int(bool(raft["storage_error"]))),
     }
 
@@ -209,6 +216,7 @@ def gateway_samples(core: GatewayCore, watches: int) -> Samples:
     """From the gateway itself."""
     return {
         **{f"gateway_{name}": _one(count) for name, count in asdict(core.stats).items()},
+        "rate_limited": _one(core.rate.refused if core.rate else 0),
         "gateway_pending": _one(core.pending),
         "gateway_request_seconds": [(["read"], _durations(core.reads)), (["write"], _durations(core.writes))],
         "gateway_watches": _one(watches),

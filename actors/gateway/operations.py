@@ -44,7 +44,7 @@ from actors.gossip.messages import (
 )
 from actors.keyring.messages import KeysList, KeysStep
 from actors.leaving import LeaveError
-from actors.raft.messages import RaftStatusRequest, TakeSnapshot, TransferLeadership
+from actors.raft.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
 from actors.reconciler.messages import ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
 from storage.commit_times import PersistenceStatusRequest
@@ -183,6 +183,7 @@ class Operations:
             "raft.transfer": (TransferArguments, self._raft_transfer),
             "raft.remove": (RemoveServer, partial(self._ask, "reconciler")),
             "raft.snapshot": (TakeSnapshot, partial(self._ask, "raft")),
+            "backup": (BackupRequest, self._backup),
             "actors.list": (NoArguments, _report(server.system.actors)),
             "actors.tree": (NoArguments, _report(server.system.tree)),
             "actors.mailboxes": (NoArguments, _report(server.system.mailboxes)),
@@ -344,6 +345,12 @@ class Operations:
 
     async def _raft_transfer(self, arguments: TransferArguments, timeout_s: float) -> Any:
         return await self._ask("raft", TransferLeadership(arguments.name), timeout_s)
+
+    async def _backup(self, request: BackupRequest, timeout_s: float) -> Any:
+        page = await self._ask("raft", request, timeout_s)
+        if page is None:
+            raise OperationError(Code.NOT_FOUND, "this server has no view of the store for this backup")
+        return page
 
     async def _actors_kill(self, arguments: KillArguments, _timeout_s: float) -> Any:
         name, at, incarnation = arguments.target.rpartition("@")

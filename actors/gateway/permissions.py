@@ -40,6 +40,7 @@ from transport.text import is_utf8, shortened
 ROLES: Final[dict[str, Role]] = {
     "read": "read",
     "watch": "read",
+    "backup": "read",
     "propose": "write",
     "session.open": "write",
     "session.propose": "write",
@@ -81,7 +82,7 @@ ROLES: Final[dict[str, Role]] = {
 EVERY_KEY: Final = ""
 """The prefix of every key."""
 
-_ABOUT_EVERYTHING: Final = frozenset({"event.watch", "query.follow", "event.send", "query.send", "info"})
+_ABOUT_EVERYTHING: Final = frozenset({"event.watch", "query.follow", "event.send", "query.send", "info", "backup"})
 _RANKS: Final[tuple[Role, ...]] = ("read", "write", "operate")
 
 _decode_commands = decoder(list[bytes])

@@ -191,6 +191,8 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None) -
         "healthy": all(check["ok"] for check in healthy),
         "ready": all(check["ok"] for check in (*healthy, *ready)),
         "checks": [*healthy, *ready],
+        # No check: a balancer that took all servers out would keep away the reads and deletes too.
+        "alarms": [raft["store_full"]] if raft and raft.get("store_full") else [],
     }
 
 

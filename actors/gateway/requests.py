@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 import msgspec
 from attrs import define
 from msgspec import Struct
+from msgspec.structs import replace
 
 from actors.gateway.messages import Forward, Forwarded
 from actors.gateway.metrics import Histogram
@@ -32,6 +33,8 @@ from transport.client.protocol import (
     ATTESTED,
     LINEARIZABLE,
     NONCE_BYTES,
+    NOT_NOW,
+    OVER_RATE,
     SESSION_OPEN,
     SESSION_PROPOSE,
     STALE,
@@ -39,6 +42,7 @@ from transport.client.protocol import (
     Request,
     Response,
     SessionCommands,
+    decode_outcomes,
     encode_payload,
 )
 from transport.decoding import UNDECODABLE
@@ -46,6 +50,7 @@ from transport.limits import PAYLOAD_BYTES_MAX
 
 if TYPE_CHECKING:
     from actors.gateway.limits import GatewayLimits
+    from actors.gateway.rate_limit import RateLimit
     from actors.runtime.actor import Sender
 
 
@@ -184,6 +189,8 @@ class ClientCall:
     """Key of the first command of the present attempt; the others' count up from it."""
     outstanding = 0
     """How many of them have no answer."""
+    put_off: tuple[int, int] | None = None
+    """How many of the client's commands or queries a rate limit has left out, before and after the others."""
 
     def __init__(self, sender: Sender, request: Request, now: float, limits: GatewayLimits) -> None:
         """Raises TooLargeError, or one of UNDECODABLE for a request that makes no sense."""
@@ -191,11 +198,11 @@ class ClientCall:
         self.id = request.id
         self.began = now
         self.deadline = now + min(max(request.timeout_ms, 1) / 1000, limits.timeout_max_s)
-        self.kind, self.commands, parts, self.consistency = _PARSERS[request.op](request.payload)
-        self.count = len(parts)
+        self.kind, self.commands, self.parts, self.consistency = _PARSERS[request.op](request.payload)
+        self.count = len(self.parts)
         self.size = len(request.payload)
         if self.count > limits.commands_per_request_max or self.size > limits.command_bytes_max:
-            _check_sizes(self.kind, self.commands, parts, limits)
+            _check_sizes(self.kind, self.commands, self.parts, limits)
         self.reads = bool(self.consistency)
         self.is_long = self.reads and is_long_read(self.commands[0])
         """Whether it is a long read, which takes its turn among the others (LongReads)."""
@@ -207,6 +214,23 @@ class ClientCall:
         """By position."""
         self.failures: dict[int, str] = {}
         """Position -> code of each command whose last answer was no result."""
+
+    def keep_to(self, rate: RateLimit) -> bool:
+        """Leave out what is over the client's rate; False if that is everything."""
+        share = rate.share(self.sender.routing_id, self.parts, whole=self.kind is Kind.RAW)
+        if 0 < len(share) < self.count:
+            parts = self.parts[share.start : share.stop]
+            if self.reads:
+                envelope = wrap_queries(parts)
+            else:
+                batch = _decode_session(self.commands[0][1:])
+                envelope = SESSION + encode_payload(replace(batch, first=batch.first + share.start, commands=parts))
+            self.sent = self.commands = [envelope]
+            self.put_off, self.count = (share.start, self.count - share.stop), len(share)
+        return len(share) == self.count
+
+    def _padded(self, outcomes: bytes, before: int, after: int) -> bytes:
+        return encode_payload([NOT_NOW] * before + decode_outcomes(outcomes) + [NOT_NOW] * after)
 
     def record(self, key: int, code: str, result: bytes) -> None:
         """Note the answer to one command of the present attempt."""
@@ -253,10 +277,11 @@ class ClientCall:
         if self.kind is Kind.QUERY:
             return Response(self.id, OK, encode_payload([result, *watermark]))
         if self.kind is Kind.QUERIES:
+            result = self._padded(result, *self.put_off) if self.put_off else result
             return Response(self.id, OK, encode_payload([msgspec.Raw(result), *watermark]))
         envelope, content = result[:1], result[1:]
         if envelope == SESSION:
-            return Response(self.id, OK, content)
+            return Response(self.id, OK, self._padded(content, *self.put_off) if self.put_off else content)
         if envelope == OPEN:
             return Response(self.id, OK, encode_payload(content))
         if envelope != EXPIRED:
@@ -410,7 +435,9 @@ class GatewayCore:
         epoch: int,
         first_key: int,
         is_full: Callable[[Sender], bool] = lambda _: False,
+        rate: RateLimit | None = None,
     ) -> None:
+        self.rate = rate
         self._limits = limits
         self._is_full = is_full
         self._long_reads = LongReads(limits.long_reads_max)
@@ -458,6 +485,9 @@ class GatewayCore:
             return
         if not call.commands:
             self._effects.append(Answer(sender, call.response(self._watermark)))
+        elif self.rate and sender.routing_id and call.kind is not Kind.OPEN and not call.keep_to(self.rate):
+            # Only clients of the links: HTTP and etcd's API count their own.
+            self._effects.append(Answer(sender, Response(request.id, OVERLOADED, OVER_RATE, self.rate.why)))
         elif self._admit(call):
             self._ready.append(call)
         else:

@@ -10,4 +10,5 @@
 - configuration.py, membership_changes.py: which servers take part, and changing it
 - snapshots.py: snapshots between servers; recovery.py: when a majority is lost for good
 - state.py, messages.py, status.py: what the parts share, what servers say, what people see
+- backups.py: frozen views of the store
 """

@@ -20,6 +20,7 @@ from actors.config import NodeConfig, RaftTiming
 from actors.gossip.messages import FoundCluster, MemberChanged
 from actors.identity import Identity
 from actors.raft.applier import Applier, Query
+from actors.raft.backups import Views
 from actors.raft.configuration import Configuration, Server
 from actors.raft.core import RaftCore
 from actors.raft.journal import RETRY_S, Disk
@@ -27,6 +28,7 @@ from actors.raft.messages import (
     Append,
     AppendReply,
     AwaitChange,
+    BackupRequest,
     Configure,
     Continue,
     Follow,
@@ -61,7 +63,10 @@ from actors.raft.proposals import Proposals, Repeats
 from actors.raft.status import raft_status, raft_view
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local
 from actors.runtime.actor import Actor, AskError, Context, Ref, Sender, Timer, handles
+from storage.keyspace import Keyspace
+from storage.kv import KeyValueStore
 from storage.levels import LEVEL
+from storage.quota import Quota, without_additions
 from storage.raft_messages import (
     RaftLoad,
     RaftLoaded,
@@ -73,6 +78,7 @@ from storage.raft_messages import (
     SnapshotStage,
     SnapshotStaged,
 )
+from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine, fault_of, snapshot_of
 from transport.client.protocol import AGE_UNKNOWN_MS
 from transport.logs import logger
@@ -359,6 +365,8 @@ class RaftActor(Actor):
         self._timing = config.raft_timing
         self._found_cluster = found_cluster
         self._applier = Applier(machine())
+        self._quota = Quota(config.quota)
+        self._views = Views()
         self._restorer = SnapshotRestorer(context, machine, self._restored, self._go_on)
         self._disk = Disk(context.incarnation, context.ref("persistence").tell)
         self._gateway = context.ref("gateway")
@@ -474,6 +482,8 @@ class RaftActor(Actor):
     @handles(Propose)
     def _on_propose(self, msg: Propose, sender: Sender) -> None:
         self._is_writing = True
+        if self._quota.is_full:
+            msg = Propose([(key, without_additions(envelope)) for key, envelope in msg.batch])
         self._proposals.waiting.extend(msg.batch)
 
     @handles(Read)
@@ -557,7 +567,19 @@ class RaftActor(Actor):
 
     @handles(RaftStatusRequest)
     def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> Json:
-        return Json(raft_status(self._core, self._applier, self._disk))
+        keys = self._keyspace()
+        return Json(raft_status(self._core, self._applier, self._disk) | (self._quota.report(keys) if keys else {}))
+
+    @handles(BackupRequest)
+    def _on_backup(self, msg: BackupRequest, sender: Sender) -> Json:
+        keys = None if self._core.state.divergence.why else self._keyspace()
+        return Json(self._views.page(msg.view, msg.start, keys) if keys else None)
+
+    def _keyspace(self) -> Keyspace | None:
+        """The state of the key-value store; None for another state machine."""
+        machine = self._applier.machine
+        store = machine.inner if isinstance(machine, SessionMachine) else machine
+        return store.keyspace if isinstance(store, KeyValueStore) else None
 
     @handles(ViewRequest)
     def _on_view(self, msg: ViewRequest, sender: Sender) -> RaftView:
@@ -656,6 +678,8 @@ class RaftActor(Actor):
             if now - began >= APPLY_TURN_S:
                 break
         core.applied(self._applier.applied)
+        if self._quota.limit:
+            self._check_quota()
         if core.applied_index < core.state.engine.commit:
             self._go_on()
         self._snapshots.make_if_due()
@@ -663,7 +687,12 @@ class RaftActor(Actor):
     def _restored(self, machine: StateMachine, index: int) -> None:
         self._applier.replace(machine, index, self._core.state.configurations.at(index).level)
         self._core.state.freshness.applied(index)
+        self._check_quota()
         self._go_on()
+
+    def _check_quota(self) -> None:
+        if keys := self._keyspace():
+            self._quota.check(keys)
 
     def _go_on(self) -> None:
         self.context.me.tell(Continue())

@@ -313,6 +313,17 @@ class TakeSnapshot(Struct, frozen=True, forbid_unknown_fields=True):
     """Ask for a snapshot now; answered with ``Json`` once it is on disk."""
 
 
+@message("raft.backup")
+class BackupRequest(Struct, frozen=True, forbid_unknown_fields=True):
+    """Ask for a page of a backup (backups.py).
+
+    view: a random number for each backup. start: the ``next`` of the page before, "" to begin.
+    """
+
+    view: int
+    start: str = ""
+
+
 @message("raft.configure", urgent=True)
 class Configure(Struct, frozen=True):
     """From the reconciler: one change of the configuration, if it is still the one of ``base_index``.

@@ -35,6 +35,7 @@ CHANGES_NOTHING = frozenset(
     {
         "read",
         "watch",
+        "backup",
         "session.open",
         "status",
         "health",

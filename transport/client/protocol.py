@@ -64,6 +64,11 @@ class Code(StrEnum):
 NO_GATEWAY = "no_gateway"
 """The server has no gateway, or one that is stopping. The request was certainly not carried out: ask another server."""
 
+OVER_RATE: Final = b"\xc3"
+"""The payload of "overloaded" if this client is over its rate limit, while the server has room."""
+LEASE_UPKEEP: Final = b"\x92\xa5renew", b"\x92\xa6revoke"
+"""How the commands begin that renew and end a lease. No rate limit holds them up."""
+
 
 @message(REQUEST, retry=False)
 class Request(Struct, frozen=True, array_like=True):

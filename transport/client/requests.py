@@ -44,9 +44,11 @@ from transport.client.errors import (
 from transport.client.frames import CHANGES_NOTHING, check_command, check_size, encode_request
 from transport.client.protocol import (
     ATTESTED,
+    LEASE_UPKEEP,
     LINEARIZABLE,
     NO_GATEWAY,
     NOT_NOW,
+    OVER_RATE,
     SEQUENCES_MAX,
     SESSION_OPEN,
     SESSION_PROPOSE,
@@ -110,6 +112,9 @@ _ANSWER_MARGIN_S: Final = 0.1
 """A server gets so much less time than there is: what it says at its deadline should arrive before ours."""
 _ATTEMPT_GRACE_S: Final = 0.25
 """How long after the end of an attempt a server is taken for one that stands still."""
+
+_OVER_RATE_PAUSE_S: Final = 0.1
+"""Short, since renewals of leases wait for its end too."""
 
 _LEGS: Final = 3
 """A command travels to the leader, and from there, by one link, to two others as a rule."""
@@ -262,6 +267,10 @@ _decode_read = decoder(tuple[list[Outcome], int, int])
 _deadline, _silences = attrgetter("deadline"), attrgetter("silences")
 
 
+def _urgency(call: Call) -> tuple[bool, bool, int, float]:
+    return not call.body.startswith(LEASE_UPKEEP), call.session is None, call.sequence, call.deadline
+
+
 def _can_follow(before: Call, call: Call) -> bool:
     """Whether a call can share the request of the one before it in its queue."""
     if before.op != SESSION_COMMANDS:
@@ -368,6 +377,7 @@ class Calls:
     _last_size: int = field(default=0, init=False)
     """How many calls the latest request had."""
     _refusals: int = field(default=0, init=False)
+    _is_over_rate: bool = field(default=False, init=False)
     _paused_until: float = field(default=0.0, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -440,11 +450,21 @@ class Calls:
         """
         if now < self._paused_until:
             return
+        if self._is_over_rate:
+            self._sort_queues()
         for queue in self._all_queues:
             while queue and (calls := self._next_batch(queue)):
                 if not self.send_to(now, address, calls, leads=leads):
                     queue.extendleft(reversed(calls))
                     return
+
+    def _sort_queues(self) -> None:
+        """Few calls will get through: put those for leases first, then the oldest."""
+        self._is_over_rate = False
+        for queue in self._queues.values():
+            calls = sorted(queue, key=_urgency)
+            queue.clear()
+            queue.extend(calls)
 
     def send_to(self, now: float, address: str, calls: list[Call], *, leads: bool = False) -> bool:
         """Send calls that fit into one request to this very server; False when there is no connection to it."""
@@ -521,7 +541,10 @@ class Calls:
             return ""
         if response.code in _NOT_DONE:
             self._retry_later(now, sent.calls, lambda: error_of(response))
-            return sent.address
+            if response.payload != OVER_RATE:
+                return sent.address
+            self._is_over_rate, self._paused_until = True, now + _OVER_RATE_PAUSE_S
+            return ""
         if response.code == Code.OUTCOME_UNKNOWN and sent.calls[0].op in _REPEATED:
             # The gateway crashed over it, or lost its leader. Another one can be asked, or this one once it is back.
             is_slow = now >= sent.ends - _ATTEMPT_GRACE_S
@@ -575,7 +598,7 @@ class Calls:
             # One answer has room for so many values; the rest is asked for at once.
             self._retry(not_now)
         elif not_now:
-            too_many = "too many results of the session are not acknowledged yet"
+            too_many = "this client is over the server's --rate-limit, or too many of its results are unacknowledged"
             self._retry_later(now, not_now, lambda: Overloaded(too_many))
 
     def _deliver_late(self, now: float, sent: _Sent, payload: bytes) -> None:

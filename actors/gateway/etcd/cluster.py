@@ -23,8 +23,12 @@ if TYPE_CHECKING:
 API_VERSION: Final = "3.5.0"
 """The release of etcd whose API this is.  Clients choose paths and features by it."""
 
-_ALARMS: Final = {m.AlarmType.NOSPACE: "storage_error", m.AlarmType.CORRUPT: "divergence"}
-"""The field of `status` that raises each."""
+_ALARMS: Final = {
+    "storage_error": m.AlarmType.NOSPACE,
+    "store_full": m.AlarmType.NOSPACE,
+    "divergence": m.AlarmType.CORRUPT,
+}
+"""By the field of `status` that raises it."""
 
 
 class Cluster:
@@ -53,7 +57,7 @@ class Cluster:
                 header.revision = (await self._backend.revisions()).revision
         status = await self._backend.ask("status", {})
         size = int(sum(size for _, size in (await self._backend.ask("metrics", {})).get("storage_bytes", ())))
-        faults = [status[name] for name in _ALARMS.values() if status[name]]
+        faults = [status[name] for name in _ALARMS if status[name]]
         return m.StatusResponse(
             header,
             version=API_VERSION,
@@ -68,14 +72,14 @@ class Cluster:
         )
 
     async def alarm(self, request: m.AlarmRequest, _caller: Caller) -> m.AlarmResponse:
-        """List this server's alarms: NOSPACE for a full disk, CORRUPT for a diverged log."""
+        """List this server's alarms: NOSPACE for a full disk or store, CORRUPT for a diverged log."""
         status = await self._backend.ask("status", {})
-        raised = [kind for kind, name in _ALARMS.items() if status[name] and request.alarm in (m.AlarmType.NONE, kind)]
+        raised = {kind for name, kind in _ALARMS.items() if status[name] and request.alarm in (m.AlarmType.NONE, kind)}
         if request.action is m.AlarmAction.ACTIVATE or (request.action is m.AlarmAction.DEACTIVATE and raised):
             raise EtcdError(
                 errors.UNIMPLEMENTED, "quorate: an alarm begins and ends with its cause: see `quorate health`"
             )
-        return m.AlarmResponse(alarms=[m.AlarmMember(self._backend.member_id, kind) for kind in raised])
+        return m.AlarmResponse(alarms=[m.AlarmMember(self._backend.member_id, kind) for kind in sorted(raised)])
 
     async def defragment(self, _request: m.Empty, _caller: Caller) -> m.Reply:
         """Take a snapshot on this server, which shortens its log."""

@@ -95,6 +95,8 @@ class JsonApi:
                 response = await handler(request) if handler else self._no_route(path)
         except EtcdError as error:
             response = _error(_STATUS.get(error.code, 500), error.code, error.message)
+            if (error.code, error.message) == errors.TOO_MANY_REQUESTS:
+                response.headers["Retry-After"] = "1"
         except ApiError as error:
             code = errors.INVALID_ARGUMENT if error.status == HTTPStatus.BAD_REQUEST else errors.PERMISSION_DENIED
             response = _error(error.status, code, f"quorate: {error}")

@@ -115,7 +115,7 @@ class AlarmAction(IntEnum):
 
 
 class AlarmType(IntEnum):
-    """NOSPACE: the disk takes no writes.  CORRUPT: a leader contradicts what the server has committed."""
+    """NOSPACE: the disk or the store is full.  CORRUPT: a leader contradicts what the server has committed."""
 
     NONE = 0
     NOSPACE = 1

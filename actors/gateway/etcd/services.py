@@ -6,7 +6,7 @@ from asyncio import BaseTransport
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from actors.gateway.etcd import errors
 from actors.gateway.etcd.auth import Auth, Caller
@@ -26,12 +26,26 @@ from transport.links.port import peer_host
 if TYPE_CHECKING:
     from actors.gateway.etcd.backend import Backend
     from actors.gateway.http.tokens import Tokens
+    from actors.gateway.rate_limit import RateLimit
+
+_COUNTED: Final = (
+    "KV/",
+    "Lease/LeaseGrant",
+    "Lease/LeaseTimeToLive",
+    "Lease/LeaseLeases",
+    "Lock/Lock",
+    "Election/Campaign",
+    "Election/Proclaim",
+    "Election/Leader",
+)
+"""The methods that a rate limit counts."""
 
 
 class Services:
     """etcd's services on one server.  A call that fails raises EtcdError.  Cancel a call when its client has gone."""
 
-    def __init__(self, backend: Backend, tokens: Tokens | None) -> None:
+    def __init__(self, backend: Backend, tokens: Tokens | None, rate: RateLimit | None = None) -> None:
+        self._rate = rate
         self.backend = backend
         self.tokens = tokens
         self.unsent = Unsent(SMALL_ANSWER_BYTES)
@@ -59,6 +73,10 @@ class Services:
     ) -> Any:
         """The response to a unary call."""
         caller = self.admit(method, token, needs_leader, transport)
+        if self._rate and method.name.startswith(_COUNTED):
+            grant = caller.grant()
+            if not self._rate.take(grant.name if grant else peer_host(transport)):
+                raise EtcdError(*errors.TOO_MANY_REQUESTS)
         answering = self._handlers[method](request, caller)
         if method in CHANGES or (type(request) is AlarmRequest and request.action.value):
             answering = _audited(_change(method, caller, transport, request), answering)

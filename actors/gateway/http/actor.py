@@ -21,12 +21,13 @@ from aiohttp.typedefs import Handler
 from aiohttp.web import AppRunner, BaseRunner, Request, StreamResponse
 from msgspec import Struct
 
-from actors.gateway.http.app import make_app
+from actors.gateway.http.app import limit_rate, make_app
 from actors.gateway.http.guard import request_log
 from actors.gateway.http.port import why_not_served
 from actors.gateway.http.tokens import Tokens
 from actors.gateway.http.watch import ended_stream, is_event_source
 from actors.gateway.messages import Finish
+from actors.gateway.rate_limit import RateLimit
 from actors.runtime.actor import Actor, Context, Sender, handles
 from transport.address import parse_address
 from transport.forks import mark
@@ -173,9 +174,11 @@ class HttpActor(Actor):
         tokens: Tokens | None = None,
         names: tuple[str, ...] = (),
         tls: Certificates | None = None,
+        rate: RateLimit | None = None,
     ) -> None:
         super().__init__(context)
         self._names = names
+        self._rate = rate
         self._tokens = tokens
         self._address = parse_address(address)
         self._runner: BaseRunner | None = None
@@ -190,6 +193,8 @@ class HttpActor(Actor):
         app = make_app(self.context.ref("gateway"), self._address, self._tokens, self._names)
         app.on_response_prepare.append(self._close_if_stopping)
         app.middlewares.insert(0, self._admission.answer)
+        if self._rate:
+            app.middlewares.append(limit_rate(self._rate, self._tokens))
         return AppRunner(app, shutdown_timeout=shutdown_timeout, **options)
 
     def _make_protocol(self) -> asyncio.BaseProtocol:

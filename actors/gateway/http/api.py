@@ -328,6 +328,8 @@ def _checked(result: bytes, **more: Any) -> Any:
 
 
 def _failure(failed: store.Failed, **more: Any) -> ApiError:
+    if failed.is_over_quota:
+        return ApiError(507, "store_full", store.STORE_FULL)
     revision = {"revision": failed.revision} if failed.code in ("conflict", "compacted") else {}
     return ApiError(_KV_STATUS[failed.code], failed.code, failed.message, **revision, **more)
 

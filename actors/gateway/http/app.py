@@ -20,6 +20,7 @@ from actors.gateway.http.page_files import add_page
 from actors.gateway.http.preconditions import MATCH, NONE_MATCH
 from actors.gateway.http.tokens import Tokens
 from actors.gateway.http.watch import Unsent
+from actors.gateway.rate_limit import RateLimit
 from actors.runtime.actor import Ref
 from storage.kv_protocol import VALUE_BYTES_MAX
 from transport import tracing
@@ -31,6 +32,7 @@ _HEADERS: Final = {
     401: {"WWW-Authenticate": "Bearer"},
     408: {"Connection": "close"},
     413: {"Connection": "close"},
+    429: {"Retry-After": "1"},
     503: {"Retry-After": "1"},
 }
 
@@ -108,6 +110,21 @@ def make_app(gateway: Ref, bound: Address, tokens: Tokens | None = None, names: 
     add_page(app)
     app.on_response_prepare.append(_keep_from_caches)
     return app
+
+
+def limit_rate(rate: RateLimit, tokens: Tokens | None) -> Middleware:
+    """Answer 429 to a client that is over its rate.  It comes after the check of the token."""
+
+    @web.middleware
+    async def answer(request: web.Request, handler: Handler) -> web.StreamResponse:
+        path, is_upkeep = request.path, request.method in ("PUT", "DELETE")
+        if path.startswith(("/v1/kv", "/v1/txn")) or (path.startswith("/v1/leases") and not is_upkeep):
+            grant = tokens.grant(request.headers.get("Authorization", "")) if tokens else None
+            if not rate.take(grant.name if grant else request.remote):
+                raise ApiError(429, "rate_limited", rate.why)
+        return await handler(request)
+
+    return answer
 
 
 def _with_methods(handler: Handler) -> Handler:

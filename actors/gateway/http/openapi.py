@@ -165,6 +165,7 @@ SCHEMAS: Final[Json] = {
             "node": _STRING,
             **_all(_BOOLEAN, "healthy", "ready"),
             "checks": _list(_object({"name": _STRING, "ok": _BOOLEAN, "detail": _STRING})),
+            "alarms": _list(_STRING),
         }
     ),
     "Report": {"type": "object"},
@@ -185,9 +186,11 @@ _ERRORS: Final = {
     415: "The body is encoded; it would be stored as it is.",
     417: "`Expect` asks for something else than `100-continue`.",
     421: "The request is meant for another host.",
+    429: "This client is over `--rate-limit`: nothing was done. Try again after `Retry-After`.",
     500: "The server failed.",
     503: "Certainly not done: no leader, too much to do, or a history that the cluster has not. Try again.",
     504: "No answer in time: a write may or may not have been done.",
+    507: "The store has reached `--quota`: nothing was done.",
 }
 NO_METHOD: Final = (405, "The path has no such method; the header `Allow` names those that it has.")
 """What no operation answers, and every path does."""
@@ -313,13 +316,19 @@ PATHS: Final[Json] = {
         ),
         _AT,
         _CONSISTENCY,
-        errors=(410, 413),
+        errors=(410, 413, 429),
     ),
     "/v1/kv/{key}": {
         "parameters": [_KEY],
         "get": _tagged(
             _operation(
-                "getKey", "Get a key.", _json(_ref("Pair")), _AT, _CONSISTENCY, *_READ_IF, errors=(404, 410, 412, 413)
+                "getKey",
+                "Get a key.",
+                _json(_ref("Pair")),
+                _AT,
+                _CONSISTENCY,
+                *_READ_IF,
+                errors=(404, 410, 412, 413, 429),
             )
         ),
         "put": _operation(
@@ -328,11 +337,11 @@ PATHS: Final[Json] = {
             _json(_ref("Changed")),
             *_WRITE_IF,
             _parameter("lease", _COUNT, "Remove the key when the lease of this id ends; 0: it stays."),
-            errors=(404, 409, 412, *_BODY),
+            errors=(404, 409, 412, 429, 507, *_BODY),
             requestBody=_RAW_BODY,
         ),
         "delete": _operation(
-            "deleteKey", "Remove a key.", _json(_ref("Changed")), *_WRITE_IF, errors=(404, 409, 412, 413)
+            "deleteKey", "Remove a key.", _json(_ref("Changed")), *_WRITE_IF, errors=(404, 409, 412, 413, 429)
         ),
     },
     "/v1/txn": {
@@ -340,7 +349,7 @@ PATHS: Final[Json] = {
             "transact",
             "If every comparison holds do `then`, else `otherwise`: all of it at one revision, or nothing.",
             _json(_ref("Answered")),
-            errors=(404, *_BODY),
+            errors=(404, 429, 507, *_BODY),
             requestBody={
                 "required": True,
                 "content": {"application/json": {"schema": _ref("Transaction"), "example": _TXN_EXAMPLE}},
@@ -357,13 +366,13 @@ PATHS: Final[Json] = {
                 {"type": "number", "minimum": TTL_MIN_MS / 1000, "maximum": TTL_MAX_MS / 1000, "default": TTL_S},
                 "Seconds after which it ends, unless it is renewed.",
             ),
-            errors=(413,),
+            errors=(413, 429, 507),
         )
     },
     "/v1/leases/{lease}": {
         "parameters": [_parameter("lease", _COUNT, "Its id.", "path")],
         "get": _operation(
-            "getLease", "How long a lease still lasts.", _json(_ref("Lease")), _CONSISTENCY, errors=(404,)
+            "getLease", "How long a lease still lasts.", _json(_ref("Lease")), _CONSISTENCY, errors=(404, 429)
         ),
         "put": _operation("renewLease", "Let its time begin anew.", _json(_ref("Lease")), errors=(404,)),
         "delete": _operation(

@@ -2,38 +2,24 @@
 
 from __future__ import annotations
 
-from io import BytesIO
-from typing import Any, cast
+from types import SimpleNamespace
 
 import pytest
 
-from commands import backup
-from commands.backup import BATCH_BYTES_MAX, Progress
-from quorate.client import Client
-from quorate.errors import Compacted
-from storage.backup_file import MAGIC, BackupError, BackupReader, BackupWriter, Head, Pair
-from storage.kv_protocol import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX, Compare, Put, put_if, txn
+from commands import backup_source, restore
+from commands.backup_source import Progress
+from commands.restore import BATCH_BYTES_MAX
+from storage.backup_file import MAGIC, BackupError, Pair
+from storage.kv_protocol import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX, Compare, Failed, Put, encode, put_if, txn
 from tests.unit.cli.play import Play
 from transport.limits import COMMAND_BYTES_MAX
 
 
-class ForgetfulStore:
-    """The store of a server that knows the present alone."""
-
-    @property
-    def kv(self) -> ForgetfulStore:
-        """Itself."""
-        return self
-
-    async def list(self, **_: Any) -> None:
-        """Nothing is known any more."""
-        raise Compacted("compacted", 70_000)
-
-
-async def test_a_revision_that_is_forgotten_is_one_line() -> None:
-    """More was written meanwhile than a server remembers: no gap, no mixture, but an end."""
+def test_a_revision_that_is_forgotten_is_one_line() -> None:
+    """Without a view, more was written meanwhile than a server remembers: no gap, no mixture, but an end."""
+    forgetful = SimpleNamespace(read=lambda _: encode(Failed("compacted", "", 70_000)))
     with pytest.raises(BackupError, match="revision 7 is so many changes ago"):
-        await backup._page(cast("Client", ForgetfulStore()), "k", 7)
+        backup_source._listed(forgetful, "k", 7)
 
 
 @pytest.mark.parametrize("force", [False, True])
@@ -42,13 +28,7 @@ def test_batches_are_commands_that_the_store_takes(force: bool) -> None:
     pairs: list[Pair] = [(f"k{number:04}", b"v") for number in range(300)]
     pairs += [(f"{number:03}" + "ä" * 1_000, bytes(100_000)) for number in range(10)]
     pairs += [("z" * KEY_BYTES_MAX, bytes(VALUE_BYTES_MAX))]
-    file = BytesIO()
-    writer = BackupWriter(file, Head(1, "c", 0.0, "1"))
-    writer.add(pairs[:200])
-    writer.add(pairs[200:])
-    writer.end()
-    file.seek(0)
-    batches = list(backup._batches(BackupReader(file, "b")))
+    batches = list(restore._batches(pairs))
 
     assert [pair for batch in batches for pair in batch] == pairs
     assert max(map(len, batches)) == TXN_OPS_MAX
@@ -61,10 +41,10 @@ def test_batches_are_commands_that_the_store_takes(force: bool) -> None:
 
 def test_progress_in_a_pipe_is_lines(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     """Now and then, on stderr, without control characters."""
-    monkeypatch.setattr(backup, "PROGRESS_LINES_S", 0.0)
+    monkeypatch.setattr(backup_source, "PROGRESS_LINES_S", 0.0)
     progress = Progress("restored")
     progress.show(5, 3 << 20)
-    progress.end()
+    progress.close()
     told = capsys.readouterr()
     assert told.out == ""
     assert told.err.startswith("restored: 5 keys, 3.0 MiB, ")

@@ -14,6 +14,7 @@ import pytest
 from actors import serving
 from actors.config import NodeConfig
 from commands import start as start_module
+from commands.option_types import Size
 from commands.root import root
 from quorate.version import __version__
 from tests.unit.cli.play import Play
@@ -230,3 +231,12 @@ def test_commands_by_other_names(play: Play, words: str, meant: str) -> None:
 def test_version(play: Play) -> None:
     """As every program says it."""
     assert play.text("--version") == f"quorate {__version__}\n"
+
+
+def test_sizes() -> None:
+    """As people and other programs write them."""
+    sizes = {"2GiB": 2 << 30, "2Gi": 2 << 30, "2g": 2 << 30, "2gb": 2 * 10**9, "1.5 MB": 1_500_000, "7": 7, 7: 7}
+    assert {text: Size()(text) for text in sizes} == sizes
+    for text in ("", "-1", "2 apples", "1,5G", "inf", "9" * 400):
+        with pytest.raises(click.BadParameter, match="is not a size"):
+            Size()(text)

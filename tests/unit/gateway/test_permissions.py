@@ -39,6 +39,7 @@ def test_arguments_of_operations_keep_their_names() -> None:
 
     assert all(shape.__struct_config__.forbid_unknown_fields for shape, _ in table.values())
     assert {op: names for op, names in given.items() if names} == {
+        "backup": "view start=",
         "restore": "stage revision force",
         "members": "why=",
         "rtt": "start to=",

@@ -1,0 +1,54 @@
+"""How many reads and writes a second each client may ask of this server.
+
+A client is a token where HTTP and etcd's API ask for one, else an IP address.  At Quorate's own port it is a
+connection.  Renewals and ends of leases, watches, operators' requests and other servers are not counted.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Sequence
+from itertools import takewhile
+from typing import Final
+
+from transport.client.protocol import LEASE_UPKEEP
+
+CLIENTS_MAX: Final = 16_384
+"""Beyond these, the client that was quiet for longest is forgotten, and begins with a full bucket."""
+
+
+class RateLimit:
+    """A token bucket for each client, which holds the calls of one second."""
+
+    def __init__(self, per_s: int, now: Callable[[], float]) -> None:
+        self.why = f"this client is over the server's --rate-limit of {per_s} a second; nothing was changed"
+        self.refused = 0
+        self._per_s = per_s
+        self._now = now
+        self._buckets: OrderedDict[Hashable, tuple[float, float]] = OrderedDict()
+        """For each client, how many calls it had left, and when."""
+
+    def take(self, client: Hashable, calls: int = 1, *, whole: bool = False) -> int:
+        """How many of these calls may be made now.  whole: all or none, and the client may run into debt."""
+        now = self._now()
+        left, then = self._buckets.pop(client, (self._per_s, now))
+        left = min(self._per_s, left + (now - then) * self._per_s)
+        taken = 0 if left < 1 else calls if whole else min(calls, int(left))
+        self._buckets[client] = left - taken, now
+        if len(self._buckets) > CLIENTS_MAX:
+            self._buckets.popitem(last=False)
+        self.refused += taken < calls
+        return taken
+
+    def share(self, client: Hashable, calls: Sequence[bytes], *, whole: bool) -> range:
+        """The positions of the commands or queries of one request that are carried out now."""
+        free = [call.startswith(LEASE_UPKEEP) for call in calls]
+        counted = free.count(False)
+        taken = self.take(client, counted, whole=whole)
+        if taken == counted or (whole and any(free)):
+            return range(len(calls))
+        # The numbers in one envelope follow each other, so only one run of commands can go.
+        first = free.index(True) if any(free) else 0
+        run = len([*takewhile(bool, free[first:])])
+        start = max(0, first - taken)
+        return range(start, start + taken + run)

@@ -1,0 +1,143 @@
+"""Reading all keys of a cluster at one revision, while it is written to and while servers fail.
+
+One server keeps a frozen view for the backup (actors/raft/backups.py).  If that server fails, a file is begun anew
+at another one.  A pipe cannot be, and servers of earlier releases keep no views: then the keys are listed at the
+backup's revision, which works while the history reaches that far, and does not show leases.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from contextlib import closing
+from typing import TYPE_CHECKING, BinaryIO, Final
+
+from msgspec import convert
+from msgspec.structs import replace
+
+from commands.kv import answer_of
+from commands.options import Remote
+from commands.printing import is_terminal, overwrite, say
+from quorate.version import __version__
+from storage.backup_file import BackupError, BackupPage, BackupWriter, Head
+from storage.kv_protocol import Page, decode_result, list_keys
+from transport.address import parse_addresses
+from transport.client.errors import BadRequest, ClientError, NotFound, Refused, TurnedAway
+from transport.text import amount, counted
+
+if TYPE_CHECKING:
+    from transport.client.sync_client import SyncClient
+
+PROGRESS_LINES_S: Final = 10.0
+
+
+class Progress:
+    """The progress on stderr, every half second on a terminal, else every ten seconds."""
+
+    def __init__(self, verb: str) -> None:
+        self._verb = verb
+        self._period_s = 0.5 if is_terminal(err=True) else PROGRESS_LINES_S
+        self._began = self._shown = time.monotonic()
+
+    def show(self, keys: int, size: int) -> None:
+        """Show how much is done, unless it was shown just before."""
+        now = time.monotonic()
+        if now >= self._shown + self._period_s:
+            self._shown = now
+            rate = size / max(now - self._began, 1e-3)
+            overwrite(f"{self._verb}: {counted(keys, 'key')}, {amount(size)}, {amount(rate)}/s")
+
+    def close(self) -> None:
+        """End the line on a terminal."""
+        if self._shown > self._began and is_terminal(err=True):
+            say(err=True)
+
+
+class Source:
+    """A cluster that backups are made of.  It remembers the servers that it has heard of."""
+
+    def __init__(self, remote: Remote) -> None:
+        self.knows_leases = True
+        """Whether the latest backup says which keys have a lease."""
+        self._remote = remote
+        self._addresses = self._given = [*map(str, parse_addresses(remote.address))]
+        self._writer: BackupWriter | None = None
+        self._next = ""
+
+    def write(self, file: BinaryIO, *, is_pipe: bool = False) -> BackupWriter:
+        """Write a backup.  It fails once every server was tried, and --timeout has passed since the first failure."""
+        self._writer = None
+        failures, deadline = 0, 0.0
+        while True:
+            if failures and not is_pipe:
+                self._writer = None
+                file.seek(0)
+                file.truncate()
+            server = replace(self._remote, address=self._addresses[failures % len(self._addresses)])
+            try:
+                with server.client() as client, closing(Progress("read")) as progress:
+                    return self._copy(client, file, progress)
+            except (TurnedAway, Refused):
+                raise
+            except ClientError:
+                failures, deadline = failures + 1, deadline or time.monotonic() + self._remote.timeout_s
+                if failures >= len(self._addresses) and time.monotonic() >= deadline:
+                    raise
+            time.sleep(0.2)
+
+    def cluster_id(self) -> str:
+        """The cluster of the first server."""
+        with replace(self._remote, address=self._given[0]).client() as client:
+            return self._meet(client)
+
+    def _meet(self, client: SyncClient) -> str:
+        """Learn of the other servers from one; returns the id of their cluster."""
+        others = [row["address"] for row in client.call("members") if row["status"] != "left"]
+        self._addresses = [*dict.fromkeys(self._given + others)]
+        return str(client.call("status")["cluster_id"])
+
+    def _copy(self, client: SyncClient, file: BinaryIO, progress: Progress) -> BackupWriter:
+        cluster_id, view = self._meet(client), secrets.randbits(63)
+        if self._writer is None:
+            self.knows_leases = True
+            page = self._first_page(client, view)
+            self._writer = BackupWriter(file, Head(page.revision, cluster_id, time.time(), __version__))
+        elif cluster_id != self._writer.head.cluster_id:
+            raise NotFound("a server of another cluster has taken the address of this one's")
+        else:
+            self.knows_leases = False
+            page = _listed(client, self._next, self._writer.head.revision)
+        writer = self._writer
+        while True:
+            writer.add(page.pairs, page.ttls_ms)
+            progress.show(writer.keys, writer.bytes)
+            self._next = page.next
+            if not page.next:
+                writer.end()
+                return writer
+            page = _viewed(client, view, page.next) if self.knows_leases else _listed(client, page.next, page.revision)
+
+    def _first_page(self, client: SyncClient, view: int) -> BackupPage:
+        acknowledged = answer_of(client.read(list_keys(limit=1)), Page).revision
+        try:
+            page = _viewed(client, view, "")
+        except (BadRequest, Refused):
+            self.knows_leases = False
+            return _listed(client, "", 0)
+        if page.revision < acknowledged:
+            raise NotFound("the server is behind its cluster: back up from another one")
+        return page
+
+
+def _viewed(client: SyncClient, view: int, start: str) -> BackupPage:
+    return convert(client.call("backup", {"view": view, "start": start}), BackupPage)
+
+
+def _listed(client: SyncClient, start: str, revision: int) -> BackupPage:
+    page = decode_result(client.read(list_keys(start=start, revision=revision)))
+    if not isinstance(page, Page):
+        raise BackupError(
+            f"revision {revision} is so many changes ago that the servers have dropped it: "
+            "back up to a file, from a server of this release"
+        )
+    return BackupPage(page.revision, [(found.key, found.value) for found in page.items], {}, page.next)

@@ -1,0 +1,81 @@
+"""The quota of the key-value store: a leader refuses puts and new leases while its store is full.
+
+Servers may have different quotas, so none may decide while it applies. The leader decides before the log, and appends
+`OVER_QUOTA` in place of a refused command. The command's number in its session is then used up: if an earlier copy was
+applied, the client gets that result, and otherwise no late copy ever is. The other commands of the request go on.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from storage import etcd_protocol as etcd
+from storage import kv_protocol as kv
+from storage.envelope import RAW, SESSION
+from storage.keyspace import Keyspace
+from transport.client.protocol import decode_commands, encode_commands
+from transport.decoding import UNDECODABLE
+from transport.logs import logger
+from transport.text import amount
+
+_ADDING = kv.Put, kv.PutMany, kv.PutIf, kv.Cas, kv.Grant, etcd.PutRequest, etcd.LeaseGrantRequest, etcd.LoadRequest
+
+_log = logger("quorate.storage")
+
+
+class Quota:
+    """One server's quota in bytes, 0 for none, and its alarm."""
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self.is_full = False
+
+    def check(self, keys: Keyspace) -> None:
+        """Raise or clear the alarm after the store has changed."""
+        was_full, self.is_full = self.is_full, 0 < self.limit <= keys.size
+        if self.is_full and not was_full:
+            _log.warning("alarm: %s", self._alarm(keys))
+        elif was_full and not self.is_full:
+            _log.info("the alarm is over: the store has %s of %s", amount(keys.size), amount(self.limit))
+
+    def report(self, keys: Keyspace) -> dict[str, Any]:
+        """The fields for `status`."""
+        return {
+            "store_keys": len(keys.records),
+            "store_bytes": keys.size,
+            "store_quota_bytes": self.limit,
+            "store_full": self._alarm(keys) if self.is_full else "",
+        }
+
+    def _alarm(self, keys: Keyspace) -> str:
+        return (
+            f"the store is full, with {amount(keys.size)} of {amount(self.limit)}: puts and new leases are refused "
+            "until keys are deleted or --quota is raised"
+        )
+
+
+def without_additions(envelope: bytes) -> bytes:
+    """The envelope, with `OVER_QUOTA` in place of each command that could add to the store."""
+    kind, content = envelope[:1], envelope[1:]
+    if kind != SESSION:
+        return RAW + kv.OVER_QUOTA if kind == RAW and _adds(content) else envelope
+    try:
+        batch = decode_commands(content)
+    except ValueError:
+        return envelope
+    commands = [kv.OVER_QUOTA if _adds(command) else command for command in batch.commands]
+    return SESSION + encode_commands(replace(batch, commands=commands))
+
+
+def _adds(command: bytes) -> bool:
+    """As in etcd, a put in either branch of a transaction counts."""
+    try:
+        decoded = kv.decode_command(command)
+        if isinstance(decoded, etcd.TxnRequest):
+            return any(isinstance(part, _ADDING) for part in etcd.parts_of(decoded))
+    except (etcd.EtcdError, *UNDECODABLE):
+        return False  # the store refuses it, and says why
+    parts = decoded.then + decoded.otherwise if isinstance(decoded, kv.Txn) else [decoded]
+    return any(isinstance(part, _ADDING) for part in parts)

@@ -42,6 +42,19 @@ GROWTH = "growth.csv"
 SCALE = "scale.json"
 BLOCKING = "blocking.json"
 SIDES = "sides.json"
+BACKUPS = "backups.json"
+
+
+class Timings(msgspec.Struct, frozen=True):
+    """How long some commands took."""
+
+    conditions: str
+    seconds: dict[str, float]
+
+    def table(self) -> str:
+        """As the page shows them."""
+        rows = [f"| {what} | {took_s} s |" for what, took_s in self.seconds.items()]
+        return "\n".join([self.conditions, "", "| what | time |", "|---|---|", *rows])
 
 
 def write(folder: Path) -> None:
@@ -157,6 +170,7 @@ RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make growth": (GROWTH, lambda path: growth_table(load(path))),
     "make scale": (SCALE, lambda path: scale_table(read(path, ScaleResult))),
     "make bench-before": (SIDES, lambda path: sides_table(read(path, SidesResult))),
+    "python -m bench.backups": (BACKUPS, lambda path: read(path, Timings).table()),
     "python -m bench.blocking": (BLOCKING, lambda path: sides_table(read(path, SidesResult))),
 }
 """By the command that measures: the file that keeps its result, and how that is shown."""

@@ -526,6 +526,8 @@ class RaftActor(Actor):
         self._armed_for = inf
         self._sleeps.look()
         self._core.tick(self.context.now())
+        if self._views.open:
+            self._views.expire(self.context.now())
 
     @handles(Continue)
     def _on_continue(self, msg: Continue, sender: Sender) -> None:
@@ -573,7 +575,7 @@ class RaftActor(Actor):
     @handles(BackupRequest)
     def _on_backup(self, msg: BackupRequest, sender: Sender) -> Json:
         keys = None if self._core.state.divergence.why else self._keyspace()
-        return Json(self._views.page(msg.view, msg.start, keys) if keys else None)
+        return Json(self._views.page(self.context.now(), msg.view, msg.start, keys) if keys else None)
 
     def _keyspace(self) -> Keyspace | None:
         """The state of the key-value store; None for another state machine."""

@@ -5,7 +5,6 @@ A view shares its memory with the store (storage/sorted_map.py), and stays the s
 
 from __future__ import annotations
 
-import asyncio
 from typing import Final
 
 from storage.backup_file import BackupPage, Pair
@@ -50,24 +49,21 @@ class Views:
     """The views of the backups in progress."""
 
     def __init__(self) -> None:
-        self._views: dict[int, tuple[View, asyncio.TimerHandle]] = {}
+        self.open: dict[int, tuple[View, float]] = {}
+        """By the backup's number, with the time of its last page; the oldest first."""
 
-    def page(self, number: int, start: str, keys: Keyspace) -> BackupPage | None:
+    def page(self, now: float, number: int, start: str, keys: Keyspace) -> BackupPage | None:
         """A page of a backup, which begins with the keys as they are now; None if its view was dropped."""
-        view = self._take(number)
-        view = view if start else View(keys)
-        if view is None:
+        if start and number not in self.open:
             return None
+        view = self.open.pop(number)[0] if start else View(keys)
         page = view.page(start)
         if page.next:
-            if len(self._views) >= VIEWS_MAX:
-                self._take(next(iter(self._views)))
-            self._views[number] = view, asyncio.get_running_loop().call_later(UNREAD_S, self._take, number)
+            self.open[number] = view, now
+            self.expire(now)
         return page
 
-    def _take(self, number: int) -> View | None:
-        if number not in self._views:
-            return None
-        view, timer = self._views.pop(number)
-        timer.cancel()
-        return view
+    def expire(self, now: float) -> None:
+        """Drop the views that are too many, or were not read for long."""
+        latest = [*self.open.items()][-VIEWS_MAX:]
+        self.open = {number: (view, read_at) for number, (view, read_at) in latest if now < read_at + UNREAD_S}

@@ -8,7 +8,9 @@ from io import BytesIO
 
 import pytest
 
+from actors.raft.backups import UNREAD_S, VIEWS_MAX, Views
 from storage.backup_file import BackupError, BackupReader, BackupWriter, Head, Pair
+from storage.keyspace import Keyspace
 
 PAGES: list[list[Pair]] = [[("a", b"1"), ("ä/b", b"\xff\x00")], [("c", b"")], [("d", bytes(5_000))]]
 HEAD = Head(17, "c1", 1.5, "1.0")
@@ -85,3 +87,15 @@ def test_blocks_in_another_order_are_refused() -> None:
     for order in ([head, second, first, third, last], [head, first, third, last], [head, first, first, second, last]):
         with pytest.raises(BackupError, match="checksum"):
             read(magic + b"".join(order))
+
+
+def test_views_of_abandoned_backups_are_dropped() -> None:
+    """When more backups begin, and after a while."""
+    keys, views = Keyspace(), Views()
+    keys.put_all([b"a", b"b", b"c", b"d"], [bytes(1 << 20)] * 4)
+    for number in range(VIEWS_MAX + 1):
+        views.page(0.0, number, "", keys)
+    assert views.page(1.0, 0, "b", keys) is None
+    assert views.page(1.0, 1, "b", keys) is not None
+    views.expire(UNREAD_S)
+    assert [*views.open] == [1]

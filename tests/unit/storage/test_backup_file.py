@@ -92,7 +92,8 @@ def test_blocks_in_another_order_are_refused() -> None:
 def test_views_of_abandoned_backups_are_dropped() -> None:
     """When more backups begin, and after a while."""
     keys, views = Keyspace(), Views()
-    keys.put_all([b"a", b"b", b"c", b"d"], [bytes(1 << 20)] * 4)
+    for key in (b"a", b"b", b"c", b"d"):
+        keys.put(1, key, bytes(1 << 20))
     for number in range(VIEWS_MAX + 1):
         views.page(0.0, number, "", keys)
     assert views.page(1.0, 0, "b", keys) is None

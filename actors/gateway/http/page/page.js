@@ -81,6 +81,8 @@ function showVerdict(health, status) {
     notice("bad", "No quorum", `${why}. Writes and linearizable reads need ${needed}.`);
   } else if (!health.healthy) {
     notice("bad", "Unhealthy", sentence(failing));
+  } else if (health.alarms?.length) {
+    notice("bad", "Alarm", sentence(health.alarms.map((detail) => ({ name: "quota", detail }))));
   } else if (!health.ready) {
     notice("warn", "Not ready", sentence(failing));
   } else if (ill.length) {

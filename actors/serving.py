@@ -1,11 +1,10 @@
-"""One server as a process: its signals, its open files, its garbage collector, and the lines that it prints first."""
+"""One server as a process: its signals, its garbage collector, and the lines that it prints first."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
 import os
-import resource
 import signal
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator
@@ -13,26 +12,22 @@ from contextlib import closing
 from itertools import chain
 from logging import INFO
 from shlex import quote
-from typing import Final
 
 from actors.config import CONSOLE_PORTS, HTTP_PORT_OFFSET, NodeConfig
 from actors.exposure import unprotected
 from actors.gateway.log_tap import json_line
 from actors.identity import Identity
 from actors.node import Node
+from actors.open_files import raise_open_files
 from actors.program import PROGRAM
 from actors.systemd import Systemd
 from transport.address import PORT_MAX, Address, format_address, parse_address
-from transport.errors import QuorateError
 from transport.links.port import why_not_free
 from transport.logs import logger
 
 PORT_STEP = 10
 """Between the ports of two servers on one machine, as in `cluster up`."""
 PORTS_TRIED_MAX = 64
-FILES_MIN: Final = 256
-"""Open files: a server alone has about 40, and two for each link to another server, one for each client."""
-FILES_MAX: Final = 65_536
 
 _log = logger("quorate.node")
 
@@ -141,7 +136,7 @@ async def run(config: NodeConfig, reload_settings: Callable[[], None] = lambda: 
     SIGUSR1 reloads.  So does SIGHUP under systemd, where no terminal can end.
     Raises QuorateError when it cannot start.
     """
-    _raise_open_files()
+    raise_open_files()
     node = Node(config)
     loop = asyncio.get_running_loop()
     for number in _stop_signals():
@@ -188,18 +183,6 @@ def _stop_signals() -> list[signal.Signals]:
     """The signals that stop a server.  The end of its terminal does, too, unless it was started by `nohup`."""
     ends = [signal.SIGINT, signal.SIGTERM]
     return ends if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [*ends, signal.SIGHUP]
-
-
-def _raise_open_files() -> None:
-    """Allow this process as many open files as the system permits: clients soon use up the usual 1,024."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, FILES_MAX)
-    if wanted < FILES_MIN:
-        raise QuorateError(
-            f"this process may have {wanted} files open and a server needs {FILES_MIN}: raise its limit (ulimit -n)"
-        )
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _as_json_log(text: str) -> str:

@@ -250,7 +250,7 @@ SECTIONS: Final = {
             "characters of a server's tags, with their names", _count, "actors.gossip.member TAG_CHARS_MAX", "refused"
         ),
         Limit(
-            "open files of a server, if `ulimit -n` allows", _count, "actors.serving FILES_MAX", "no more are opened"
+            "open files of a server, if `ulimit -n` allows", _count, "actors.open_files FILES_MAX", "no more are opened"
         ),
     ),
     "Events and queries": (

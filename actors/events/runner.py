@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import frozen
 from msgspec import Struct
 
+from actors.open_files import with_first_limit
 from transport.logs import logger, told
 
 if TYPE_CHECKING:
@@ -154,7 +155,7 @@ async def _start(job: Job) -> asyncio.subprocess.Process:
     """Start the process of a job, in a session of its own, so that all it starts can be killed with it."""
     starting = asyncio.ensure_future(
         asyncio.create_subprocess_exec(
-            *job.command,
+            *with_first_limit(job.command),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import resource
 import shlex
 import signal
@@ -86,3 +87,15 @@ def test_a_log_of_json_has_nothing_else(cluster: Cluster) -> None:
     said = [json.loads(line)["message"] for line in server.log_text().splitlines()]
     assert f"address   {server.address}" in said
     assert any("in use" in line for line in said)
+
+
+@pytest.mark.parametrize("path", ["$PATH", "/nowhere"], ids=["prlimit", "sh"])
+def test_a_handler_gets_the_limits_that_the_server_was_started_with(cluster, path):
+    """A handler that does not exist is still reported as such."""
+    handlers = "query:files=/bin/sh -c 'echo $(ulimit -Sn) of $(ulimit -Hn)'", "query:lost=/nowhere/program"
+    server = cluster.add("--http", "off", *(f"--event-handler={handler}" for handler in handlers))
+    with run_by_shell(server, f'ulimit -Sn {FILES}; ulimit -Hn 1000; PATH="{path}"', ">/dev/null") as process:
+        said = wait_until("it answers", lambda: re.search(r"\d+ of 1000", server.cli("query", "files").out))
+        assert said[0] == f"{FILES} of 1000"
+        assert resource.prlimit(process.pid, resource.RLIMIT_NOFILE) == (1000, 1000)
+        wait_until("it says why", lambda: "cannot be run" in str(server.cli("query", "lost")))

@@ -1,0 +1,48 @@
+"""The limit of open files: a server raises its own, and its children get the one that it was started with.
+
+Programs that use select() fail with descriptors above 1,023, and some close every possible one as they start.
+"""
+
+from __future__ import annotations
+
+import resource
+from collections.abc import Sequence
+from typing import Final
+
+from transport.errors import QuorateError
+
+FILES_MIN: Final = 256
+"""Open files: a server alone has about 40, and two for each link to another server, one for each client."""
+FILES_MAX: Final = 65_536
+
+_first_limit: int | None = None
+"""None unless it was raised."""
+
+
+def raise_open_files() -> None:
+    """Allow this process as many open files as the system permits: clients soon use up the usual 1,024."""
+    global _first_limit  # noqa: PLW0603 - a process has one limit
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, FILES_MAX)
+    if wanted < FILES_MIN:
+        raise QuorateError(
+            f"this process may have {wanted} files open and a server needs {FILES_MIN}: raise its limit (ulimit -n)"
+        )
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        _first_limit = soft
+
+
+def with_first_limit(command: Sequence[str]) -> Sequence[str]:
+    """The command behind a program that sets the limit back, and then becomes the command.
+
+    `preexec_fn` would fork the server with all its memory, which holds up the event loop.
+    """
+    from shutil import which
+
+    if _first_limit is None or which(command[0]) is None:
+        return command
+    if prlimit := which("prlimit"):
+        return [prlimit, f"--nofile={_first_limit}:", "--", *command]
+    # The second choice, since a shell drops variables with names such as a.b.
+    return ["/bin/sh", "-c", f'ulimit -Sn {_first_limit} && exec "$@"', "sh", *command]

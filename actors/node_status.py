@@ -14,7 +14,7 @@ class Member(Struct, frozen=True):
     status: str
     """alive, suspect, failed, leaving or left."""
     role: str | None
-    """leader, follower or standby; "none" outside Raft's configuration; None while Raft does not answer."""
+    """leader, follower, standby, or voter for a dead one; "none" outside Raft; None while Raft does not answer."""
     tags: dict[str, str]
 
 

@@ -7,6 +7,7 @@ this server's clients.
 from __future__ import annotations
 
 import os
+import re
 import select
 import sys
 import termios
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 
 PERIOD_S: Final = 1.0
 COLUMNS: Final = ("NAME", "ADDRESS", "STATUS", "ROLE", "VOTER", "LAG", "RTT")
+_DISPENSABLE: Final = ("VOTER", "RTT", "ADDRESS", "LAG")
+"""The columns that a narrow terminal loses, in this order."""
 _STYLES: Final = {"alive": "green", "suspect": "yellow", "leaving": "yellow", "failed": "bold red", "left": "dim"}
 
 Json = dict[str, Any]
@@ -116,7 +119,8 @@ def rows(look: Look) -> list[tuple[str, ...]]:
 
 
 def _row(member: Json, peer: Json) -> tuple[str, ...]:
-    rtt = None if member.get("rtt_ms") is None else f"{member['rtt_ms']:g} ms"
+    is_gone = member.get("status") in ("failed", "left")
+    rtt = None if is_gone or member.get("rtt_ms") is None else f"{member['rtt_ms']:g} ms"
     shown = (member["name"], member["address"], member.get("status"), peer.get("role"), peer.get("voter"))
     return tuple(map(cell, (*shown, peer.get("lag"), rtt)))
 
@@ -157,7 +161,7 @@ def _live(follower: Follower, before: Look) -> None:
     after, trouble = before, ""
     with _single_keys(), Live(console=Console(), screen=True, auto_refresh=False) as live:
         while True:
-            live.update(_screen(before, after, trouble), refresh=True)
+            live.update(_screen(before, after, trouble, live.console.width), refresh=True)
             if _is_quit(PERIOD_S):
                 return
             try:
@@ -167,25 +171,41 @@ def _live(follower: Follower, before: Look) -> None:
                 trouble = escaped(str(error))
 
 
-def _screen(before: Look, after: Look, trouble: str) -> Group:
+def _screen(before: Look, after: Look, trouble: str, width: int) -> Group:
+    from rich.cells import cell_len
     from rich.console import Group
     from rich.table import Table
     from rich.text import Text
 
+    columns = {cells[0]: cells for cells in zip(COLUMNS, *rows(after), strict=True)}
+    for name in _DISPENSABLE:
+        if sum(max(map(cell_len, cells)) + 2 for cells in columns.values()) - 2 > width:
+            del columns[name]
     shown = Table(box=None, pad_edge=False, header_style="bold")
-    for column in COLUMNS:
-        shown.add_column(column, justify="right" if column in ("LAG", "RTT") else "left")
-    for row in rows(after):
+    for name in columns:
+        shown.add_column(name, justify="right" if name in ("LAG", "RTT") else "left", overflow="fold")
+    for row in [*zip(*columns.values(), strict=True)][1:]:
         # As Text: a name may contain rich's markup.
         shown.add_row(*(Text(cell, style=_STYLES.get(cell, "")) for cell in row))
     style = "" if after.status["quorum"] else "bold red"
     return Group(
-        Text(headline(after), style=style),
-        Text(throughput(rates(before, after), after)),
+        Text(_wrapped(headline(after), width), style=style),
+        Text(_wrapped(throughput(rates(before, after), after), width)),
         Text(trouble, style="bold red"),
         shown,
         Text("\nq quits", style="dim"),
     )
+
+
+def _wrapped(text: str, width: int) -> str:
+    """Break a line between its parts, so that no number is parted from its unit."""
+    first, *parts = re.split("(?<=[,;] )|(?<=   )", text)
+    lines = [first]
+    for part in parts:
+        if len(lines[-1] + part.rstrip()) > width:
+            lines.append("")
+        lines[-1] += part
+    return "\n".join(map(str.rstrip, lines))
 
 
 @contextmanager

@@ -144,7 +144,7 @@ def member_rows(view: MembersView, raft: Raft | None, rtts: Mapping[str, float])
     roles = {peer["id"]: peer["role"] for peer in raft["peers"]} if raft is not None else {}
     rows = []
     for member in sorted(view.members, key=lambda member: (member.name, member.id)):
-        role = None if raft is None else roles.get(member.id, "none")
+        role = None if raft is None else _role(roles.get(member.id, "none"), member.status)
         rows.append(_member_row(member, role, rtts.get(member.id), is_local=member.id == view.local))
     return rows
 
@@ -159,7 +159,13 @@ def peer_rows(raft: Raft, reasons: Mapping[str, str], members: Sequence[Member])
     statuses = {member.id: str(member.status) for member in members}
     outside = [member for member in members if member.id in reasons and member.id not in inside]
     rows = [*raft["peers"], *map(_outsider_row, outside)]
-    return [{**row, "status": statuses.get(row["id"]), "reason": reasons.get(row["id"], "")} for row in rows]
+    rows = [{**row, "status": statuses.get(row["id"]), "reason": reasons.get(row["id"], "")} for row in rows]
+    return [{**row, "role": _role(row["role"], row["status"])} for row in rows] if members else rows
+
+
+def _role(role: str, status: str | None) -> str:
+    """A server that is gone follows nobody, but it has its vote until the configuration changes."""
+    return "voter" if role == "follower" and status in (Status.FAILED, Status.LEFT, None) else role
 
 
 def why_report(view: MembersView, rows: Sequence[Json]) -> Json | None:

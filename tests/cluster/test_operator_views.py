@@ -131,3 +131,16 @@ def test_views_of_a_cluster(cluster: Cluster, tmp_path: Path) -> None:
     assert (info["agent"]["name"], info["gossip"]["members"], info["gossip"]["failed"]) == ("s0", 3, 0)
     assert info["tags"] == CHANGED
     assert "gossip:\n" in one.cli("info").out
+
+
+def test_a_dead_server_is_no_follower(cluster):
+    """Nor is it the leader, although no majority is left to elect another."""
+    cluster.form(2)
+    dead = cluster.leader()
+    (other,) = set(cluster.servers) - {dead}
+    dead.kill()
+    other.wait_member(dead, "failed")
+    other.wait_status("knows no leader", lambda said: not said["leader"])
+
+    for op in ("members", "raft.peers"):
+        assert [row["role"] for row in other.ask(op) if row["name"] == dead.name] == ["voter"]

@@ -23,7 +23,7 @@ from tests.support.server import Server
 from tests.support.waiting import wait_until
 
 WIDE: Final = (1280, 1000)
-NARROW: Final = (400, 900)
+NARROW: Final = (360, 900)
 COLOURS: Final = 200
 
 SITE: Final = "kv.example.org"

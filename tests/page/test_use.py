@@ -16,6 +16,14 @@ pytestmark = [pytest.mark.page, pytest.mark.cluster, pytest.mark.timeout(120)]
 
 HOSTILE = "<img src=x onerror='window.taken=1'><script>window.taken=1</script>"
 
+BROKEN = """
+    return [...document.querySelectorAll("td.c-role, .servers .address, .actors tbody th")].filter((element) => {
+        const range = document.createRange();
+        range.selectNodeContents(element);
+        return new Set([...range.getClientRects()].map((box) => box.top)).size > 1;
+    }).map((element) => element.innerText);
+"""
+
 CONTRASTS = """
     const canvas = document.createElement("canvas").getContext("2d", { willReadFrequently: true });
     const rgba = (colour) => {
@@ -235,7 +243,7 @@ def test_everything_can_be_read(browser: Browser, shared: Cluster, dark: bool) -
 
 
 def test_a_narrow_window(browser: Browser, shared: Cluster) -> None:
-    """At 400 px nothing sticks out to the side, and the servers, their status and their role are there."""
+    """At 360 px nothing sticks out to the side, no word is broken, and each server's status and role are there."""
     browser.open(shared.servers[0], size=NARROW)
     seen = browser.wait("everything", well)
 
@@ -243,6 +251,7 @@ def test_a_narrow_window(browser: Browser, shared: Cluster) -> None:
     assert [row[1].split("\n")[0] for row in seen["servers"]] == ["alive"] * 3
     assert sorted(row[2] for row in seen["servers"]) == ["follower", "follower", "leader"]
     assert browser.run(CLIPPED) == []
+    assert browser.run(BROKEN) == []
     browser.run("document.querySelector('#servers-table button').click()")
     browser.wait("why", lambda seen: [row for row in seen["servers"] if len(row) == 1 and "alive" in row[0]])
     assert browser.run(CLIPPED) == []

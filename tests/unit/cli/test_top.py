@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from rich.console import Console
 
 from commands import top
 from commands.top import Look, quantile_ms, rates, rows, throughput
@@ -80,3 +81,18 @@ def test_in_a_pipe_it_is_text_once(play: Play, monkeypatch: pytest.MonkeyPatch) 
     assert "two\\x1b[2J leads in term 7   quorum   commit 100, applied 99" in text
     assert text.splitlines()[-1].split() == ["lost", "c:3", "-", "follower", "no", "-", "-"]
     assert '"writes_per_s": 0.0' in play.text("top", "--format", "json")
+
+
+@pytest.mark.parametrize(("width", "kept"), [(100, 7), (60, 5), (40, 4)])
+def test_a_narrow_terminal_loses_columns_and_cuts_no_word(width, kept):
+    """Names often differ only at their end."""
+    member = MEMBERS[0] | {"name": "quorate-prod-1", "address": "192.168.10.11:7946", "rtt_ms": 23.932}
+    now = Look(1.0, STATUS, [member], PEERS[:1], requests(0, [0, 0, 0]))
+    console = Console(width=width, color_system=None)
+    with console.capture() as screen:
+        console.print(top._screen(now, now, "", width))
+
+    *_, header, row, _, _ = screen.get().splitlines()
+    assert len(header.split()) == kept
+    assert {"quorate-prod-1", "alive", "follower"} <= set(row.split())
+    assert all(part in screen.get() for part in ("0 writes/s", "0 reads/s", "2 in progress"))

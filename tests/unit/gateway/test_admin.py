@@ -355,7 +355,11 @@ async def test_a_bug_in_an_operation_does_not_end_the_gateway(monkeypatch: pytes
 def test_raft_peers_show_who_is_kept_out_and_why() -> None:
     """A member that the reconciler refuses has a row, too, with the reason."""
     newcomer = Member("3", "three", "127.0.0.1:2", "alive", {}, 1, 1)
-    rows = peer_rows({"peers": [{"id": "1", "name": "one"}]}, {"1": "voter", "3": "refused: one is there"}, [newcomer])
+    rows = peer_rows(
+        {"peers": [{"id": "1", "name": "one", "role": "leader"}]},
+        {"1": "voter", "3": "refused: one is there"},
+        [newcomer],
+    )
 
     assert [(row["name"], row["reason"]) for row in rows] == [("one", "voter"), ("three", "refused: one is there")]
     assert (rows[1]["role"], rows[1]["voter"], rows[1]["match_index"]) == ("none", False, None)

@@ -93,7 +93,7 @@ function updateServer(row, server) {
   say(lag, peer?.snapshot ? arriving(peer.snapshot) : count(peer?.lag));
   set(lag, "data-behind", peer?.lag >= LAG_SEEN ? "yes" : "no");
   say(match, count(peer?.match_index));
-  say(rtt, member?.local ? NONE : milliseconds(member?.rtt_ms));
+  say(rtt, member?.local || status === "failed" || status === "left" ? NONE : milliseconds(member?.rtt_ms));
   say(reason.children[0], peer?.reason);
   set(reason, "title", peer?.reason ? visible(peer.reason) : null);
   const button = why.children[0];

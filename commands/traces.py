@@ -67,3 +67,5 @@ def _flush(shut_down: Callable[[], object]) -> None:
     thread = Thread(target=shut_down, daemon=True)
     thread.start()
     thread.join(FLUSH_S)
+    if thread.is_alive():
+        _log.warning("the collector has not answered within %g s: the last spans are lost", FLUSH_S)

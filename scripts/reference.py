@@ -1,4 +1,4 @@
-"""`make reference`: write the reference pages in docs/.
+"""`make reference`: write the reference pages in docs/, and the dashboard.
 
 The pages about commands and configuration are made here, from the help texts in commands/.  Those about HTTP, etcd's
 API and limits are made in the files beside this one, and that about metrics in actors/gateway/metrics.py.
@@ -18,6 +18,7 @@ from commands.environment import environment
 from commands.options import CLIENT_TABLE, remote_command
 from commands.root import root
 from commands.start import start
+from scripts.dashboard import dashboard
 from scripts.etcd_reference import etcd_reference
 from scripts.http_reference import http_reference
 from scripts.limits_reference import limits_reference
@@ -206,6 +207,7 @@ def main() -> None:
     (DOCS / "reference-etcd.md").write_text(etcd_reference(), "utf-8")
     (DOCS / "limits.md").write_text(limits_reference(), "utf-8")
     (DOCS / "metrics.md").write_text(metrics_reference(), "utf-8")
+    (DOCS.parent / "deploy/monitoring/dashboard.json").write_text(dashboard(), "utf-8")
 
 
 if __name__ == "__main__":

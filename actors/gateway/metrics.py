@@ -260,32 +260,11 @@ _HEAD: Final = """# Metrics
 
 <!-- made by make reference -->
 
-`GET /metrics` of every server, in Prometheus' text format:
-
-```yaml
-scrape_configs:
-  - job_name: quorate
-    static_configs:
-      - targets: ["127.0.0.1:7947", "127.0.0.1:7957", "127.0.0.1:7967"]
-```
-
-Where HTTP asks for [tokens](access.md#tokens-for-http), the job needs `authorization: {credentials: TOKEN}`.
+`GET /metrics` of every server, in Prometheus' text format. [Monitoring](monitoring.md) has a scrape configuration,
+alerts and a dashboard.
 
 A server also shows its process: `process_cpu_seconds_total`, `process_resident_memory_bytes`, `process_open_fds`,
 `process_max_fds`, `process_virtual_memory_bytes` and `process_start_time_seconds`.
-
-## What to alert on
-
-| alert when | it means |
-|---|---|
-| `quorate_raft_quorum == 0` for 10 s | no majority: [nothing can be written](recovery.md) |
-| `quorate_gossip_members{status="failed"} > 0` | a server is down |
-| `quorate_storage_failing == 1` | [a disk takes no writes](operating.md#the-disk-is-full) |
-| `quorate_raft_diverged == 1` | [an older copy of its data was put back](recovery.md#an-older-copy-was-put-back) |
-| `quorate_raft_peer_lag` grows for minutes | a server cannot keep up |
-| `increase(quorate_raft_elections_total[5m]) > 3` | leaders change: overload, or a bad link |
-| `increase(quorate_actor_restarts_total[1h]) > 0` | a part of a server crashed: its log says why |
-| `up == 0`, or a metric above is missing | a server, or a part of it, does not answer |
 
 Counters start again at 0 when their actor restarts; `rate` and `increase` allow for it.
 

@@ -1,0 +1,191 @@
+# Alert rules for Prometheus. Each cluster is one job, with "quorate" in its name.
+groups:
+  - name: quorate
+    rules:
+      - alert: QuorateServerDown
+        expr: up{job=~".*quorate.*"} == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} does not answer Prometheus"
+          description: Start the server, or replace it. If it runs, Prometheus' page /targets has the reason.
+
+      - alert: QuorateNotScraped
+        expr: absent(up{job=~".*quorate.*"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Prometheus knows no server of Quorate
+          description: Give it a job with "quorate" in its name.
+
+      - alert: QuorateMetricsMissing
+        expr: >-
+          up{job=~".*quorate.*"} == 1 unless on (job, instance)
+          (quorate_raft_quorum and quorate_gossip_queue and on (job, instance) quorate_storage_bytes)
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: A part of {{ $labels.instance }} does not answer
+          description: Run `quorate actors list` against it, and read its log.
+
+      - alert: QuorateNoQuorum
+        expr: max by (job) (quorate_raft_quorum) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has no majority, and takes no writes"
+          description: Start the stopped voters. If they are lost for good, see docs/recovery.md.
+
+      - alert: QuorateServerCutOff
+        expr: quorate_raft_quorum == 0 and on (job) quorate_raft_quorum == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} hears no leader, though its cluster has one"
+          description: Run `quorate status` and `quorate reachability` against it.
+
+      - alert: QuorateMemberFailed
+        expr: max by (job) (quorate_gossip_members{status="failed"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has a failed member"
+          description: "`quorate members` names it. Start it, or replace it and run `quorate force-leave NAME`."
+
+      - alert: QuorateTooFewVoters
+        expr: max by (job) (quorate_raft_voters) < 3
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} would not survive the failure of a voter"
+          description: Add a server. `quorate raft peers` says why a standby has no vote.
+
+      - alert: QuorateDiverged
+        expr: quorate_raft_diverged == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has writes that its cluster has lost"
+          description: An older copy of a data directory was put back. See docs/recovery.md.
+
+      - alert: QuorateFrequentElections
+        expr: max by (job) (changes(quorate_raft_term[15m])) > 5
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} elects leaders often"
+          description: Look for an overloaded server, a slow disk or a bad link.
+
+      - alert: QuorateFollowerBehind
+        expr: max by (job, peer) (quorate_raft_peer_lag) > 1000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Server {{ $labels.peer }} does not keep up with its leader
+          description: "`quorate raft peers` names it. Check its disk and its network."
+
+      - alert: QuorateDiskFailing
+        expr: quorate_storage_failing == 1
+        labels: {severity: critical}
+        annotations:
+          summary: The disk of {{ $labels.instance }} takes no writes
+          description: Free some space. The server goes on by itself.
+
+      - alert: QuorateDiskSlow
+        expr: histogram_quantile(0.99, rate(quorate_storage_commit_seconds_bucket{file="raft.db"}[5m])) > 0.25
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The disk of {{ $labels.instance }} syncs slowly
+          description: Give it a faster disk, or one of its own.
+
+      - alert: QuorateStoreFull
+        expr: max by (job) (quorate_store_full) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has reached its quota, and refuses puts"
+          description: Delete keys, or raise --quota on every server.
+
+      - alert: QuorateStoreNearQuota
+        expr: max by (job) (quorate_store_bytes / (quorate_store_quota_bytes > 0)) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} uses over 80% of its quota"
+          description: Delete keys, or raise --quota on every server.
+
+      - alert: QuorateRequestsSlow
+        expr: histogram_quantile(0.99, rate(quorate_gateway_request_seconds_bucket[5m])) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Requests to {{ $labels.instance }} take over a second
+          description: Run `quorate top` against it.
+
+      - alert: QuorateRequestsFailing
+        expr: >-
+          rate(quorate_gateway_refused_total[5m]) + rate(quorate_gateway_unknown_outcomes_total[5m])
+          > 0.05 * rate(quorate_gateway_requests_total[5m])
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Over 5% of the requests to {{ $labels.instance }} fail
+          description: They are refused, or their outcome is unknown. The clients' errors say why.
+
+      - alert: QuorateClientsLimited
+        expr: rate(quorate_rate_limited_total[5m]) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps turning a client away"
+          description: Slow the client down, or raise --rate-limit.
+
+      - alert: QuorateOverloaded
+        expr: avg_over_time(quorate_loop_lag_seconds[5m]) > 0.25
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lacks processor time"
+          description: Give it a processor of its own, or send it less.
+
+      - alert: QuorateActorRestarted
+        expr: increase(quorate_actor_restarts_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.actor }} has restarted in {{ $labels.instance }}"
+          description: The server's log says why.
+
+      - alert: QuorateServerRestarting
+        expr: changes(process_start_time_seconds{job=~".*quorate.*"}[15m]) > 2
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} starts again and again"
+          description: Read the last line of each run in its log, and check its memory.
+
+      - alert: QuorateFilesRunningOut
+        expr: process_open_fds{job=~".*quorate.*"} / process_max_fds > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} uses over 80% of its open files"
+          description: Raise its limit (ulimit -n), or look for a client that leaks connections.
+
+      - alert: QuorateCertificateExpiring
+        expr: quorate_tls_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: The certificate of {{ $labels.instance }} has less than 14 days left
+          description: Replace its files. The server reads them by itself.
+
+      - alert: QuorateCertificateFailing
+        expr: quorate_tls_failing == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The certificate of {{ $labels.instance }} is out of date, or its new files are refused
+          description: The server's log says why.
+
+      - alert: QuorateChangesDenied
+        expr: increase(quorate_audit_changes_total{outcome="denied"}[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has denied an operator's change"
+          description: The lines of quorate.audit.denied in its log name the caller.

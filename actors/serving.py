@@ -22,6 +22,7 @@ from actors.open_files import raise_open_files
 from actors.program import PROGRAM
 from actors.systemd import Systemd
 from transport.address import PORT_MAX, Address, format_address, parse_address
+from transport.audit import ANONYMOUS, OK, Change
 from transport.links.port import why_not_free
 from transport.logs import logger
 
@@ -141,7 +142,7 @@ async def run(config: NodeConfig, reload_settings: Callable[[], None] = lambda: 
     loop = asyncio.get_running_loop()
     for number in _stop_signals():
         # Before the start, since other servers know of this one before its start has ended.
-        loop.add_signal_handler(number, node.request_stop)
+        loop.add_signal_handler(number, _stop, node, number)
     with closing(Systemd()) as systemd:
         reload = asyncio.Event()
         for number in (signal.SIGUSR1, signal.SIGHUP) if systemd.address else (signal.SIGUSR1,):
@@ -177,6 +178,11 @@ async def _reload(asked: asyncio.Event, reload_settings: Callable[[], None], nod
             except Exception:
                 # Otherwise this task would end unseen, and systemd would wait for it.
                 _log.exception("the reload failed")
+
+
+def _stop(node: Node, number: signal.Signals) -> None:
+    Change("stop", ANONYMOUS, "signal", details={"name": number.name}).log(OK)
+    node.request_stop()
 
 
 def _stop_signals() -> list[signal.Signals]:

@@ -219,7 +219,8 @@ def compact(remote: Remote, revision: int | None) -> None:
     with remote.client() as client:
         revision = revision or answer_of(client.read(store.list_keys(limit=1)), store.Page).revision
         try:
-            result_of(client.propose(store.encode(CompactionRequest(revision))))
+            with remote.audited("compact", revision=revision):
+                result_of(client.propose(store.encode(CompactionRequest(revision))))
         except EtcdError as error:
             if (error.code, error.message) != COMPACTED:
                 why = error.message.removeprefix("etcdserver: mvcc: ").removeprefix("quorate: ")

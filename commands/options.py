@@ -7,8 +7,8 @@ pipe gets the data alone.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from difflib import get_close_matches
 from functools import wraps
 from pathlib import Path
@@ -258,6 +258,26 @@ class Remote(Struct, frozen=True):
         """The answer to one operation."""
         with self.client() as client:
             return client.call(op, arguments)
+
+    def audit(self, op: str, stage: str, **details: object) -> None:
+        """Have the server log a change that is made of ordinary writes.  The change goes on if it does not."""
+        from transport.client.errors import ClientError
+
+        try:
+            self.ask(op, {"stage": stage, **details})
+        except ClientError as error:
+            if stage == "done":
+                say(f"it is done, but has no audit line: {error}", err=True)
+
+    @contextmanager
+    def audited(self, op: str, **details: object) -> Iterator[None]:
+        """Have it log how a block ends."""
+        stage = "failed"
+        try:
+            yield
+            stage = "done"
+        finally:
+            self.audit(op, stage, **details)
 
     def show(self, value: Any, view: Callable[[Any], str], *, err: bool = False) -> None:
         """Print an answer in the chosen format (see `show`)."""

@@ -11,7 +11,7 @@ import sys
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import islice
 from shutil import copyfileobj
@@ -87,7 +87,10 @@ def _copy_of_store(remote: Remote) -> Iterator[BinaryIO]:
 
 async def _restore(remote: Remote, wanted: BinaryIO, present: BinaryIO | None, *, force: bool) -> int:
     """Returns how many keys were deleted."""
-    async with remote.cluster_client() as client:
+    async with remote.cluster_client() as client, AsyncExitStack() as stack:
+        details = {"revision": _reader(wanted).head.revision, "force": force, "replace": present is not None}
+        remote.audit("restore", "begun", **details)  # this process may not live to report the end
+        stack.enter_context(remote.audited("restore", **details))
         if not force and (await client.kv.list(limit=1)).items:
             raise BackupError("the store has keys: take it back to the backup with --replace, or add it with --force")
         with suppress(Refused):  # by a key file for some prefixes

@@ -16,6 +16,7 @@ from commands.logs import ARGUMENTS, FORMATS, LEVELS, LoggedCommand, configure_l
 from commands.option_types import FILE, FOLDER, NON_EMPTY, TAGS, TEXT, Choice, Seconds, Size, Text, joined, non_empty
 from commands.options import CLIENT_OPTIONS, Command, config_option
 from commands.traces import configure_traces
+from transport.audit import ANONYMOUS, OK, REFUSED, Change
 from transport.errors import QuorateError
 from transport.logs import logger
 from transport.paths import is_quoted
@@ -247,7 +248,9 @@ def _reload_settings(started: click.Context) -> None:
     except (QuorateError, click.UsageError) as error:
         why = error.format_message() if isinstance(error, click.UsageError) else str(error)
         _log.error("the settings from before stay in force: %s", why)
+        Change("reload", ANONYMOUS, "signal").log(REFUSED)
         return
+    Change("reload", ANONYMOUS, "signal", details={"level": config.log_level}).log(OK)
     level_override(ROOT).set_own(NUMBERS[config.log_level])
     _log.info("reloaded the settings: the log level is %s", config.log_level)
     changed = {name for name, value in now.params.items() if value != started.params[name]} - {"log_level"}

@@ -33,9 +33,9 @@ def configure_traces() -> None:
     try:
         _export([_OTLP.get(protocol, protocol) if one == "otlp" else one for one in map(str.strip, wanted.split(","))])
     except ImportError:
-        _log.warning("no traces: OpenTelemetry is missing; install quorate-ha[otel]")
+        _log.warning("no traces: OpenTelemetry is missing; pip install '.[otel]'")
     except KeyError as error:
-        _log.warning("no traces: the exporter %s is not installed; quorate-ha[otel] has OTLP by http/protobuf", error)
+        _log.warning("no traces: the exporter %s is not installed; the extra otel has OTLP by http/protobuf", error)
     except Exception as error:
         _log.warning("no traces: OpenTelemetry refuses its settings; check the variables OTEL_*: %s", told(error))
     else:

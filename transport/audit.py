@@ -52,7 +52,7 @@ class Change(Struct, frozen=True):
         """The fields of its line, but for empty ones."""
         head = {"action": self.action, "outcome": outcome, "error": error, "who": self.who, "via": self.via}
         fields = {**head, "from": self.host, **self.details}
-        return {name: str(value)[:VALUE_CHARS_MAX] for name, value in fields.items() if value}
+        return {name: _cut(str(value)) for name, value in fields.items() if value}
 
     def log(self, outcome: str, error: str = "") -> None:
         """Write its line."""
@@ -75,6 +75,10 @@ class Change(Struct, frozen=True):
             raise
         finally:
             self.log(outcome)
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}..."
 
 
 def logfmt(fields: Mapping[str, str]) -> str:

@@ -10,22 +10,9 @@ from transport.audit import OK, REFUSED, UNKNOWN, VALUE_CHARS_MAX, Change
 from transport.client.protocol import Code, decode_payload
 from transport.wire import WireError
 
-CHANGES: Final = {op for op, role in ROLES.items() if role == "operate"} - {"monitor"} | {"restore"}
+CHANGES: Final = {op for op, role in ROLES.items() if role == "operate"} - {"monitor"} | {"compact", "restore"}
 
-_SHOWN = (
-    "actor",
-    "address",
-    "force",
-    "member",
-    "name",
-    "peers",
-    "prune",
-    "put",
-    "remove",
-    "revision",
-    "stage",
-    "target",
-)
+_SHOWN: Final = "actor address force member name peers prune put remove replace revision stage target"
 """Other arguments stay out of the log: that of a rotation is a secret key."""
 
 _OUTCOMES: Final[dict[str, str]] = {
@@ -42,7 +29,7 @@ def details_of(payload: bytes) -> dict[str, object]:
         arguments = decode_payload(payload) if len(payload) < 64 << 10 else None
     except WireError:
         return {}
-    return {name: _flat(arguments.get(name)) for name in _SHOWN} if isinstance(arguments, dict) else {}
+    return {name: _flat(arguments.get(name)) for name in _SHOWN.split()} if isinstance(arguments, dict) else {}
 
 
 def _flat(value: object) -> object:
@@ -54,4 +41,8 @@ def _flat(value: object) -> object:
 def log_answer(change: Change | None, code: str) -> None:
     """Write the line of a change, if it is one, by the code of its answer."""
     if change is not None:
-        change.log(_OUTCOMES.get(code, REFUSED), "" if code in (Code.OK, Code.REFUSED) else code)
+        # A command that reports its own failure may have done a part.
+        has_failed = code == Code.OK and change.details.get("stage") == "failed"
+        change.log(
+            UNKNOWN if has_failed else _OUTCOMES.get(code, REFUSED), "" if code in (Code.OK, Code.REFUSED) else code
+        )

@@ -110,12 +110,13 @@ class KeyArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     proof: str
 
 
-class RestoreArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What `restore` says of itself for the audit: to a server its writes look like any others."""
+class ReportArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What a command says of itself for the audit: to a server its writes look like any others."""
 
     stage: Literal["begun", "done", "failed"]
     revision: int
-    force: bool
+    force: bool = False
+    replace: bool = False
 
 
 class CutArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -191,7 +192,8 @@ class Operations:
             "actors.kill": (KillArguments, self._actors_kill),
             "keys.list": (NoArguments, self._keys_list),
             "keys.step": (KeyArguments, self._keys_step),
-            "restore": (RestoreArguments, _report(dict)),
+            "restore": (ReportArguments, _report(dict)),
+            "compact": (ReportArguments, _report(dict)),
             "fault.cut": (CutArguments, self._fault_cut),
             "fault.heal": (NoArguments, self._fault_heal),
             "fault.crash": (CrashArguments, self._fault_crash),

@@ -63,6 +63,7 @@ ROLES: Final[dict[str, Role]] = {
     "event.send": "write",
     "query.send": "write",
     "info": "write",  # it has the commands of event handlers, and they may have passwords in them
+    "compact": "write",
     "restore": "write",
     "monitor": "operate",
     "tags": "operate",
@@ -82,7 +83,9 @@ ROLES: Final[dict[str, Role]] = {
 EVERY_KEY: Final = ""
 """The prefix of every key."""
 
-_ABOUT_EVERYTHING: Final = frozenset({"event.watch", "query.follow", "event.send", "query.send", "info", "backup"})
+_ABOUT_EVERYTHING: Final = frozenset(
+    {"event.watch", "query.follow", "event.send", "query.send", "info", "backup", "compact"}
+)
 _RANKS: Final[tuple[Role, ...]] = ("read", "write", "operate")
 
 _decode_commands = decoder(list[bytes])

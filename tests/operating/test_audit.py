@@ -1,18 +1,17 @@
 """Operators change real servers by every way in, and the logs say so, even at the level `error`."""
 
 import asyncio
-import ssl
-from contextlib import closing
-from http.client import HTTPSConnection
 import json
 import os
-import signal
+import ssl
 import subprocess
+from contextlib import closing
+from http.client import HTTPSConnection
 
 import pytest
 import trustme
 
-from tests.support.command import environment, run, typed
+from tests.support.command import run, typed
 from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
 from tests.unit.console.telnet import Telnet

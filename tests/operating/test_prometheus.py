@@ -5,7 +5,7 @@ import re
 import shutil
 import ssl
 import subprocess
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from string import Template
 from urllib.parse import urlencode
@@ -17,6 +17,7 @@ import trustme
 from tests.support.command import ROOT, typed
 from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
+from transport.client.errors import ClientError
 
 pytestmark = pytest.mark.operating
 
@@ -172,6 +173,8 @@ def test_prometheus_fills_the_dashboard_and_alerts_of_killed_servers(cluster, tm
         cluster.agree()
         leader, (first, _) = cluster.leader(), cluster.followers()
         leader.put("k", "v")
+        with leader.client() as client, suppress(ClientError):
+            client.call(7, timeout_s=0.1)  # a dead letter, whose metric has no sample before
         wait_until("all are scraped, and no alert fires", lambda: len(query("up == 1")) == 3 and not firing())
 
         first.kill()

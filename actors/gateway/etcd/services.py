@@ -122,6 +122,8 @@ def _change(method: Method, caller: Caller, transport: BaseTransport | None, req
         details = {"alarm": f"{request.action.name}:{request.alarm.name}"}
     elif type(request) is MoveLeaderRequest:
         details = {"target": f"{request.targetID:016x}"}
+    if certificate := transport and transport.get_extra_info("peercert"):
+        details["certificate"] = dict(pair for part in certificate["subject"] for pair in part).get("commonName")
     return Change(method.name, f"token:{grant.name}" if grant else ANONYMOUS, "etcd", peer_host(transport), details)
 
 

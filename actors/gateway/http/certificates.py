@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final, NoReturn
 
 from actors.config import ConfigError
+from transport.audit import ANONYMOUS, OK, REFUSED, Change
 from transport.logs import logger
 from transport.paths import state_of
 from transport.text import content_of
@@ -53,6 +54,8 @@ class Certificates:
         if before == self._seen != self._read:
             self._read = self._seen
             refusal = await self._renew()
+            if self._read or not self._refusal:  # a certificate that waits for its time is read at each look
+                Change("tls.reload", ANONYMOUS, "file").log(REFUSED if refusal else OK)
             self._refusal = refusal and f"{refusal}; the certificates from before stay in force"
         logged, self._logged = self._logged, self.fault
         if self._logged not in ("", logged):

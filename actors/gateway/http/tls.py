@@ -105,6 +105,8 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         return self._socket.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
+        if name == "peercert" and self._is_established and not self._socket.is_closing():
+            return self._tls.getpeercert()
         return self._context if name == "sslcontext" else self._socket.get_extra_info(name, default)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:

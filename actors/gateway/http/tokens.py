@@ -31,6 +31,7 @@ from aiohttp import web
 
 from actors.gateway.http.guard import ApiError
 from actors.gateway.permissions import missing_right
+from transport.audit import ANONYMOUS, OK, REFUSED, Change
 from transport.errors import QuorateError
 from transport.logs import logger
 from transport.paths import state_of
@@ -102,6 +103,7 @@ class Tokens:
         if self._path is None or self._seen == self._read or self._seen != before:
             return
         self._read = self._seen
+        old = {grant.name: grant for grant in self.grants}
         try:
             # In a thread, as a long file would hold up the event loop.
             self._take(await asyncio.to_thread(read_grants, self._path))
@@ -111,6 +113,13 @@ class Tokens:
         else:
             self.fault = ""
             log.info("the tokens of %s were read anew: %d are in force", self._path, len(self._grants))
+        new = {grant.name: grant for grant in self.grants}
+        details = {
+            "added": ",".join(name for name in new if name not in old),
+            "removed": ",".join(name for name in old if name not in new),
+            "changed": ",".join(name for name in new if name in old and new[name] != old[name]),
+        }
+        Change("tokens.reload", ANONYMOUS, "file", details=details).log(REFUSED if self.fault else OK)
 
     def _take(self, grants: Iterable[Grant]) -> None:
         self._grants = [(bytes.fromhex(grant.sha256), grant) for grant in grants]

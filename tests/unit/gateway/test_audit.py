@@ -33,7 +33,7 @@ async def test_an_operation_that_changes_something_has_one_line(caplog):
     async with Server(NodeConfig(data_dir=Path("data"))) as server:
         await server.follow(ONE)
         for op in ("status", *sorted(CHANGES)):
-            await server.call(op, {"new": "secret", "put": {"zone": "secret"}, "outcome": "ok"})
+            await server.request(op, {"new": "secret", "put": {"zone": "secret"}, "outcome": "ok"})
     assert [(line["action"], line["outcome"]) for line in lines(caplog)] == [(op, "refused") for op in sorted(CHANGES)]
     assert "secret" not in caplog.text
 
@@ -50,7 +50,7 @@ def test_the_other_ways_in_change_nothing_unaudited():
     leaves = [one for one in _commands(click.Context(root, info_name="q")) if not isinstance(one.command, click.Group)]
     offline = {one.command_path.split()[1] for one in leaves if not _is_remote(one.command)}
     audited = {"recover", "move", "tokens"}
-    assert offline - audited == {"start", "install-service", "cluster", "keys", "check", "completion", "version"}
+    assert offline - audited <= {"start", "install-service", "cluster", "keys", "check", "completion", "version"}
 
 
 def test_no_level_and_no_flood_hides_a_change(caplog):

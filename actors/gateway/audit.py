@@ -12,7 +12,7 @@ from transport.wire import WireError
 
 CHANGES: Final = {op for op, role in ROLES.items() if role == "operate"} - {"monitor"} | {"compact", "restore"}
 
-_SHOWN: Final = "actor address force member name peers prune put remove replace revision stage target"
+_SHOWN: Final = "actor address force member name peers prune replace revision stage target"
 """Other arguments stay out of the log: that of a rotation is a secret key."""
 
 _OUTCOMES: Final[dict[str, str]] = {
@@ -24,12 +24,15 @@ _OUTCOMES: Final[dict[str, str]] = {
 
 
 def details_of(payload: bytes) -> dict[str, object]:
-    """The arguments that may be logged.  Of tags these are the names."""
+    """The arguments that may be logged.  Of tags these are their numbers: even a name may be private."""
     try:
         arguments = decode_payload(payload) if len(payload) < 64 << 10 else None
     except WireError:
         return {}
-    return {name: _flat(arguments.get(name)) for name in _SHOWN.split()} if isinstance(arguments, dict) else {}
+    if not isinstance(arguments, dict):
+        return {}
+    tags = {name: len(some) for name in ("put", "remove") if isinstance(some := arguments.get(name), dict | list)}
+    return {name: _flat(arguments.get(name)) for name in _SHOWN.split()} | tags
 
 
 def _flat(value: object) -> object:

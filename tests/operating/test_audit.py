@@ -49,7 +49,7 @@ def test_commands(cluster, tmp_path, monkeypatch):
 
     server.cli("tags", "set", "zone=secret-tag")
     who = {"who": "key:all", "via": "port", "user": "ops", **HERE}
-    assert audit(server) == [{"action": "tags", "outcome": "ok", "put": "zone", **who}]
+    assert audit(server) == [{"action": "tags", "outcome": "ok", "put": "1", **who}]
     server.cli("raft", "transfer", "nobody")
     logged(server, "raft.transfer", "refused", name="nobody")
     run("leave", "--address", server.address, "--key", reader)

@@ -96,6 +96,7 @@ class CommandTree(Group):
                 vars(error).update(message=escaped_lines(error.message))
             if not isinstance(error, click.NoSuchOption):
                 raise
+            error.possibilities = _called_so_by_etcd(error) or error.possibilities
             if error.possibilities or error.ctx is None or not _takes_arguments(error.ctx.command):
                 raise
             hint = f"If it is an argument, put '--' before it: -- {error.option_name}"
@@ -110,6 +111,12 @@ class CommandTree(Group):
             if not is_output_lost(error):
                 raise
             sys.exit(output_lost(error))
+
+
+def _called_so_by_etcd(error: click.NoSuchOption) -> list[str]:
+    """The options whose help says that etcd has the unknown name for them."""
+    options = [one for one in error.ctx.command.params if isinstance(one, click.Option)] if error.ctx else []
+    return [one.opts[0] for one in options if f"etcd calls it {error.option_name}." in (one.help or "")]
 
 
 def _takes_arguments(command: click.Command) -> bool:

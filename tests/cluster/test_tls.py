@@ -25,6 +25,7 @@ from actors.gateway.http.certificates import Certificates
 from actors.node import Node
 from actors.serving import banner
 from tests.ports import free_ports
+from tests.support.command import run
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster
@@ -108,7 +109,7 @@ async def test_both_ports_speak_only_tls_and_say_so(tmp_path):
         assert "--tls-key" in banner(node.config, node.identity)
         assert b"tls_expiry_timestamp_seconds 3.786912e+09" in (await ask(http, "/metrics", client()))[1]
         for port in (http, etcd):
-            assert await ask(port, "/health", None) == (400, b"this port speaks TLS: use https://\n")
+            assert await ask(port, "/health", None, "DELETE") == (400, b"this port speaks TLS: use https://\n")
 
 
 async def test_a_certificate_admits_and_a_token_gives_rights(tmp_path):
@@ -279,3 +280,8 @@ async def test_the_port_of_http_points_to_that_of_etcd(tmp_path):
         status, error = await ask(http, "/v3/kv/put", client(), "POST")
     assert status == 404
     assert "--etcd" in error["message"]
+
+
+def test_an_option_of_etcd_leads_to_ours():
+    """By its spelling it would lead to --key, which is the cluster's."""
+    assert "--tls-key" in run("start", "--key-file", "server.key").err

@@ -67,11 +67,11 @@ class Certificates:
             context, begins, expires = await asyncio.to_thread(_load, *self._files)
         except ConfigError as error:
             return str(error)
-        if begins > datetime.now(UTC):
-            self._read = []  # its time will come
         if (fault := self._untimely(begins, expires)) and not self._untimely(self._begins, self.expires):
+            if expires > datetime.now(UTC):
+                self._read = []  # each look tries again, until it is valid
             return fault
-        self.context, self._begins, self.expires, self._read = context, begins, expires, self._seen
+        self.context, self._begins, self.expires = context, begins, expires
         log.info("the certificates were read anew: %s expires at %s", self._files[0], expires)
         return ""
 

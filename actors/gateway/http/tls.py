@@ -51,6 +51,9 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         self._incoming.write(self._buffer[:nbytes])
         if self._is_established:
             self._decrypt()
+        elif self._step is None and bytes(self._buffer[:1]).isalpha():
+            self._socket.write(_NOT_TLS)
+            self._refuse("it speaks no TLS, and needs https:// in its URL")
         else:
             # Nothing else may touch OpenSSL's objects while the thread has them.
             self._socket.pause_reading()
@@ -121,17 +124,20 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         if self._socket.is_closing():
             return
         self._socket.resume_reading()
-        self._socket.write(_NOT_TLS if getattr(error, "reason", "") == "HTTP_REQUEST" else self._outgoing.read())
+        self._socket.write(self._outgoing.read())
         if error is None:
             self._is_established = True
             self._decrypt()
         elif not isinstance(error, ssl.SSLWantReadError):
-            self._is_refused = True
-            host, *_ = self._socket.get_extra_info("peername") or ["a client"]
-            request_log.warning("the TLS handshake with %s has failed: %s", host, reason_of(error))
-            # Closing a socket with unread bytes would make the client's system drop the reason.
-            with suppress(OSError):
-                self._socket.write_eof()
+            self._refuse(reason_of(error))
+
+    def _refuse(self, reason: str) -> None:
+        self._is_refused = True
+        host, *_ = self._socket.get_extra_info("peername") or ["a client"]
+        request_log.warning("the TLS handshake with %s has failed: %s", host, reason)
+        # Closing a socket with unread bytes would make the client's system drop the reason.
+        with suppress(OSError):
+            self._socket.write_eof()
 
     def _decrypt(self) -> None:
         """Hand on all whole records, so that none waits here while the socket is silent."""

@@ -19,8 +19,14 @@ class UnhealthyError(QuorateError):
 @click.command()
 @remote_command()
 def status(remote: Remote) -> None:
-    """Show a server's role, its leader, the term and the quorum."""
-    remote.show(remote.ask("status"), status_view)
+    """Show a server's role, its leader, the term and the quorum.
+
+    It also shows each server's release, and what waits for the last old one.
+    """
+    with remote.client() as client:
+        report = client.call("status")
+        releases = client.call("releases") if "known_level" in report else {"servers": None, "upgrade": None}
+    remote.show(report | releases, status_view)
 
 
 @click.command()

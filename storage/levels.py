@@ -13,7 +13,7 @@ At a level a command never changes: it gets no field, and none means or answers 
 2. In kv_protocol.py, write the command with a tag of its own and ``forbid_unknown_fields=True``. Put it into `Command`
    and, under the new level, into `COMMANDS`. What it does goes into kv.py.
 3. Add it to tests/releases/make_level.py, and run that for the new level. What it keeps holds from the release on.
-4. Add a row to docs/upgrades.md.
+4. Add a row to NEW_AT, and one to docs/upgrades.md.
 
 Below its level every server refuses the command, as a release does that has never heard of it. New bytes in a
 snapshot, an envelope or an entry go the same way: read both, and write the new ones from `at_cluster_level` on. The
@@ -27,3 +27,6 @@ from typing import Final
 
 LEVEL: Final = 2
 """The highest level that this release knows. Level 1 is what d1b26c3 does."""
+
+NEW_AT: Final = {2: ("etcd's API", "65,536 sessions", "large leases that end in steps")}
+"""What users gain with each level, as `status` says it."""

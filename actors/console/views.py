@@ -126,6 +126,7 @@ def status_view(status: Row) -> str:
             ("up", _duration(status.get("uptime_s"))),
             ("version", status.get("version")),
             *([("level", status["level"])] if status.get("level") else ()),
+            *(_releases(status["servers"], status["upgrade"]) if "servers" in status else ()),
         ]
     )
 
@@ -133,6 +134,19 @@ def status_view(status: Row) -> str:
 def _store(status: Row) -> str:
     quota = f" of {amount(status['store_quota_bytes'])}" if status["store_quota_bytes"] else ""
     return f"{counted(status['store_keys'], 'key')}, {amount(status['store_bytes'])}{quota}"
+
+
+def _releases(servers: Sequence[Row] | None, upgrade: Row | None) -> Iterable[tuple[str, str]]:
+    if servers is None:
+        yield "releases", "unknown: ask a server of 0.2.0 or later"
+        return
+    names: dict[str, list[str]] = {}
+    for server in servers:
+        names.setdefault(server["version"] or "no answer", []).append(server["name"])
+    yield "releases", "; ".join(f"{release}: {', '.join(names[release])}" for release in sorted(names))
+    if upgrade:
+        awaited = ", ".join(upgrade["waits_for"]) or "the leader"
+        yield "upgrade", f"level {upgrade['level']} waits for {awaited}; it brings {', '.join(upgrade['brings'])}"
 
 
 def _quorum(status: Row) -> str:

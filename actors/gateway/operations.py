@@ -9,7 +9,9 @@ request is half obeyed.  An operation never raises: whatever goes wrong is a res
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
@@ -26,6 +28,7 @@ from actors.gateway.reports import (
     info_report,
     member_rows,
     peer_rows,
+    releases_report,
     requests_report,
     status_report,
     version_report,
@@ -69,6 +72,9 @@ ANSWER_MARGIN_S: Final = 1.0
 
 HOP_MARGIN_S: Final = 0.2
 """What a hop to the leader leaves of the time, so that the leader's own answer is the one the client hears."""
+
+ASKED_AT_ONCE: Final = 16
+"""How many servers are asked for their release at a time."""
 
 LEADER_ONLY: Final = frozenset({"raft.transfer", "raft.remove"})
 LEADER_BEST: Final = frozenset({"raft.peers"})
@@ -163,6 +169,7 @@ class Operations:
         self._own_samples = own_samples
         self.table: dict[str, tuple[type[msgspec.Struct], Handler]] = {
             "status": (NoArguments, self._status),
+            "releases": (NoArguments, self._releases),
             "info": (NoArguments, self._info),
             "health": (NoArguments, self._health),
             "metrics": (NoArguments, self._metrics),
@@ -273,6 +280,25 @@ class Operations:
     async def _status(self, _arguments: NoArguments, _timeout_s: float) -> Any:
         gossip = await self._gossip_status()
         return status_report(self._server, await self._raft(), await self._gossip(), gossip)
+
+    async def _releases(self, arguments: NoArguments, timeout_s: float) -> Any:
+        """Ask every living server for its `status`, which all releases answer."""
+        raft, view = await self._raft(), await self._gossip()
+        statuses = {view.local: await self._status(arguments, timeout_s)}
+        others = (one.address for one in view.members if one.status in ("alive", "suspect") and one.id != view.local)
+        wait_s = timeout_s / 4
+        question = OperatorRequest("status", encode_payload({}), int(wait_s * 1000))
+
+        async def ask_others() -> None:
+            for address in others:
+                answer = await _or_none(self._context.ref(self._context.name, address).ask(question, timeout_s=wait_s))
+                if answer is not None and answer.code == Code.OK:
+                    status = decoder(dict[str, Any])(answer.payload)
+                    statuses[status["id"]] = status
+
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*(ask_others() for _ in range(ASKED_AT_ONCE))), 2 * wait_s)
+        return releases_report(raft, statuses)
 
     async def _info(self, _arguments: NoArguments, _timeout_s: float) -> Any:
         gossip = await self._gossip_status()

@@ -45,6 +45,7 @@ ROLES: Final[dict[str, Role]] = {
     "session.open": "write",
     "session.propose": "write",
     "status": "read",
+    "releases": "read",
     "health": "read",
     "version": "read",
     "members": "read",

@@ -16,6 +16,7 @@ from attrs import asdict
 from actors.gateway.metrics import BOUNDS_S
 from actors.gossip.member import Status
 from quorate.version import __version__
+from storage.levels import LEVEL, NEW_AT
 
 if TYPE_CHECKING:
     from actors.gateway.requests import GatewayCore
@@ -70,7 +71,29 @@ def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping
         "loop_lag_s": round(server.system.loop_lag_s(), 4),
         "boot": identity.boot,
         "version": __version__,
+        "known_level": LEVEL,
     }
+
+
+def releases_report(raft: Raft, statuses: Mapping[str, Json]) -> Json:
+    """The answer to `releases`, made of the `status` of the servers that have answered, by id.
+
+    `upgrade` is null at this release's level.  Below it, it says what the level brings and which servers it waits for.
+    """
+    servers = []
+    for peer in sorted(raft["peers"], key=lambda peer: peer["name"]):
+        row = {"name": peer["name"], "id": peer["id"], "version": None, "known_level": None}
+        if status := statuses.get(peer["id"]):
+            # Release 0.1.0 does not say what it knows.  It has shown the cluster's level since it knows level 2.
+            known_level = status.get("known_level", 2 if "level" in status else 1)
+            row |= {"version": status["version"], "known_level": known_level}
+        servers.append(row)
+    upgrade = {
+        "level": LEVEL,
+        "brings": [news for level in range(raft["level"], LEVEL) for news in NEW_AT[level + 1]],
+        "waits_for": [row["name"] for row in servers if (row["known_level"] or 0) < LEVEL],
+    }
+    return {"servers": servers, "upgrade": upgrade if servers and raft["level"] < LEVEL else None}
 
 
 def info_report(
@@ -216,6 +239,7 @@ def requests_report(core: GatewayCore) -> Json:
 def version_report() -> Json:
     """The answer to `version`: the versions that belong into a bug report."""
     from importlib.metadata import version
+    from sqlite3 import sqlite_version
 
     import zmq
 
@@ -225,6 +249,7 @@ def version_report() -> Json:
         "pysyncobj": version("pysyncobj"),
         "pyzmq": version("pyzmq"),
         "libzmq": zmq.zmq_version(),
+        "sqlite": sqlite_version,
     }
 
 

@@ -11,11 +11,13 @@ from typing import Any
 
 import pytest
 
+from quorate import __version__
 from storage.kv_protocol import Changed, Leased, decode_result, lease_of, revoke
 from tests.support.cluster import Cluster, State
 from tests.support.command import PROGRAM, run
 from tests.support.fixtures import made
 from tests.support.releases import unpack
+from tests.support.waiting import wait_until
 from transport.client.protocol import SESSION_PROPOSE, SessionCommands
 
 pytestmark = pytest.mark.cluster
@@ -155,6 +157,37 @@ def test_the_releases_take_turns(cluster: Cluster, old: tuple[str, str]) -> None
         server.kill()
     checked = run("check", str(server.data_dir))
     assert checked.code == 0, checked
+
+
+def test_status_shows_what_waits_for_the_last_old_server(cluster: Cluster, old: tuple[str, str]) -> None:
+    """The level also waits while that server is down, and rises when it is back with this release."""
+    last, asked, _ = cluster.add(), cluster.add(), cluster.add()
+    last.program = old
+    for server in cluster.servers:
+        server.start()
+    cluster.agree()
+
+    def shows(*lines: str) -> bool:
+        shown = " ".join(asked.cli("status").out.split())
+        return all(line in shown for line in lines)
+
+    waits = "upgrade level 2 waits for s0; it brings etcd's API"
+    wait_until("both releases show", lambda: shows(f"releases 0.1.0: s0; {__version__}: s1, s2", waits))
+    assert "ask a server of 0.2.0 or later" in last.cli("status").out
+
+    last.stop()
+    wait_until("it is missed", lambda: asked.ask("members")[0]["status"] == "failed")
+    wait_until("the level still waits", lambda: shows("no answer: s0", waits))
+
+    def is_done() -> bool:
+        status = asked.cli("status", "--format", "json").json
+        releases = [(row["version"], row["known_level"]) for row in status["servers"]]
+        return (status["level"], status["upgrade"], releases) == (2, None, [(__version__, 2)] * 3)
+
+    last.program = PROGRAM
+    last.start()
+    cluster.agree()
+    wait_until("nothing waits", is_done)
 
 
 def test_an_older_file_of_a_release_before_is_not_opened_with_a_newer_log(

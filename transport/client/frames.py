@@ -38,6 +38,7 @@ CHANGES_NOTHING = frozenset(
         "backup",
         "session.open",
         "status",
+        "releases",
         "health",
         "members",
         "rtt",

@@ -20,9 +20,11 @@ from transport.text import is_utf8, shortened
 
 if TYPE_CHECKING:
     PathType = click.Path[Path]
+    ChoiceType = click.Choice[str]
 else:
-    # click before 8.2 has no generic Path.
+    # click before 8.2 has no generic types.
     PathType = click.Path
+    ChoiceType = click.Choice
 
 SECONDS_MAX: Final = 86_400.0
 
@@ -60,7 +62,7 @@ def _host_port(text: str) -> str:
     return text
 
 
-class Choice(click.Choice[str]):
+class Choice(ChoiceType):
     """One of some words, in capitals or not."""
 
     def __init__(self, words: Iterable[str]) -> None:

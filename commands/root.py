@@ -100,7 +100,8 @@ class CommandTree(Group):
             if error.possibilities or error.ctx is None or not _takes_arguments(error.ctx.command):
                 raise
             hint = f"If it is an argument, put '--' before it: -- {error.option_name}"
-            raise click.NoSuchOption(error.option_name, f"{error.message} {hint}", ctx=error.ctx) from None
+            message = f"No such option {error.option_name!r}. {hint}"
+            raise click.NoSuchOption(error.option_name, message, ctx=error.ctx) from None
 
     def main(self, *args: Any, **extra: Any) -> Any:
         """Run a command line and end the process."""

@@ -235,7 +235,7 @@ class SqliteFile:
             raise StorageError(
                 f"{self.path} has format {version}, and this release knows format {known}: use the release it is of"
             )
-        tables = run("SELECT sql FROM sqlite_schema ORDER BY rowid").fetchall()
+        tables = run("SELECT sql FROM sqlite_master ORDER BY rowid").fetchall()
         if tables != [(statement,) for statement in schema]:
             raise CorruptFile(self.path, "its tables are not those it was made with")
         (verdict,) = run("PRAGMA quick_check(1)").fetchone()
@@ -435,9 +435,22 @@ def rewrite(path: Path) -> None:
                 )
                 return
             _log.info("writing the %d MiB of %s anew, once, so that the file can shrink", needed >> 20, path)
-            connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
-            connection.execute("VACUUM INTO ?", (str(draft),))
+            _vacuum_into(connection, draft)
         put_in_place(draft, path)
     except (StorageError, OSError) as error:
         draft.unlink(missing_ok=True)
         _log.warning("%s cannot shrink when data is deleted, because it cannot be written anew: %s", path, error)
+
+
+def _vacuum_into(connection: sqlite3.Connection, draft: Path) -> None:
+    if sqlite3.sqlite_version_info >= (3, 27):
+        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+        connection.execute("VACUUM INTO ?", (str(draft),))
+        return
+    # A backup does not copy the generation (wal.py).
+    (generation,) = connection.execute("PRAGMA schema_version").fetchone()
+    with closing(sqlite3.connect(draft, isolation_level=None)) as copy:
+        connection.backup(copy)
+        for pragma in ("journal_mode = OFF", f"schema_version = {generation}", "auto_vacuum = INCREMENTAL"):
+            copy.execute(f"PRAGMA {pragma}").fetchone()
+        copy.execute("VACUUM")

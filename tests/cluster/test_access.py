@@ -5,12 +5,12 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
 from commands.root import root
 from tests.cluster.test_keys import generate
 from tests.support.access import rows
 from tests.support.cluster import Cluster
+from tests.support.command import runner
 
 pytestmark = pytest.mark.cluster
 
@@ -49,7 +49,7 @@ def test_every_command_asks_for_what_the_table_says(cluster: Cluster, tmp_path: 
         words = [files.get(word, word) for word in command.split()]
         place = words.index("--") if "--" in words else len(words)
         options = ["--address", server.address, "--key", str(keys[caller]), "--timeout", "30"]
-        done = CliRunner().invoke(root, [*words[:place], *options, *words[place:]])
+        done = runner().invoke(root, [*words[:place], *options, *words[place:]])
         is_refused = done.exit_code == NOT_REACHED or any(why in done.output for why in REFUSALS)
         if is_refused != (cell == "no") or "Usage:" in done.output:
             wrong.append((command, caller, done.output))

@@ -52,11 +52,18 @@ def environment(more: Mapping[str, str] | None = None) -> dict[str, str]:
     return kept | {"SSL_CERT_FILE": os.devnull} | dict(more or {})
 
 
+def runner() -> CliRunner:
+    """click's runner, with stderr apart from stdout: before 8.2 it has to be told so."""
+    made = CliRunner()
+    made.mix_stderr = False
+    return made
+
+
 def typed(*arguments: str) -> Outcome:
     """Run a command line in this process, which takes no time to start: for what asks nothing of a process."""
     from commands.root import root
 
-    done = CliRunner().invoke(root, list(arguments))
+    done = runner().invoke(root, list(arguments))
     if done.exception is not None and not isinstance(done.exception, SystemExit):
         raise done.exception
     return Outcome(done.exit_code, done.stdout, done.stderr)

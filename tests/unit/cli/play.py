@@ -5,10 +5,11 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Any, Self
 
-from click.testing import CliRunner, Result
+from click.testing import Result
 
 from commands.root import root
 from storage.kv import KeyValueStore
+from tests.support.command import runner
 from transport.client.protocol import Stale
 
 
@@ -74,7 +75,7 @@ class Play:
 
     def run(self, *arguments: str, stdin: bytes = b"", env: dict[str, str] | None = None) -> Result:
         """Type a command."""
-        return CliRunner().invoke(root, list(arguments), input=stdin, env=env)
+        return runner().invoke(root, list(arguments), input=stdin, env=env)
 
     def text(self, *arguments: str, stdin: bytes = b"") -> str:
         """What a command that succeeds prints."""

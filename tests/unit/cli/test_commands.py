@@ -365,7 +365,7 @@ def test_every_command_explains_itself(play: Play) -> None:
 def test_version(play: Play) -> None:
     """The release, and the parts that matter in a bug report; the same as JSON."""
     lines = play.text("version").splitlines()
-    assert [line.split()[0] for line in lines] == ["quorate", "python", "pysyncobj", "pyzmq", "libzmq"]
+    assert [line.split()[0] for line in lines] == ["quorate", "python", "pysyncobj", "pyzmq", "libzmq", "sqlite"]
     assert lines[0].split()[1] == __version__
     assert {"version", "python", "pysyncobj", "libzmq"} <= json.loads(play.text("version", "--format", "json")).keys()
 

@@ -14,7 +14,6 @@ from typing import Any, cast
 import pytest
 from aiohttp import ClientSession
 from aiohttp.test_utils import TestServer
-from click.testing import CliRunner
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -26,7 +25,7 @@ from commands.root import root
 from commands.tokens import append
 from tests.ports import free_ports
 from tests.support.access import rows
-from tests.support.command import typed
+from tests.support.command import runner, typed
 from tests.unit.gateway.http.play import Gateway, Http
 from transport.address import parse_address
 from transport.text import FILE_BYTES_MAX
@@ -223,7 +222,7 @@ def test_any_prefix_is_kept(prefixes: list[str]) -> None:
         file = Path(folder, "tokens.toml")
         name = "".join(filter(str.isprintable, "".join(prefixes))) or "a"
         options = [part for prefix in prefixes for part in ("--prefix", prefix)]
-        result = CliRunner().invoke(root, ["tokens", "generate", str(file), "--name", name, *options])
+        result = runner().invoke(root, ["tokens", "generate", str(file), "--name", name, *options])
 
         assert result.exit_code == 0, result.output
         assert [(one.name, one.prefixes) for one in read_grants(file)] == [(name, prefixes or [""])]

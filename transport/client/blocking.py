@@ -250,13 +250,18 @@ class BlockingClient(Generic[C]):
             self.forked()
         elif thread is not None and not thread.loop.is_closed():
             return thread
-        with self._opening:
-            if not self.is_open:
-                raise Unreachable(CLOSED)
-            if self._current is None or self._current.loop.is_closed():
-                self._current = ClientThread(self._make())
-                weakref.finalize(self, self._current.end).atexit = False
-            return self._current
+        try:
+            with self._opening:
+                if not self.is_open:
+                    raise Unreachable(CLOSED)
+                if self._current is None or self._current.loop.is_closed():
+                    self._current = ClientThread(self._make())
+                    weakref.finalize(self, self._current.end).atexit = False
+                return self._current
+        except BaseException:
+            with suppress(RuntimeError):  # as in EnteredLoop.enter
+                self._opening.release()
+            raise
 
     # --- calls --------------------------------------------------------------------------------------------------------
 

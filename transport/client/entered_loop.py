@@ -27,7 +27,8 @@ class EnteredLoop(asyncio.SelectorEventLoop):
     """`start` runs it, `enter` runs a function as if the loop did, and `end` stops it."""
 
     def __init__(self) -> None:
-        self._entrance = original("_thread", "allocate_lock")()
+        self._entrance = original("_thread", "RLock")()
+        """An RLock, since only its holder can release one."""
         self._is_waiting = False
         self._inside = 0
         """The thread that runs what belongs to the loop, unless that is the loop itself."""
@@ -79,12 +80,18 @@ class EnteredLoop(asyncio.SelectorEventLoop):
         if get_ident() in (self._inside, self._runner):
             # Python collects garbage at any moment, also while this thread has the lock.
             raise RuntimeError("a blocking client cannot be used in __del__ or a finalizer: use it in a `with`")
-        with self._entrance:
-            try:
-                self._inside = get_ident()
-                return function(*arguments)
-            finally:
-                self._inside = 0
+        try:
+            with self._entrance:
+                try:
+                    self._inside = get_ident()
+                    return function(*arguments)
+                finally:
+                    self._inside = 0
+        except BaseException:
+            # Python 3.14 keeps the lock if a signal's handler raises as `with` begins.
+            with suppress(RuntimeError):
+                self._entrance.release()
+            raise
 
     def give(self, signal: Any) -> None:
         """Wake a thread as soon as the loop waits: before that, the thread would only wait for the interpreter."""

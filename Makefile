@@ -10,6 +10,7 @@ PAGE_READY := $(VENV)/.page-ready
 RECIPES_READY := $(VENV)/.recipes-ready
 ETCD_READY := $(VENV)/.etcd-ready
 PATRONI_READY := $(VENV)/.patroni-ready
+PACKAGE_READY := $(VENV)/.package-ready
 ROUNDS ?= 20
 SECONDS ?= 60
 SEEDS ?= 0-1999
@@ -19,7 +20,7 @@ LATE ?= 1
 # What is imported again and again is compiled once, here too where Python is told to keep nothing of it.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo test unit simulate mutate live chaos linearizable soak page recipes beat etcd patroni operating lint format check bench bench-before bench-etcd bench-serf scale snapshots growth failover gossip-scale reference clean
+.PHONY: help setup demo test unit simulate mutate live chaos linearizable soak page recipes beat etcd patroni operating package lint format check bench bench-before bench-etcd bench-serf scale snapshots growth failover gossip-scale reference clean
 
 help:           ## Show the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
@@ -101,6 +102,10 @@ patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: R
 operating: $(READY) ## Quorate beside the software of operators (Debian: prometheus)
 	@$(RUN) -m pytest tests/operating -m "operating and not long" -n 2 --dist loadfile
 
+package: $(PACKAGE_READY) ## Try the package with pip, uv, pipx, each Python and the lowest versions (micromamba), then build dist/
+	@QUORATE_ALSO='$(ALSO)' $(RUN) -m pytest tests/package -m package -n 2 --dist worksteal
+	@$(RUN) -m hatchling build --clean
+
 lint: $(READY)  ## Style and types
 	@$(RUN) -m ruff check .
 	@$(RUN) -m ruff format --check .
@@ -145,6 +150,10 @@ gossip-scale: $(READY) ## Gossip of up to 3,000 simulated members: detection, lo
 
 $(BENCH_READY): $(READY)
 	@$(INSTALL) --editable '.[bench]'
+	@touch $@
+
+$(PACKAGE_READY): $(READY)
+	@$(INSTALL) --editable '.[package-tests]'
 	@touch $@
 
 $(PAGE_READY): $(READY)

@@ -1,0 +1,55 @@
+"""pip, uv and pipx install a Quorate that serves: from the wheel, from a git URL, and in place of release 0.1.0."""
+
+import subprocess
+import sys
+from importlib.metadata import distributions
+
+import pytest
+
+from tests.package.installing import PAGE, UV, install, run, serve
+from tests.support.command import ROOT
+from tests.support.releases import RELEASE
+
+pytestmark = pytest.mark.package
+
+
+def test_the_wheel_has_the_links_of_its_source_archive(wheel):
+    """The archive has no origin to ask."""
+    (found,) = distributions(path=[str(wheel)])
+    assert found.name == "quorate-ha"
+    assert found.metadata.get_all("Project-URL") == [f"Homepage, {PAGE}", f"Source, {PAGE}"]
+
+
+@pytest.mark.parametrize("origin", ["wheel", "git"])
+@pytest.mark.parametrize("installer", ["pip", "uv", "pipx"])
+def test_an_installer_gives_the_command(installer, origin, wheel, source, tmp_path):
+    """Without extras, so the plain dependencies have to be enough."""
+    wanted = wheel if origin == "wheel" else f"git+{source.as_uri()}"
+    home = tmp_path / "home"
+    commands = home / "bin"
+    if installer == "pip":
+        run(sys.executable, "-m", "venv", home, cwd=tmp_path)
+        run(commands / "pip", "install", "--no-compile", wanted, cwd=tmp_path)
+    elif installer == "uv":
+        run(*UV, "tool", "install", wanted, cwd=tmp_path, UV_TOOL_DIR=home / "tools", UV_TOOL_BIN_DIR=commands)
+    else:
+        places = {"PIPX_HOME": home, "PIPX_BIN_DIR": commands, "PIPX_MAN_DIR": home / "man"}
+        run(sys.executable, "-m", "pipx", "install", wanted, cwd=tmp_path, PIPX_DEFAULT_BACKEND="pip", **places)
+    serve(commands / "quorate", tmp_path)
+
+
+@pytest.mark.parametrize("removes_first", [True, False], ids=["as documented", "on top"])
+def test_it_replaces_the_distribution_called_quorate(removes_first, wheel, tmp_path):
+    """Both own the same files. What is left of the old one must not hide a module of the new one."""
+    archive = ["git", "archive", "--prefix=old/", "--output", tmp_path / "old.tar", RELEASE]
+    if subprocess.run(archive, cwd=ROOT, capture_output=True, check=False).returncode:
+        pytest.skip(f"the code of {RELEASE} is not here: this takes a clone with its history")
+    run("tar", "-xf", "old.tar", cwd=tmp_path)
+    python = install(tmp_path, "pip", tmp_path / "old")
+    assert run(python, "-c", "import quorate; print(quorate.__version__)", cwd=tmp_path) == "0.1.0\n"
+
+    if removes_first:
+        run(python, "-m", "pip", "uninstall", "--yes", "quorate", cwd=tmp_path)
+    run(python, "-m", "pip", "install", "--no-compile", wheel, cwd=tmp_path)
+
+    serve(python.with_name("quorate"), tmp_path)

@@ -1,0 +1,63 @@
+"""Quorate works on each Python that it names, with the lowest allowed dependencies, and with RHEL 8's SQLite.
+
+Each environment runs a cluster of the wheel, and the tests that depend most on what differs in it.
+`make package ALSO=tests/unit` adds others.
+"""
+
+import os
+import re
+import sys
+
+import pytest
+
+from tests.package.installing import PROJECT, find_python, from_conda, install, lowest, run, serve
+from tests.support.command import ROOT
+
+pytestmark = pytest.mark.package
+
+PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["project"]["classifiers"]))
+OPTIONAL = PROJECT["project"]["optional-dependencies"]
+TOOLS = [one for one in OPTIONAL["dev"] if one.startswith(("pytest", "hypothesis", "trustme"))]
+IMPORT_ALL = """
+import importlib, pkgutil, quorate
+for module in pkgutil.walk_packages(quorate.__path__, "quorate."):
+    importlib.import_module(module.name)
+"""
+
+
+def works(python, folder, *tests, **variables):
+    """Every module of the wheel loads, its cluster outlives a server, and these tests of the checkout pass."""
+    run(python, "-c", IMPORT_ALL, cwd=folder, **variables)
+    serve(python.with_name("quorate"), folder, 3, **variables)
+    options = ("-q", "--tb=short", "-p", "no:cacheprovider", "--basetemp", folder / "tests")
+    run(python, "-m", "pytest", *options, *tests, *os.environ.get("QUORATE_ALSO", "").split(), cwd=ROOT, **variables)
+
+
+@pytest.mark.parametrize("version", PYTHONS)
+def test_a_python_with_the_newest_dependencies(version, wheel, tmp_path):
+    """Pythons differ in asyncio, and in the moments at which a signal is handled."""
+    python = install(tmp_path, f"{wheel}[grpc,otel]", *TOOLS, python=find_python(version, tmp_path))
+    assert run(python, "--version", cwd=tmp_path).startswith(f"Python {version}.")
+    works(python, tmp_path, "tests/cluster/test_sync_client.py")
+
+
+def test_the_lowest_dependencies(wheel, tmp_path):
+    """All at once, on the lowest Python: for later ones some have no wheels."""
+    pins = lowest([*PROJECT["project"]["dependencies"], *OPTIONAL["grpc"], *OPTIONAL["otel"]])
+    python = install(tmp_path, f"{wheel}[grpc,otel]", *pins, *TOOLS, python=find_python(PYTHONS[0], tmp_path))
+    units = ("cli/test_commands", "cli/test_top", "gateway/test_grpc_messages", "gateway/test_metrics")
+    works(python, tmp_path, *(f"tests/unit/{name}.py" for name in units), "tests/cluster/test_console.py")
+
+
+def test_the_lowest_sqlite(wheel, tmp_path):
+    """It also writes the files of an earlier release anew, without VACUUM INTO."""
+    maps = run(sys.executable, "-c", "import sqlite3; print(open('/proc/self/maps').read())", cwd=tmp_path)
+    usual = re.search(r"/\S*libsqlite3\S*", maps)
+    if usual is None:
+        pytest.skip("this Python has SQLite built in, so no other one can take its place")
+    # Python asks for a few newer functions as it loads. It finds them in the second library; Quorate calls none.
+    libraries = f"{from_conda('sqlite=3.26', tmp_path)}/lib/libsqlite3.so.0 {usual[0]}"
+    python = install(tmp_path, f"{wheel}[grpc,otel]", *TOOLS)
+    assert re.search(r"sqlite +3\.26\.", run(python, "-m", "quorate", "version", cwd=tmp_path, LD_PRELOAD=libraries))
+    units = ("raft_db", "serf_db", "free_space")
+    works(python, tmp_path, *(f"tests/unit/storage/test_{name}.py" for name in units), LD_PRELOAD=libraries)

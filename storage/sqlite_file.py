@@ -288,7 +288,8 @@ def explained(path: Path, error: sqlite3.Error) -> StorageError:
     if code is None:
         # Not SQLite but Python's module: misuse, or a column of text that is no UTF-8.
         return StorageError(f"{path}: {error}") if isinstance(error, _MISUSE) else CorruptFile(path, "garbled text")
-    if code & _PRIMARY in _CORRUPT:
+    # Older SQLites have only a text for some damaged headers.
+    if code & _PRIMARY in _CORRUPT or str(error) == "unsupported file format":
         return CorruptFile(path, str(error))
     if code == sqlite3.SQLITE_FULL:
         return WriteError(f"cannot write {path}: the disk is full; free some space")

@@ -131,7 +131,9 @@ class TestFilesOfAnEarlierRelease:
 
             assert all(can_give_back(folder / name) for name in ("raft.db", "serf.db"))
             assert not list(folder.glob("*.new*"))
-            checked = subprocess.run([*old, "check", str(folder)], capture_output=True, text=True, check=False)
+            # That release does not run with the old SQLite that make package preloads.
+            check = ["env", "-u", "LD_PRELOAD", *old, "check", str(folder)]
+            checked = subprocess.run(check, capture_output=True, text=True, check=False)
             assert checked.returncode == 0, checked
 
     def test_without_room_they_stay_as_they_are(

@@ -138,7 +138,8 @@ def test_a_lone_write_is_one_fdatasync_of_the_wal(tmp_path: Path) -> None:
     begin = max(number for number, line in enumerate(lines) if '"begin"' in line)
     end = max(number for number, line in enumerate(lines) if '"end"' in line)
 
-    (sync,) = lines[begin + 1 : end]
+    # An old SQLite calls write, where later ones call pwrite.
+    (sync,) = (line for line in lines[begin + 1 : end] if not line.startswith("write("))
     assert sync.startswith("fdatasync(")
     assert "raft.db-wal" in sync
     assert sync.endswith("= 0")

@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from threading import Event
 from typing import Any, Final
 
 import click
@@ -52,18 +53,26 @@ def backup(remote: Remote, file: str, every: float | None, keep: int | None) -> 
     """Write all keys and their values to FILE (- for stdout).
 
     They are as they were at one revision.  The file gets its name once it is on disk, and was read back and checked.
-    With --every or --keep it is DIR/quorate-TIME-CLUSTER.backup, with the time in UTC.
+    With --every or --keep it is DIR/quorate-TIME-CLUSTER.backup, with the time in UTC.  --address can name several
+    servers, with commas between, in case one is down.
     """
     if (every or keep) and (file == STDIO or os.path.isfile(file)):
         raise click.UsageError(f"--every and --keep need a folder, and {file} is none")
     if not (every or keep) and file != STDIO and os.path.isdir(file):
         raise click.UsageError(f"{file} is a directory: name a file, or give --keep or --every")
-    source = Source(remote)
-    # An exception removes the unfinished file on its way out.
-    before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(0 if every else 128 + number))
+    source, stopped = Source(remote), Event()
+
+    def stop(number: int, _frame: object) -> None:
+        stopped.set()  # Python drops the exception if it is raised in a finalizer
+        sys.exit(0 if every else 128 + number)  # which removes the unfinished file on its way out
+
+    before = signal.signal(signal.SIGTERM, stop)
     try:
         if every:
-            _repeat(remote, source, Path(file), every, keep)
+            for pause_s in _rounds(remote, source, Path(file), every, keep):
+                if stopped.is_set():
+                    break
+                time.sleep(pause_s)
         else:
             made = _add(source, Path(file), keep) if keep else report_of(file, _write(source, file))
             # The backup itself may be on stdout.
@@ -102,7 +111,8 @@ def _add(source: Source, folder: Path, keep: int | None) -> dict[str, Any]:
     return report_of(str(path), written)
 
 
-def _repeat(remote: Remote, source: Source, folder: Path, every_s: float, keep: int | None) -> None:
+def _rounds(remote: Remote, source: Source, folder: Path, every_s: float, keep: int | None) -> Iterator[float]:
+    """Make backups for ever; yields the pauses between them."""
     newest = 0.0
     with _locked(folder), suppress(ClientError):
         made = folder.glob(_name(_ANY_TIME, source.cluster_id()))
@@ -110,7 +120,7 @@ def _repeat(remote: Remote, source: Source, folder: Path, every_s: float, keep: 
     age_s = time.time() - newest
     if 0 <= age_s < every_s:
         say(f"the newest backup is {age_s:.0f} s old: the next follows in {every_s - age_s:.0f} s", err=True)
-        time.sleep(every_s - age_s)
+        yield every_s - age_s
     while True:
         due = time.monotonic() + every_s
         with suppress(OSError):  # the output may go to the disk that is full
@@ -119,7 +129,7 @@ def _repeat(remote: Remote, source: Source, folder: Path, every_s: float, keep: 
             except QuorateError as error:
                 due = min(due, time.monotonic() + RETRY_S)
                 say(f"error: {error}; the backup is tried again", err=True)
-        time.sleep(max(0.0, due - time.monotonic()))
+        yield max(0.0, due - time.monotonic())
 
 
 @contextmanager

@@ -69,7 +69,8 @@ def test_backups_go_on_through_a_dead_leader_a_full_disk_and_a_restart(cluster, 
     with scheduled(cluster.leader(), folder, "1h") as job:
         says(job, "the next follows in")
 
-    assert cluster.leader().cli("backup", "--keep", "1", str(folder)).code == 0
+    both = f"{leader.address},{cluster.leader().address}"
+    assert typed("backup", "--keep", "1", str(folder), "--address", both, "--timeout", "60").code == 0
     (newest,) = set(folder.glob("*.backup")) ^ foreign
     assert content(newest.read_bytes()) == {"a": bytes(5_000)}
 

@@ -126,6 +126,7 @@ async def test_a_client_is_slowed_down_and_keeps_its_lease(cluster):
         server.put("of another client", "")
         assert sum(task.cancel() for task in flood) > 5_000
         await asyncio.wait(flood)
+    assert any(one.ask("metrics")["rate_limited"][0][1] for one in cluster.servers)
 
 
 def test_http_and_etcd_count_by_address(cluster):

@@ -82,7 +82,7 @@ function showVerdict(health, status) {
   } else if (!health.healthy) {
     notice("bad", "Unhealthy", sentence(failing));
   } else if (health.alarms?.length) {
-    notice("bad", "Alarm", sentence(health.alarms.map((detail) => ({ name: "quota", detail }))));
+    notice("bad", "Alarm", `${health.alarms.join("; ")}.`);
   } else if (!health.ready) {
     notice("warn", "Not ready", sentence(failing));
   } else if (ill.length) {

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import fcntl
 import os
-import select
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -327,31 +327,26 @@ class Process(msgspec.Struct, frozen=True):
         return "paused" if state in "Tt" else "running"
 
     def send_signal(self, number: signal.Signals) -> bool:
-        """Signal this process and no other; False when it has ended."""
-        with self._opened() as handle, suppress(ProcessLookupError):
-            if handle is not None:
-                signal.pidfd_send_signal(handle, number)
+        """Signal this process; False when it has ended."""
+        # Not by a pidfd: conda's Pythons have none, nor has Linux before 5.3.
+        with suppress(ProcessLookupError):
+            if self.state != "stopped":
+                os.kill(self.pid, number)
                 return True
         return False
 
     def wait(self, timeout_s: float) -> bool:
         """Wait until it has ended; False when it still runs after `timeout_s`."""
-        with self._opened() as handle:
-            return handle is None or bool(select.select([handle], [], [], timeout_s)[0])
-
-    @contextmanager
-    def _opened(self) -> Iterator[int | None]:
-        """A handle of this very process; None when it has ended."""
-        try:
-            handle = os.pidfd_open(self.pid)
-        except OSError:
-            handle = None
-        try:
-            # The handle was opened first: if the start time is right now, the handle is of this process.
-            yield None if self.state == "stopped" else handle
-        finally:
-            if handle is not None:
-                os.close(handle)
+        deadline = time.monotonic() + timeout_s
+        with suppress(FileNotFoundError, ProcessLookupError):
+            while identify(self.pid) == self:
+                # A zombie keeps its ports and files until its other threads have ended.
+                if self.state == "stopped" and len(os.listdir(f"/proc/{self.pid}/task")) <= 1:
+                    break
+                if time.monotonic() >= deadline:
+                    return False
+                time.sleep(0.005)
+        return True
 
 
 def identify(pid: int) -> Process | None:

@@ -96,7 +96,8 @@ class CommandTree(Group):
                 vars(error).update(message=escaped_lines(error.message))
             if not isinstance(error, click.NoSuchOption):
                 raise
-            error.possibilities = _called_so_by_etcd(error) or error.possibilities
+            if ours := _called_so_by_etcd(error):
+                raise click.NoSuchOption(error.option_name, possibilities=ours, ctx=error.ctx) from None
             if error.possibilities or error.ctx is None or not _takes_arguments(error.ctx.command):
                 raise
             hint = f"If it is an argument, put '--' before it: -- {error.option_name}"

@@ -13,7 +13,7 @@ import pytest
 
 from actors.config import NodeConfig
 from actors.events.stream import KEPT_DEFAULT
-from actors.gateway.log_tap import LEASE_S, MESSAGE_CHARS_MAX, TRACEBACK_CHARS_MAX, LogTap
+from actors.gateway.log_tap import LEASE_S, MESSAGE_CHARS_MAX, TRACEBACK_CHARS_MAX, LogTap, level_override
 from tests.unit.gateway.cast import Server
 from tests.unit.runtime.virtual_time import story
 from transport.errors import QuorateError
@@ -189,3 +189,16 @@ def test_a_wait_that_is_none_does_not_wait(wait_s: float) -> None:
             assert answer["entries"] == []
 
     play()
+
+
+@pytest.mark.parametrize(("level", "lines"), [(logging.DEBUG, ["during", "after"]), (logging.ERROR, [])])
+def test_a_reloaded_level_outlasts_a_monitor(stderr: Stderr, level: int, lines: list[str]) -> None:
+    """The end of `monitor` does not bring the level from before back."""
+    override = level_override(NAME)
+    override.add("monitor", logging.DEBUG)
+    override.set_own(level)
+    log(logging.INFO, "during")
+    override.remove("monitor")
+    log(logging.INFO, "after")
+
+    assert (stderr.lines, logging.getLogger(NAME).level) == (lines, level)

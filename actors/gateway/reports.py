@@ -330,11 +330,10 @@ def _serving_checks(raft: Raft | None, identity: Identity) -> list[Json]:
             _check("applied", ok=False, detail="this server does not know what is committed"),
         ]
     behind = max(0, raft["commit_index"] - raft["applied_index"])
+    detail = f"{behind} committed {'entry is' if behind == 1 else 'entries are'} not applied yet"
+    if not raft["caught_up"]:
+        detail = "this server has not caught up with a leader"
     return [
         _check("configuration", ok=True, detail=f"this server's role in Raft is {role}"),
-        _check(
-            "applied",
-            behind <= APPLY_LAG_MAX,
-            f"{behind} committed {'entry is' if behind == 1 else 'entries are'} not applied yet",
-        ),
+        _check("applied", raft["caught_up"] and behind <= APPLY_LAG_MAX, detail),
     ]

@@ -3,7 +3,7 @@
 The keys of ``raft_status`` are a contract with users.
 """
 
-from typing import Any
+from typing import Any, Final
 
 from msgspec.structs import asdict
 
@@ -12,6 +12,10 @@ from actors.raft.configuration import Server
 from actors.raft.core import RaftCore
 from actors.raft.journal import Disk
 from actors.raft.messages import RaftView, ServerView
+
+BEHIND_MAX_S: Final = 5.0
+"""A server has caught up if it has applied all that was committed so long ago.  Its own commit index cannot tell: that
+ends where its log ends."""
 
 
 def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> dict[str, Any]:
@@ -27,6 +31,7 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> dict[str, Any]:
         "leader_address": leader.address if leader else "",
         "commit_index": state.engine.commit,
         "applied_index": applier.applied,
+        "caught_up": state.now - core.leader.fresh_at() <= BEHIND_MAX_S,
         "last_index": state.journal.last_index,
         "durable_index": state.journal.durable_index,
         "snapshot_index": state.snapshot.index if state.snapshot else 0,

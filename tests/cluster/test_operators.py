@@ -57,7 +57,7 @@ def test_members_can_be_narrowed_and_explained(shared: Cluster) -> None:
 
 def healthy(server: Server) -> Outcome | None:
     """What `health` says once all is well: a server of a busy machine may miss the others for a moment."""
-    outcome = server.cli("health", "--format", "json")
+    outcome = server.cli("health", "--ready", "--format", "json")
     return outcome if outcome.code == 0 else None
 
 

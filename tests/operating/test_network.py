@@ -89,3 +89,26 @@ def test_join_brings_servers_together_that_have_all_moved(hosts, three):
     wait_until("old data is read", lambda: ask(three[2], "kv", "get", "h1").out.strip() == "v")
     all_write(three)
     wait_until("Raft has the new addresses", lambda: not any(one in ask(three[0], "raft", "peers").out for one in old))
+
+
+def test_a_server_that_hears_its_leader_is_not_ready_before_it_has_caught_up(three):
+    """Otherwise a rolling restart would stop the next server, and writes would wait for this one."""
+    first, _, last = three
+    peers = [at(host) for host in three]
+    *_, server = [start(host, peers, "--bootstrap-expect=3") for host in three]
+    all_write(three)
+    server.terminate()
+    server.wait()
+    wait_until("it misses a write", lambda: ask(first, "kv", "put", "k", "v" * 100_000).code == 0)
+    # Heartbeats pass, and entries do not.
+    rule = "type filter hook input priority 0; iif eth0 meta length > 1400 drop"
+    last.sh(f"nft 'table inet wall {{ chain incoming {{ {rule}; }}; }}'")
+    start(last, peers, "--bootstrap-expect=3")
+
+    report = wait_until("it hears its leader", lambda: (done := ask(last, "health")).code == 0 and done.out)
+    assert "[-]applied" in report
+    assert ask(last, "health", "--ready").code == 5
+
+    last.sh("nft flush ruleset")
+    wait_until("it is ready", lambda: ask(last, "health", "--ready").code == 0)
+    assert ask(last, "kv", "get", "k", "--consistency=stale").code == 0

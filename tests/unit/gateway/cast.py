@@ -68,6 +68,7 @@ class Raft(Actor):
             "established": True,
             "commit_index": 12,
             "applied_index": 12,
+            "caught_up": True,
             "voters": ["one", "two"] if self.server.is_in_configuration else [],
             "standbys": [],
             "quorum": bool(leader),

@@ -9,7 +9,7 @@ import pytest
 
 from actors.console.views import status_view
 from actors.raft.messages import Heartbeat
-from actors.raft.status import raft_status
+from actors.raft.status import BEHIND_MAX_S, raft_status
 from tests.unit.raft.stage import Stage, StageServer
 
 WRITABLE: Any = SimpleNamespace(error="")
@@ -57,3 +57,16 @@ def test_the_quorum_in_the_table(voters: list[str], quorum: bool, words: str) ->
     )
 
     assert [line.split(maxsplit=1)[1] for line in shown.splitlines() if line.startswith("quorum")] == [words]
+
+
+def test_a_follower_that_gets_only_heartbeats_falls_behind() -> None:
+    """It has applied all of its own log, and is not ready all the same."""
+    stage = Stage()
+    stage.elect("s0")
+    stage.pass_time(1)
+    assert all(seen(stage[one])["caught_up"] for one in ("s0", "s1", "s2"))
+
+    beat = Heartbeat(stage.term("s0"), 99, stage.commit("s0") + 1)
+    for later_s, caught_up in ((1, True), (BEHIND_MAX_S + 1, False)):
+        stage["s1"].core.receive(stage.now + later_s, "s0", beat)
+        assert seen(stage["s1"])["caught_up"] == caught_up

@@ -16,12 +16,16 @@ from actors.raft.messages import KeepLinks, PeerGone
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.system import System
 from transport.client.protocol import RESPONSE, Code, Request, Response
+from transport.limits import LinkLimits
 from transport.links.links import LinkConfig, Links
 from transport.links.listener import Arrival
 from transport.wire import Header, Letter, WireError, decode_body, encode_body
 
 LINGER_MS = 200
 """How long the last frames may still leave when the links close, such as an acknowledgement or gossip's "left"."""
+
+WAN_LIMITS = LinkLimits(hold_s=3.0, handshake_ms=15_000)
+"""A handshake takes six round trips.  The usual limits cut it off when one takes more than half a second."""
 
 
 class LinksActor(Actor):
@@ -36,9 +40,10 @@ class LinksActor(Actor):
         self._gossip = context.ref("gossip")
         self._raft = context.ref("raft")
         self._keyring = keyring
+        limits = WAN_LIMITS if config.timing_profile == "wan" else LinkLimits()
         self.links = Links(
             system.zmq_context,
-            LinkConfig(config.bind, config.advertised, identity.id, identity.boot, keyring.ring),
+            LinkConfig(config.bind, config.advertised, identity.id, identity.boot, keyring.ring, limits),
             cluster_id=partial(getattr, identity, "cluster_id"),  # asked twice a frame
             on_frames=self._on_frames,
             on_dead=self._on_dead,

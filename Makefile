@@ -20,7 +20,7 @@ LATE ?= 1
 # What is imported again and again is compiled once, here too where Python is told to keep nothing of it.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo test unit simulate mutate live chaos linearizable soak page recipes beat etcd patroni operating package lint format check bench bench-before bench-etcd bench-serf scale snapshots growth failover gossip-scale reference clean
+.PHONY: help setup demo test unit simulate mutate live chaos linearizable soak page recipes beat etcd patroni operating package deployments distance lint format check bench bench-before bench-etcd bench-serf scale snapshots growth failover gossip-scale reference clean
 
 help:           ## Show the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
@@ -99,12 +99,19 @@ patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: R
 	@$(RUN) -m tests.patroni.needs
 	@QUORATE_PATRONI_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/patroni -m patroni --quiet --capture=no --exitfirst
 
-operating: $(READY) ## Quorate beside the software of operators (Debian: prometheus)
+operating: $(READY) ## Quorate beside the software of operators (root; Debian: prometheus, iproute2, nftables)
 	@$(RUN) -m pytest tests/operating -m "operating and not long" -n 2 --dist loadfile
 
 package: $(PACKAGE_READY) ## Try the package with pip, uv, pipx, each Python and the lowest versions (micromamba), then build dist/
 	@QUORATE_ALSO='$(ALSO)' $(RUN) -m pytest tests/package -m package -n 2 --dist worksteal
 	@$(RUN) -m hatchling build --clean
+
+deployments: $(READY) ## The unit under systemd, the image, compose and Kubernetes (root; Compose 2; Debian: debootstrap, systemd-container, buildah)
+	@$(INSTALL) --editable '.[deploy-tests]'
+	@$(RUN) -m pytest tests/operating/test_systemd.py tests/operating/test_containers.py -m operating
+
+distance: $(READY) ## Failovers of both profiles on slow links (8 minutes; root; Debian: vde-switch, vde-wirefilter), into docs/performance.md
+	@$(RUN) -m tests.operating.distance
 
 lint: $(READY)  ## Style and types
 	@$(RUN) -m ruff check .

@@ -97,6 +97,7 @@ class CustomBuildHook(BuildHookInterface[Any]):
         self._staging = Path(tempfile.mkdtemp(prefix="quorate-wheel-"))
         root = Path(self.root)
         self._stage(root / PACKAGE, self._staging)
+        self._stage(root / "deploy/systemd", self._staging / "deploy/systemd")  # for install-service
         for name in MOVED:
             folder = root / name
             if folder.is_dir():

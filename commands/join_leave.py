@@ -16,9 +16,10 @@ from transport.errors import QuorateError
 @click.argument("peers", type=HOST_PORT, nargs=-1, required=True, metavar="HOST:PORT...")
 @remote_command(timeout_s=15.0)
 def join(remote: Remote, peers: tuple[str, ...]) -> None:
-    """Join a running server to another cluster.
+    """Join a running server to a cluster.
 
-    HOST:PORT is the address of any server there.
+    HOST:PORT is the address of any server there.  If all servers have moved and cannot find each other, give one of
+    them the new addresses of all the others.
     """
     answer = remote.ask("join", {"peers": list(peers)})
     remote.show(answer, _join_view)

@@ -174,7 +174,11 @@ class NonEmptyPath(PathType):
             self.fail(f"{path} has quotes around it, which are part of the name: leave them out", param, ctx)
         if path.endswith("\r") and not os.path.lexists(path):
             self.fail(f"{shortened(path)} ends with the line end of a file from Windows", param, ctx)
-        return super().convert(at_home(path), param, ctx)
+        path = at_home(path)
+        if self.readable and os.path.isfile(path) and not os.access(path, os.R_OK):
+            # Often root has made it for a service.
+            self.fail(f"{path} is not readable for this user: use sudo, or chgrp and chmod 640 the file", param, ctx)
+        return super().convert(path, param, ctx)
 
 
 class OutputPath(NonEmptyPath):

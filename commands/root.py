@@ -50,6 +50,7 @@ COMMANDS: Final = {
     "keys": "keys",
     "tokens": "tokens",
     "cluster": "cluster",
+    "install-service": "service",
     "console": "console",
     "backup": "backup",
     "restore": "restore",

@@ -57,7 +57,7 @@ class Host:
         """Start a process that prints to `log`, and is killed when the test ends."""
         with self.log.open("a") as log:
             process = subprocess.Popen(
-                [*self.enter, *command], env=environment(env), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                [*self.enter, *command], env=environment(env), stdin=subprocess.PIPE, stdout=log, stderr=log
             )
         self._stack.enter_context(process)
         self._stack.callback(process.kill)
@@ -82,14 +82,16 @@ class Hosts:
         host = Host(name, self.folder, self._stack)
         self.switch.sh(f"ip link add name {name} up master net type veth peer name eth0 netns {host.pid}")
         host.sh(f"mount --bind {self.names} /etc/hosts; mount --bind /dev/null /etc/resolv.conf")
-        host.sh("ip link set lo up; ip link set eth0 up")
+        host.sh("ip link set lo up")
         self.move(host)
         return host
 
-    def move(self, host):
-        """Give a host an address that none had before."""
-        host.address = f"{NETWORK}.{next(self._numbers)}"
+    def move(self, host, address=None):
+        """Give a host this address, or one that none had before."""
+        host.address = address or f"{NETWORK}.{next(self._numbers)}"
         host.sh(f"ip -4 address flush dev eth0; ip address add {host.address}/24 dev eth0")
+        # As a container's runtime does, so that neighbours forget the last holder.
+        host.sh("echo 1 >/proc/sys/net/ipv4/conf/eth0/arp_notify; ip link set eth0 down; ip link set eth0 up")
 
     def publish(self, names):
         """Make each name stand for the present addresses of its hosts: `{"kv": [one, two]}`."""
@@ -97,6 +99,12 @@ class Hosts:
         # In place, since the file is mounted, and in one write, since it may be read meanwhile.
         with self.names.open("r+") as file:
             file.write("".join(["127.0.0.1 localhost\n", *lines]).ljust(HOSTS_FILE_BYTES))
+
+
+def child_of(pid, name):
+    """The id of a process's child that runs this program, or None."""
+    found = subprocess.run(["pgrep", "--exact", f"--parent={pid}", name], capture_output=True, check=False).stdout
+    return int(found) if found else None
 
 
 @pytest.fixture

@@ -8,6 +8,7 @@ Measured with 1 M keys of 20 bytes and values of 100 against a dict beside sorte
 view in 0.1 ms instead of 70 to 200, a full garbage collection in 1 ms instead of 30 (the collector does not track a
 dict of bytes, but every list), 650,000 inserts a second instead of 310,000. In return 1.0 million overwrites
 instead of 2.1 and 1.1 million look-ups instead of 4.4, neither of which is what a replicated write waits for.
+Python 3.14 tracks every dict: there a full collection takes 50 ms.
 """
 
 from __future__ import annotations

@@ -176,6 +176,7 @@ async def test_a_node_starts_again_beside_workers_of_before(tmp_path: Path) -> N
         os.kill(worker, 0)  # it lives
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="asyncio itself hangs in such a child, also without Quorate")
 async def test_a_child_that_unwinds_takes_nothing_with_it(tmp_path: Path) -> None:
     """Its copies of the node and the client are closed: the parent goes on, and what it acknowledges is kept."""
     port = free_ports(6)

@@ -37,7 +37,8 @@ def ready(server: Server) -> tuple[int, str]:
         with urllib.request.urlopen(f"http://{server.http}/ready", timeout=DEADLINE_S) as answer:
             return answer.status, answer.read().decode()
     except urllib.error.HTTPError as error:
-        return error.code, error.read().decode()
+        with error:
+            return error.code, error.read().decode()
 
 
 def says_so(server: Server) -> None:

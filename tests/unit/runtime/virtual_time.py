@@ -45,6 +45,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         assert now < STORY_LIMIT_S, "the story waits for something that never happens"
         return now
 
+    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+        """Without the time limit of Python 3.12 and later, to which this loop would jump."""
+        await super().shutdown_default_executor()
+
     def advance(self, seconds: float) -> None:
         """Let time pass while the loop is busy, as a slow handler does."""
         self._jumping.waited_s += seconds

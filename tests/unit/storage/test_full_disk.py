@@ -140,6 +140,6 @@ def test_a_lone_write_is_one_fdatasync_of_the_wal(tmp_path: Path) -> None:
 
     # An old SQLite calls write, where later ones call pwrite.
     (sync,) = (line for line in lines[begin + 1 : end] if not line.startswith("write("))
-    assert sync.startswith("fdatasync(")
+    assert sync.startswith(("fdatasync(", "fsync("))  # as SQLite was built
     assert "raft.db-wal" in sync
     assert sync.endswith("= 0")

@@ -115,6 +115,7 @@ def test_blocks_stay_bounded_however_keys_come_and_go() -> None:
     assert len(filled._blocks) < 10
 
 
+@pytest.mark.skipif(gc.is_tracked({}), reason="from Python 3.14 on the collector tracks every dict")
 def test_the_garbage_collector_does_not_see_the_pairs() -> None:
     """A full collection over a million tracked objects stops the server for 100 ms and more."""
     filled = SortedMap()

@@ -51,7 +51,7 @@ async def test_a_server_that_ran_without_its_key_for_once_is_reached(key: Cluste
     async with Server(key=key, limits=QUICK) as one:
         async with Server("s2", bind=address) as two:
             await given_up(one, address)
-            assert two.dropped("handshake failed")
+            await until(lambda: two.dropped("handshake failed"), "the failed handshake is counted")
         async with Server("s2", bind=address, key=key) as two:
             await until(lambda: one.tell(address, b"hello") and two.frames, "the link comes up")
 

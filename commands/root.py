@@ -98,7 +98,7 @@ class CommandTree(Group):
             if not isinstance(error, click.NoSuchOption):
                 raise
             if ours := _called_so_by_etcd(error):
-                raise click.NoSuchOption(error.option_name, possibilities=ours, ctx=error.ctx) from None
+                raise click.UsageError(f"etcd's {error.option_name} is called {ours[0]} here", error.ctx) from None
             if error.possibilities or error.ctx is None or not _takes_arguments(error.ctx.command):
                 raise
             hint = f"If it is an argument, put '--' before it: -- {error.option_name}"

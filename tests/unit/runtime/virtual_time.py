@@ -45,7 +45,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         assert now < STORY_LIMIT_S, "the story waits for something that never happens"
         return now
 
-    async def shutdown_default_executor(self, timeout: float | None = None) -> None:
+    async def shutdown_default_executor(self, *_limit: float) -> None:
         """Without the time limit of Python 3.12 and later, to which this loop would jump."""
         await super().shutdown_default_executor()
 

@@ -49,6 +49,7 @@ def test_a_file_that_was_removed_takes_nothing_more(tmp_path: Path, is_replaced:
 
     with pytest.raises(FileGone, match=r"raft\.db was removed or replaced while the server used it"):
         db.write(turn(commit=5))
+    db._file.abandon()
 
 
 def test_a_snapshot_that_finds_no_room_leaves_the_old_one(tmp_path: Path) -> None:

@@ -101,7 +101,7 @@ class ProfiledCluster(WatchedCluster):
         found: dict[int, Calls] = {}
         for index in range(SERVERS):
             self._calls(index).unlink(missing_ok=True)
-            os.kill(self.pid(index), signal.SIGUSR1)
+            os.kill(self.pid(index), signal.SIGPROF)
         yield found
         for index in range(SERVERS):
             os.kill(self.pid(index), signal.SIGUSR2)
@@ -129,7 +129,7 @@ async def _serve(config: NodeConfig, calls: Path) -> int:
         part.rename(calls)
 
     loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGUSR1, profile.start)
+    loop.add_signal_handler(signal.SIGPROF, profile.start)  # SIGUSR1 reloads a server
     loop.add_signal_handler(signal.SIGUSR2, tell)
     return await run(config)
 

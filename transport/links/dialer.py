@@ -629,7 +629,8 @@ class Dialer:
             return
         self._down.setdefault(address, 0)
         other = self._links.get((address, True))
-        if not link.urgent and other is not None and other.state is LinkState.UP:
+        # A link that has carried nothing did not break: its handshake is slow.
+        if link.frames and not link.urgent and other is not None and other.state is LinkState.UP:
             self._loop.call_later(_BOTH_END_S, self._compare_lanes, other, other.session)
         if link.stalled:
             self._drops.count("stalled link", f"{address} has acknowledged nothing; dialling again")

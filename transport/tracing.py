@@ -11,7 +11,7 @@ Parents = tuple[str, ...]
 """The spans on whose behalf a request is made, as W3C traceparents.  Calls of several traces may share a request."""
 
 PARENTS_MAX: Final = 64
-"""For one request: each costs a server some 50 microseconds."""
+"""For one request: a server makes a span for each, within one turn."""
 
 parents: ContextVar[Parents] = ContextVar("parents", default=())
 """Those of the present task, for what it asks the gateway."""

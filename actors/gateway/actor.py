@@ -135,9 +135,8 @@ class Gateway(Actor):
             why = why_refused(grant.role, grant.prefixes, request, self._app)
             why = why and f"this key file {why}"
         if why:
-            if change := self._change_of(
-                request, sender, grant.role if self._keyring.has_granted(grant) else "invalid"
-            ):
+            role = grant.role if self._keyring.has_granted(grant) else "invalid"
+            if change := self._change_of(request, sender, role):
                 change.log(DENIED)
             self.context.reply(sender, Response(request.id, Code.REFUSED, b"", why))
         else:

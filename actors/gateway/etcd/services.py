@@ -76,6 +76,8 @@ class Services:
         if self._rate and method.name.startswith(_COUNTED):
             grant = caller.grant()
             if not self._rate.take(grant.name if grant else peer_host(transport)):
+                if method in CHANGES:
+                    _change(method, caller, transport, request).log(DENIED, errors.TOO_MANY_REQUESTS[1])
                 raise EtcdError(*errors.TOO_MANY_REQUESTS)
         answering = self._handlers[method](request, caller)
         if method in CHANGES or (type(request) is AlarmRequest and request.action.value):

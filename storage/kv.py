@@ -21,6 +21,8 @@ from storage.kv_protocol import (
     LIST_LIMIT_MAX,
     LIST_PASSED_MAX,
     NUMBER_MAX,
+    OVER_QUOTA,
+    STORE_FULL,
     TXN_ANSWER_BYTES_MAX,
     TXN_OPS_MAX,
     VALUE_BYTES_MAX,
@@ -71,6 +73,8 @@ from transport.decoding import UNDECODABLE
 
 PUT_RESULT_BYTES: Final = len(encode(Changed(NUMBER_MAX)))
 
+_STORE_IS_FULL: Final = f"Invalid value {STORE_FULL!r} - at `$[2][0][0]`"
+"""What earlier releases say of OVER_QUOTA. Sessions keep it, so it must not change with the words of msgspec."""
 _decode_put = msgspec.msgpack.Decoder(Put | PutMany).decode
 _TESTS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
 
@@ -120,7 +124,7 @@ class KeyValueStore(StateMachine):
         try:
             decoded = self._decode_command(command)
         except UNDECODABLE as error:
-            return _undecodable(error)
+            return _undecodable(_STORE_IS_FULL if command == OVER_QUOTA else error)
         return encode((self._handlers.get(type(decoded)) or self._etcd.apply)(decoded))
 
     def apply_puts(self, commands: Sequence[bytes]) -> list[bytes] | None:
@@ -429,5 +433,5 @@ def change_of(one: KeyChange) -> Change:
     return Change(key_text(one.key), None if one.after is None else value_of(one.after), one.revision)
 
 
-def _undecodable(error: Exception) -> bytes:
+def _undecodable(error: Exception | str) -> bytes:
     return encode(Failed("bad_request", f"not a command of the key-value store: {error}"))

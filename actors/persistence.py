@@ -19,15 +19,17 @@ Syncs fail for lack of room on btrfs, NFS and thin volumes.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable
-from typing import TYPE_CHECKING, ParamSpec
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, Final, ParamSpec
 
+from attrs import define, field
 from msgspec import Struct
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_fixed
 
 from actors.runtime.actor import Actor, Context, Sender, StartAnew, handles
-from storage.commit_times import CommitTimes, PersistenceStatusRequest
 from storage.errors import FullAtSync, StorageError, WriteError
 from storage.keyring_file import KeyringWrite, KeyringWritten, write_keyring
 from storage.raft_messages import (
@@ -44,7 +46,42 @@ from storage.raft_messages import (
 from storage.serf_db import SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
 from storage.sqlite_file import why_no_room
 from transport.logs import logger
-from transport.wire import Json
+from transport.wire import Json, message
+
+# --- how long commits take --------------------------------------------------------------------------------------------
+
+LIMITS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
+"""From a disk with a battery-backed cache to one that fails."""
+
+
+@message("persistence.status")
+class PersistenceStatusRequest(Struct, frozen=True):
+    """Asks for commit times and file sizes (answer: Json):
+
+    {"commits": {file: {"buckets": [[limit, commits within it], …], "count", "sum_s"}}, "bytes": {file: size}}.
+    """
+
+
+@define
+class CommitTimes:
+    """The commits of one file."""
+
+    sum_s: float = 0.0
+    _counts: list[int] = field(factory=lambda: [0] * (len(LIMITS_S) + 1))
+
+    def add(self, elapsed_s: float) -> None:
+        """Count a commit."""
+        self.sum_s += elapsed_s
+        self._counts[bisect_left(LIMITS_S, elapsed_s)] += 1
+
+    def report(self) -> dict[str, Any]:
+        """Plain data. Each count is that of all commits within its limit."""
+        totals = list(accumulate(self._counts))
+        buckets = [list(pair) for pair in zip(LIMITS_S, totals, strict=False)]
+        return {"buckets": buckets, "count": totals[-1], "sum_s": self.sum_s}
+
+
+# --- the actor --------------------------------------------------------------------------------------------------------
 
 if TYPE_CHECKING:
     from storage.data_dir import DataDir

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from actors.runtime.actor import ActorDied, MailboxFull, Timeout
 from transport import tracing
-from transport.client.errors import IN_DOUBT, OutcomeUnknown, Overloaded, error_of
-from transport.client.protocol import Code, Request, Response, decode_payload, encode_payload
+from transport.client.errors import OutcomeUnknown, Overloaded, error_of
+from transport.client.protocol import IN_DOUBT, Code, Request, Response, decode_payload, encode_payload
 
 if TYPE_CHECKING:
     from actors.runtime.actor import Ref

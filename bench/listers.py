@@ -18,8 +18,7 @@ import zmq
 from quorate import Client
 from storage.kv_protocol import list_keys
 from transport.client.errors import ClientError
-from transport.client.frames import encode_request
-from transport.client.protocol import LINEARIZABLE, Request, encode_payload
+from transport.client.protocol import LINEARIZABLE, Request, encode_payload, encode_request
 
 ASKS_PER_S: Final = 10
 TIMEOUT_MS: Final = 5_000

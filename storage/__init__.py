@@ -6,8 +6,7 @@ Files:
 - raft_db.py, raft_messages.py: Raft's term, vote, log and snapshots; in log_table.py, snapshot_table.py,
   snapshot_store.py
 - serf_db.py, keyring_file.py: this server's identity and the members it knew; its keys during a rotation
-- sqlite_file.py, wal.py, data_check.py, commit_times.py: one file, its write-ahead log, finding damage, how long
-  writes take
+- sqlite_file.py, wal.py, data_check.py: one file, its write-ahead log, finding damage
 - recovery.py, backup_file.py, errors.py: writing a recovery; the format of a backup; what can go wrong
 
 State machines:
@@ -16,6 +15,6 @@ State machines:
 - envelope.py, sessions.py: around any of them, so that each command of a session is applied once
 - kv.py, kv_protocol.py, kv_json.py, kv_snapshot.py, quota.py: the key-value store
 - etcd_protocol.py, etcd_rules.py, etcd_kv.py, etcd_txn.py: etcd's requests to the same store
-- keyspace.py, keys.py, records.py: its state; keys as bytes and as text; what it keeps of a key
+- keyspace.py, keys.py: its state, with a record for each key; keys as bytes and as text
 - sorted_map.py, history.py, leases.py, chunk_stream.py: its keys, their past, their leases; the chunks of a snapshot
 """

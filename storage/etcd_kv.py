@@ -15,10 +15,9 @@ from storage import etcd_rules as rules
 from storage.etcd_protocol import EtcdError, KeyValue, ResponseHeader
 from storage.etcd_txn import DELETED_KEY_WEIGHT, Transaction, check_lease, check_revision, value_and_lease
 from storage.keys import span_of
-from storage.keyspace import Keyspace
+from storage.keyspace import REVISION_MAX, Keyspace
 from storage.kv_protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
 from storage.leases import LEASES_MAX, Lease
-from storage.records import REVISION_MAX
 
 LISTED_LEASE_KEYS_MAX = 131_072
 _CHOSEN_IDS_FROM: Final = 1 << 52

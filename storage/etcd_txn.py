@@ -17,9 +17,8 @@ from storage import etcd_protocol as etcd
 from storage import etcd_rules as rules
 from storage.etcd_protocol import EtcdError, KeyValue, ResponseHeader, ResponseOp
 from storage.keys import span_of
-from storage.keyspace import Keyspace
+from storage.keyspace import Keyspace, next_record
 from storage.kv_protocol import TXN_ANSWER_BYTES_MAX
-from storage.records import next_record
 
 _RANGE_VISITS: Final = 32
 """Finding the start of a range, and counting it, costs about as much as so many keys."""

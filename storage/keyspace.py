@@ -5,15 +5,132 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from heapq import merge
 from operator import itemgetter
+from struct import Struct, error
+from typing import Final
 
 from attrs import define, field
 
 from storage.etcd_protocol import KeyValue
 from storage.history import History
 from storage.keys import Span, is_one_key, is_text
+from storage.kv_protocol import Found
 from storage.leases import Lease, Leases
-from storage.records import first_head, key_value, next_record, put_records, record_of
 from storage.sorted_map import SortedMap
+
+# --- records ----------------------------------------------------------------------------------------------------------
+#
+# The store keeps one bytes object for a key, which the garbage collector never looks at.
+# This record is a head and the value. The head has one of three forms, told apart by its first byte:
+#
+#     first    8 bytes   revision: the key has version 1, so it was created at this revision
+#     short   13 bytes   0x80, revision, create_revision, version: without a lease, and while each fits into 32 bits
+#     full    33 bytes   0x81, revision, create_revision, version, lease
+#
+# Level 1 (levels.py) writes only the first form. So its data needs no rewrite, and all servers agree on the versions.
+
+REVISION_MAX: Final = (1 << 62) - 1
+
+_FIRST: Final = Struct(">Q")
+_SHORT: Final = Struct("<BIII")
+_FULL: Final = Struct("<BQQQq")
+_IS_SHORT: Final = 0x80
+_IS_FULL: Final = 0x81
+_HEAD_BYTES: Final = (_FIRST.size,) * _IS_SHORT + (_SHORT.size, _FULL.size)
+"""By a record's first byte, as the next."""
+_READ_REVISION: Final = (_FIRST.unpack_from,) * _IS_SHORT + (Struct("<xI").unpack_from, Struct("<xQ").unpack_from)
+
+first_head = _FIRST.pack
+"""The head of a new key without a lease, made of its revision."""
+
+
+def next_record(before: bytes | None, revision: int, value: bytes, lease: int = 0) -> bytes:
+    """A key's record after a put."""
+    if before is None:
+        if not lease:
+            return first_head(revision) + value
+        created, version = revision, 0
+    elif before[0] == _IS_SHORT:
+        _, _, created, version = _SHORT.unpack_from(before)
+    elif before[0] == _IS_FULL:
+        _, _, created, version, _ = _FULL.unpack_from(before)
+    else:
+        created, version = _FIRST.unpack_from(before)[0], 1
+    if not lease:
+        try:
+            return _SHORT.pack(_IS_SHORT, revision, created, version + 1) + value
+        except error:
+            pass  # a number has more than 32 bits
+    return _FULL.pack(_IS_FULL, revision, created, version + 1, lease) + value
+
+
+def put_records(
+    records: SortedMap, revisions: Sequence[int], keys: Sequence[bytes], values: Sequence[bytes]
+) -> tuple[list[bytes | None], list[bytes]]:
+    """Give each key its `next_record`, without a call in the usual cases. Returns the records before and after."""
+    pack, unpack, block_for = _SHORT.pack, _SHORT.unpack_from, records.block_for
+    olds, news = [], []
+    block: dict[bytes, bytes] = {}
+    for revision, key, value in zip(revisions, keys, values, strict=True):
+        # Keys that are written together are often neighbours: one that is in the last block needs no search.
+        before = block.get(key) or (block := block_for(key)).get(key)
+        if before is None:
+            record = first_head(revision) + value
+        elif before[0] == _IS_SHORT:
+            _, _, created, version = unpack(before)
+            try:
+                record = pack(_IS_SHORT, revision, created, version + 1) + value
+            except error:
+                record = next_record(before, revision, value)
+        else:
+            record = next_record(before, revision, value)
+        block[key] = record
+        olds.append(before)
+        news.append(record)
+    return olds, news
+
+
+def record_of(kv: KeyValue) -> bytes:
+    """The record of a key from another store."""
+    numbers = kv.mod_revision, kv.create_revision, kv.version
+    if kv.lease or max(numbers) >> 32:
+        return _FULL.pack(_IS_FULL, *numbers, kv.lease) + kv.value
+    return _SHORT.pack(_IS_SHORT, *numbers) + kv.value
+
+
+def is_whole(record: bytes) -> bool:
+    """Whether these bytes have a whole head."""
+    return bool(record) and record[0] <= _IS_FULL and len(record) >= _HEAD_BYTES[record[0]]
+
+
+def value_of(record: bytes) -> bytes:
+    """The value in a record."""
+    return record[_HEAD_BYTES[record[0]] :]
+
+
+def revision_of(record: bytes | None) -> int:
+    """The revision of a key's last change, 0 for no record."""
+    return 0 if record is None else _READ_REVISION[record[0]](record)[0]
+
+
+def found(key: str, record: bytes) -> Found:
+    """A key and its record as Quorate's own API shows them."""
+    return Found(key, record[_HEAD_BYTES[record[0]] :], _READ_REVISION[record[0]](record)[0])
+
+
+def key_value(key: bytes, record: bytes, *, with_value: bool = True) -> KeyValue:
+    """A key and its record as etcd shows them."""
+    size, lease = _HEAD_BYTES[record[0]], 0
+    if size == _FIRST.size:
+        revision = created = _FIRST.unpack_from(record)[0]
+        version = 1
+    elif size == _SHORT.size:
+        _, revision, created, version = _SHORT.unpack_from(record)
+    else:
+        _, revision, created, version, lease = _FULL.unpack_from(record)
+    return KeyValue(key, created, revision, version, record[size:] if with_value else b"", lease)
+
+
+# --- the keys ---------------------------------------------------------------------------------------------------------
 
 
 @define
@@ -28,7 +145,7 @@ class Keyspace:
     """The revision of the last compaction. Unlike the floor of the history, it is the same on every server."""
     time_ms: int = 0
     has_versions: bool = False
-    """Whether the cluster is at level 2 or above (records.py)."""
+    """Whether the cluster is at level 2 or above."""
     has_spelled_keys: bool = False
     """Whether a key of level 1 is not its text (keys.py). Snapshots of that level are in the order of the texts."""
     loaded_bytes: int = 0

@@ -15,7 +15,7 @@ from storage import etcd_protocol as etcd
 from storage.etcd_kv import EtcdKv
 from storage.history import CHANGE_BYTES, KeyChange, KeyChanges
 from storage.keys import all_key_bytes, key_bytes, key_text, prefix_span
-from storage.keyspace import Keyspace
+from storage.keyspace import Keyspace, found, revision_of, value_of
 from storage.kv_protocol import (
     LIST_BYTES_MAX,
     LIST_LIMIT_MAX,
@@ -67,7 +67,6 @@ from storage.kv_protocol import (
 )
 from storage.kv_snapshot import read_snapshot, write_snapshot
 from storage.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
-from storage.records import found, revision_of, value_of
 from storage.state_machine import StateMachine, frozen_view
 from transport.decoding import UNDECODABLE
 

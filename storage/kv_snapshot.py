@@ -3,7 +3,7 @@
 Layout:
 
 - magic, the store's revision, the number of keys, the number of past changes
-- for each key, in order: the lengths of key and record, the key, the record (records.py)
+- for each key, in order: the lengths of key and record, the key, the record (keyspace.py)
 - for each change, in order: its revision, the lengths of its key and of the records before and after it (one more than
   the length, 0 for none), the three
 - the length of the rest, and in MessagePack: the log's time, the last id of a lease, the leases, the last compaction
@@ -23,9 +23,8 @@ from storage.chunk_stream import ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
 from storage.history import History, KeyChange
 from storage.keys import all_key_bytes, key_bytes, key_text
-from storage.keyspace import Keyspace
+from storage.keyspace import Keyspace, is_whole
 from storage.leases import LeaseRow, Leases
-from storage.records import is_whole
 from storage.sorted_map import SortedMap
 from transport.decoding import Decode, decoder
 

@@ -42,8 +42,7 @@ from actors.raft.messages import Follow, LeaderChanged, Read, Results, Stirred, 
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
 from transport import tracing
 from transport.audit import ANONYMOUS, DENIED, Change
-from transport.client.frames import CHANGES_NOTHING
-from transport.client.protocol import NO_GATEWAY, Code, LimitedRequest, Request, Response
+from transport.client.protocol import CHANGES_NOTHING, NO_GATEWAY, Code, LimitedRequest, Request, Response
 from transport.logs import logger
 from transport.text import escaped
 from transport.wire import Json

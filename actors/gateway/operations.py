@@ -47,10 +47,10 @@ from actors.gossip.messages import (
 )
 from actors.keyring.messages import KeysList, KeysStep
 from actors.leaving import LeaveError
+from actors.persistence import PersistenceStatusRequest
 from actors.raft.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
 from actors.reconciler.messages import ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
-from storage.commit_times import PersistenceStatusRequest
 from transport import audit
 from transport.client.protocol import Code, Response, encode_payload
 from transport.decoding import decoder

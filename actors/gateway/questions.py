@@ -12,9 +12,9 @@ from attrs import define
 from storage import etcd_protocol as etcd
 from storage.history import KeyChange, KeyChanges
 from storage.keys import ALL_KEYS, Span, is_one_key, shared_prefix, span_of
+from storage.keyspace import key_value
 from storage.kv import change_of
 from storage.kv_protocol import Changes, Failed, Query, encode
-from storage.records import key_value
 from transport.client.protocol import Code, Response, encode_payload
 from transport.decoding import Decode, decoder
 

@@ -9,9 +9,8 @@ from typing import Final
 
 from storage.backup_file import BackupPage, Pair
 from storage.keys import ALL_KEYS, key_bytes, key_text
-from storage.keyspace import Keyspace
+from storage.keyspace import Keyspace, value_of
 from storage.kv_protocol import LIST_BYTES_MAX
-from storage.records import value_of
 
 PAGE_KEYS: Final = 4_096
 VIEWS_MAX: Final = 4

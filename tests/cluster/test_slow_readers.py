@@ -14,8 +14,7 @@ from storage.kv_protocol import list_keys
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S, wait_until
-from transport.client.frames import decode_answer, encode_request
-from transport.client.protocol import LINEARIZABLE, Request, encode_payload
+from transport.client.protocol import LINEARIZABLE, Request, decode_answer, encode_payload, encode_request
 from transport.limits import LinkLimits
 
 pytestmark = pytest.mark.cluster

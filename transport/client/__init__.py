@@ -1,9 +1,9 @@
 """The clients of a cluster, which know commands as bytes, and their protocol.
 
-- protocol.py: requests, responses, sessions and attested reads
+- protocol.py: requests, responses, sessions, attested reads, and their frames
 - client.py, requests.py, quorum_reads.py: for asyncio, through any server, trying again
 - blocking.py, entered_loop.py: the same for threads
 - sync_client.py: for the command line, asking one server once
-- connection.py, dealer.py, frames.py, errors.py: what they are made of
+- connection.py, dealer.py, errors.py: what they are made of
 - traced.py: spans of OpenTelemetry
 """

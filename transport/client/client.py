@@ -33,8 +33,16 @@ from transport.client.errors import (
     TurnedAway,
     Unreachable,
 )
-from transport.client.frames import of_cluster
-from transport.client.protocol import LINEARIZABLE, NONCE_BYTES, SESSION_ID_BYTES, SESSION_OPEN, STALE, Response, Stale
+from transport.client.protocol import (
+    LINEARIZABLE,
+    NONCE_BYTES,
+    SESSION_ID_BYTES,
+    SESSION_OPEN,
+    STALE,
+    Response,
+    Stale,
+    of_cluster,
+)
 from transport.client.quorum_reads import QuorumReads
 from transport.client.requests import (
     COMMANDS,

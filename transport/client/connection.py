@@ -21,8 +21,7 @@ from transport.client.dealer import (
     make_client_socket,
     read_news,
 )
-from transport.client.frames import decode_answer
-from transport.client.protocol import Response
+from transport.client.protocol import Response, decode_answer
 from transport.route import Route
 from transport.silence import Progress
 from transport.wire import WireError

@@ -5,13 +5,11 @@
 
 from __future__ import annotations
 
-from typing import ClassVar, Final
+from typing import ClassVar
 
 from transport.client.protocol import NO_GATEWAY, Code, Response
 from transport.errors import QuorateError
-
-IN_DOUBT: Final = "; what was asked may or may not have been done"
-"""The end of an error's text if the outcome is unknown."""
+from transport.limits import COMMAND_BYTES_MAX, PAYLOAD_BYTES_MAX
 
 
 class ClientError(QuorateError):
@@ -104,3 +102,15 @@ def error_of(response: Response) -> ClientError:
     """The exception for a response whose code is not "ok"."""
     kind = _BY_CODE.get(response.code, RequestFailed)
     return kind(response.message or f"the server answered {response.code}")
+
+
+def check_size(payload: bytes) -> None:
+    """Raise TooLarge for a payload that no server would read: to send it would cost the connection."""
+    if len(payload) > PAYLOAD_BYTES_MAX:
+        raise TooLarge(f"a request of {len(payload)} bytes; the limit is {PAYLOAD_BYTES_MAX}")
+
+
+def check_command(data: bytes) -> None:
+    """Raise TooLarge for a command or a query that no server takes."""
+    if len(data) > COMMAND_BYTES_MAX:
+        raise TooLarge(f"a command or query of {len(data)} bytes; the limit is {COMMAND_BYTES_MAX}")

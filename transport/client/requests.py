@@ -32,18 +32,20 @@ from attrs import define, field, frozen
 
 from transport import tracing
 from transport.client.errors import (
-    IN_DOUBT,
     ClientError,
     OutcomeUnknown,
     Overloaded,
     RequestFailed,
     SessionExpired,
     Unreachable,
+    check_command,
+    check_size,
     error_of,
 )
-from transport.client.frames import CHANGES_NOTHING, check_command, check_size, encode_request
 from transport.client.protocol import (
     ATTESTED,
+    CHANGES_NOTHING,
+    IN_DOUBT,
     LEASE_UPKEEP,
     LINEARIZABLE,
     NO_GATEWAY,
@@ -65,10 +67,11 @@ from transport.client.protocol import (
     decode_payload,
     encode_commands,
     encode_payload,
+    encode_request,
 )
 from transport.decoding import decoder
 from transport.keys import Grant
-from transport.limits import SLOW_BYTES_PER_S
+from transport.limits import COMMAND_BYTES_MAX, SLOW_BYTES_PER_S
 from transport.text import shortened
 from transport.wire import CLIENT, Origin, WireError
 
@@ -246,7 +249,8 @@ def checked_body(op: str, body: Any) -> Any:
     if op in _BATCHED:
         if type(body) is not bytes:
             raise TypeError(f"a command or query is bytes, not {type(body).__name__}")
-        check_command(body)
+        if len(body) > COMMAND_BYTES_MAX:
+            check_command(body)
         return body
     try:
         encode_payload(op)
@@ -355,7 +359,7 @@ class Calls:
     send: Callable[[str, bytes], bool]
     pause: Callable[[int], float]
     origin: Origin = field(default=CLIENT, init=False)
-    """Names the client's cluster, once that is known (frames.py)."""
+    """Names the client's cluster, once that is known (protocol.py)."""
     grant: Grant | None = field(default=None, init=False)
     """What a client with a limited key file may do."""
     session: ClientSession | None = field(default=None, init=False)

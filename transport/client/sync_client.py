@@ -27,9 +27,27 @@ from transport.client.dealer import (
     make_context,
     read_event,
 )
-from transport.client.errors import IN_DOUBT, ClientError, OutcomeUnknown, TurnedAway, Unreachable, error_of
-from transport.client.frames import CHANGES_NOTHING, check_command, check_size, decode_answer, encode_request
-from transport.client.protocol import Code, Request, Stale, age_s, decode_payload, encode_payload
+from transport.client.errors import (
+    ClientError,
+    OutcomeUnknown,
+    TurnedAway,
+    Unreachable,
+    check_command,
+    check_size,
+    error_of,
+)
+from transport.client.protocol import (
+    CHANGES_NOTHING,
+    IN_DOUBT,
+    Code,
+    Request,
+    Stale,
+    age_s,
+    decode_answer,
+    decode_payload,
+    encode_payload,
+    encode_request,
+)
 from transport.names import Answer, probe
 from transport.text import escaped
 from transport.wire import WireError

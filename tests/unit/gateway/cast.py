@@ -41,8 +41,7 @@ from actors.runtime.actor import Actor, Context, Sender, handles
 from storage.envelope import RAW
 from storage.kv import KeyValueStore
 from tests.unit.runtime.stage import Stage
-from transport.client.frames import encode_request
-from transport.client.protocol import Request, Response, decode_payload, encode_payload
+from transport.client.protocol import Request, Response, decode_payload, encode_payload, encode_request
 from transport.wire import CLIENT, ErrorReply, Json, decode_body, unpack
 
 ONE, TWO = "10.0.0.1:7946", "10.0.0.2:7946"

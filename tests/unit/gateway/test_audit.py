@@ -17,7 +17,7 @@ from scripts.reference import _commands, _is_remote
 from tests.unit.gateway.cast import ONE, Server
 from tests.unit.runtime.virtual_time import story
 from transport.audit import DENIED, OK, Change, counts
-from transport.client.frames import CHANGES_NOTHING
+from transport.client.protocol import CHANGES_NOTHING
 from transport.logs import BURST
 
 

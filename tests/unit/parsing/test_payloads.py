@@ -26,7 +26,7 @@ from transport.client import protocol
 from transport.client import protocol as attestation
 from transport.client import protocol as session_protocol
 from transport.client import requests as batches
-from transport.client.frames import decode_answer
+from transport.client.protocol import decode_answer
 from transport.decoding import UNDECODABLE, decoder
 from transport.errors import KeyFileError
 from transport.keys import Ring, Stage, decode_ring, encode_ring, generate, parse

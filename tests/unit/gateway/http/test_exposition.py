@@ -6,7 +6,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from actors.gateway.http.metrics import UNMATCHED, exposition
 from actors.gateway.metrics import PREFIX
-from storage.commit_times import LIMITS_S, CommitTimes
+from actors.persistence import LIMITS_S, CommitTimes
 from tests.unit.gateway.http.play import Http
 
 

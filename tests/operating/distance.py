@@ -40,7 +40,7 @@ def seconds_to_write(host):
     """How long it takes until a put at this host succeeds.  Raises TimeoutError."""
     began = time.monotonic()
     while time.monotonic() - began < PATIENCE_S:
-        if ask(host, "kv", "put", "k", "v", "--timeout=20").code == 0:
+        if ask(host, "kv", "put", "k", "v").code == 0:
             return time.monotonic() - began
     raise TimeoutError
 

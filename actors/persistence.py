@@ -48,6 +48,11 @@ from storage.sqlite_file import why_no_room
 from transport.logs import logger
 from transport.wire import Json, message
 
+if TYPE_CHECKING:
+    from storage.data_dir import DataDir
+    from storage.raft_db import RaftDb
+    from storage.serf_db import SerfDb
+
 # --- how long commits take --------------------------------------------------------------------------------------------
 
 LIMITS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
@@ -82,11 +87,6 @@ class CommitTimes:
 
 
 # --- the actor --------------------------------------------------------------------------------------------------------
-
-if TYPE_CHECKING:
-    from storage.data_dir import DataDir
-    from storage.raft_db import RaftDb
-    from storage.serf_db import SerfDb
 
 P = ParamSpec("P")
 

@@ -55,7 +55,7 @@ COMMANDS: Final = {
     "backup": "backup",
     "restore": "restore",
     "move": "move",
-    "check": "check",
+    "check": "check_data_dir",
     "recover": "recover",
     "debug": "debug",
     "completion": "program",

@@ -170,26 +170,26 @@ SECTIONS: Final = {
         Limit(
             "time that a server spends on a request, whatever its `timeout`",
             _time,
-            "actors.gateway.limits TIMEOUT_MAX_S",
+            "actors.gateway.request_limits TIMEOUT_MAX_S",
             "the answer is a timeout",
         ),
         Limit("`--timeout` of a command", _time, "commands.option_types SECONDS_MAX", "refused"),
         Limit(
             "commands and queries in progress at a server",
             _count,
-            "actors.gateway.limits GatewayLimits.pending_max",
+            "actors.gateway.request_limits GatewayLimits.pending_max",
             "turned away",
         ),
         Limit(
             "commands and queries in progress, together",
             _size,
-            "actors.gateway.limits GatewayLimits.pending_bytes_max",
+            "actors.gateway.request_limits GatewayLimits.pending_bytes_max",
             "turned away",
         ),
         Limit(
             "pages of lists that a server reads at the same time",
             _count,
-            "actors.gateway.limits GatewayLimits.long_reads_max",
+            "actors.gateway.request_limits GatewayLimits.long_reads_max",
             "further pages wait; gets and writes do not",
         ),
         Limit(
@@ -213,10 +213,12 @@ SECTIONS: Final = {
         Limit(
             "operators' requests in progress, as `status`",
             _count,
-            "actors.gateway.limits GatewayLimits.operations_max",
+            "actors.gateway.request_limits GatewayLimits.operations_max",
             "turned away",
         ),
-        Limit("watches at one server", _count, "actors.gateway.limits GatewayLimits.watches_max", "turned away"),
+        Limit(
+            "watches at one server", _count, "actors.gateway.request_limits GatewayLimits.watches_max", "turned away"
+        ),
         Limit("watches at one server over HTTP", _count, "actors.gateway.http.api STREAMS_MAX", "turned away"),
         Limit("watches at one server by etcd's API", _count, "actors.gateway.etcd.watch WATCHERS_MAX", "turned away"),
         Limit("waiting calls of its Lock and Election", _count, "actors.gateway.etcd.locks WAITING_MAX", "turned away"),

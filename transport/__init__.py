@@ -2,7 +2,7 @@
 
 - wire.py: frames and message classes; mailbox.py: where frames for one actor wait
 - links/: all the traffic between servers; client/: clients and their protocol
-- names.py, route.py: which address of a host name is connected to
+- names.py, address_choice.py: which address of a host name is connected to
 - keys.py: the key file, limited keys, the ring of a rotation
 - silence.py: whether the other end is slow or gone; forks.py, forked_loop.py, descriptors.py: processes, their event
   loops and files; greenlets.py: threads under gevent

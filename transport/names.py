@@ -1,6 +1,7 @@
 """Host names: one stands for all its addresses, of IPv4 and IPv6, and the first that answers is taken.
 
-Everything here waits, and is for threads of their own; event loops use route.py. A command needs no event loop.
+Everything here waits, and is for threads of their own; event loops use address_choice.py.
+A command needs no event loop.
 """
 
 from __future__ import annotations

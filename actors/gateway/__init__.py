@@ -1,6 +1,6 @@
 """Requests of clients, over ZeroMQ and HTTP, and of other servers' gateways.
 
-- actor.py, messages.py, limits.py: the actor, messages between gateways, and its limits
+- actor.py, messages.py, request_limits.py: the actor, messages between gateways, and its limits
 - requests.py: requests about data: who gets them, and when they are sent again; traced.py: their spans
 - watches.py, questions.py: questions that wait for a change
 - etcd_store.py: etcd's requests as commands and queries of the store

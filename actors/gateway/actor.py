@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from actors.gateway.audit import CHANGES, details_of, log_answer
 from actors.gateway.leaderless import Leaderless
-from actors.gateway.limits import GatewayLimits
 from actors.gateway.messages import Continue, Finish, Forward, Forwarded, OperatorRequest, Tick
 from actors.gateway.metrics import gateway_samples
 from actors.gateway.operations import Operations
 from actors.gateway.permissions import why_refused
+from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.requests import (
     DATA,
     NO_LEADER,

@@ -49,8 +49,8 @@ from transport.decoding import UNDECODABLE
 from transport.limits import PAYLOAD_BYTES_MAX
 
 if TYPE_CHECKING:
-    from actors.gateway.limits import GatewayLimits
     from actors.gateway.rate_limit import RateLimit
+    from actors.gateway.request_limits import GatewayLimits
     from actors.runtime.actor import Sender
 
 

@@ -16,7 +16,7 @@ from transport.tracing import Parents, chosen
 if TYPE_CHECKING:
     from opentelemetry.trace import Span
 
-    from actors.gateway.limits import GatewayLimits
+    from actors.gateway.request_limits import GatewayLimits
     from actors.runtime.actor import Sender
 
 FORWARDED_MAX: Final = 256

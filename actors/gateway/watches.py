@@ -41,7 +41,7 @@ from transport.decoding import UNDECODABLE, Decode, decoder
 from transport.wire import WireError
 
 if TYPE_CHECKING:
-    from actors.gateway.limits import GatewayLimits
+    from actors.gateway.request_limits import GatewayLimits
     from actors.runtime.actor import Sender
     from transport.client.protocol import Request
 

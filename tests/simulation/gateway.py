@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from actors.gateway.limits import GatewayLimits
 from actors.gateway.messages import Forward, Forwarded
+from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.requests import NOT_LEADER, Answer, GatewayCore, ToRaft
 from actors.gateway.watches import WATCH
 from actors.runtime.actor import Sender

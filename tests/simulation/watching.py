@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 from attrs import evolve
 
-from actors.gateway.limits import GatewayLimits
+from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.requests import Answer
 from actors.gateway.watches import WATCH, Watches
 from actors.raft.messages import Follow, Read

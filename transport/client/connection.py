@@ -10,6 +10,7 @@ import zmq
 from zmq import zmq_poll
 
 from transport.address import Address
+from transport.address_choice import Route
 from transport.client.dealer import (
     CONNECTED,
     DISCONNECTED,
@@ -22,7 +23,6 @@ from transport.client.dealer import (
     read_news,
 )
 from transport.client.protocol import Response, decode_answer
-from transport.route import Route
 from transport.silence import Progress
 from transport.wire import WireError
 

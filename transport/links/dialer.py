@@ -22,6 +22,7 @@ import zmq
 from zmq import zmq_poll
 
 from transport.address import Address, parse_address
+from transport.address_choice import Route, probe_soon
 from transport.descriptors import DescriptorsError, check_descriptors
 from transport.errors import AddressError
 from transport.keys import ClusterKey, Ring
@@ -30,7 +31,6 @@ from transport.links.shared import Cuts, Drops, LinkConfig
 from transport.links.sockets import make_dealer
 from transport.logs import logger
 from transport.names import Answer
-from transport.route import Route, probe_soon
 from transport.wire import PROTOCOL_VERSION, Header, Letter, Stamp, WireError, pack, unpack
 
 # --- one link: a DEALER socket to one server, on one lane -------------------------------------------------------------

@@ -13,7 +13,7 @@ from actors.gateway.etcd import errors
 from actors.gateway.etcd import messages as m
 from actors.gateway.etcd.backend import CATCH_UP_S, Backend, number_of
 from actors.gateway.etcd.errors import EtcdError
-from actors.gateway.limits import TIMEOUT_MAX_S
+from actors.gateway.request_limits import TIMEOUT_MAX_S
 from storage.etcd_protocol import RangeRequest, ResponseHeader, RevisionsRequest
 from transport.client.protocol import encode_payload
 

@@ -22,7 +22,7 @@ from actors.gateway.http.openapi import BODY_TIMEOUT_S, DOCUMENT, INTEGER_MAX, T
 from actors.gateway.http.preconditions import ABSENT, MATCH, NONE_MATCH, Preconditions, command_of, tag_of
 from actors.gateway.http.tokens import Tokens
 from actors.gateway.http.watch import Unsent, WatchStream, ended_stream, is_event_source
-from actors.gateway.limits import TIMEOUT_MAX_S
+from actors.gateway.request_limits import TIMEOUT_MAX_S
 from actors.gateway.watches import WATCH
 from actors.runtime.actor import AskError, MailboxFull, Ref
 from storage import kv_protocol as store

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from actors.events.stream import CURSOR
-from actors.gateway.limits import TIMEOUT_MAX_S
+from actors.gateway.request_limits import TIMEOUT_MAX_S
 from quorate.version import __version__
 from storage.kv_protocol import KEY_BYTES_MAX, LIST_BYTES_MAX, LIST_LIMIT_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from storage.leases import TTL_MAX_MS, TTL_MIN_MS

@@ -10,8 +10,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from actors.gateway.limits import GatewayLimits
 from actors.gateway.messages import Forward, Forwarded
+from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.requests import PROPOSE, READ, Answer, Effect, GatewayCore, ToGateway, ToRaft
 from actors.raft.messages import LeaderChanged, Propose, Read, Results
 from actors.runtime.actor import Sender

@@ -6,8 +6,8 @@ import asyncio
 from pathlib import Path
 
 from actors.config import NodeConfig
-from actors.gateway.limits import GatewayLimits
 from actors.gateway.messages import Finish
+from actors.gateway.request_limits import GatewayLimits
 from actors.raft.messages import Stirred
 from storage.kv import KeyValueStore
 from storage.kv_protocol import Change, Changes, decode_result, put, watch

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from actors.gateway.limits import GatewayLimits
+from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.requests import Answer
 from actors.gateway.watches import LATE_S, WATCH, Watches
 from actors.raft.messages import Follow, Read

@@ -23,8 +23,8 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 from hyperframe.frame import GoAwayFrame
 
+from actors.gateway.etcd.grpc.h2_speedups import JoinedWrites, ServerH2
 from actors.gateway.etcd.grpc.limits import CALLS_PER_CONNECTION_MAX, HEADER_BYTES_MAX
-from actors.gateway.etcd.grpc.tuning import JoinedWrites, ServerH2
 from actors.gateway.http.actor import IDLE_S
 from actors.gateway.http.guard import request_log
 from storage.etcd_protocol import INVALID_ARGUMENT, EtcdError

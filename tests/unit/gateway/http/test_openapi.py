@@ -9,7 +9,7 @@ import pytest
 
 from actors.gateway.http.app import make_app
 from actors.gateway.http.openapi import DOCUMENT, PATHS, SCHEMAS
-from actors.gateway.limits import TIMEOUT_MAX_S
+from actors.gateway.request_limits import TIMEOUT_MAX_S
 from actors.runtime.actor import Ref
 from storage.kv_json import TransactionError, parse_txn
 from tests.unit.gateway.http.play import Gateway, Http

@@ -9,8 +9,8 @@ import pytest
 
 from tests.unit.transport.links.network import Server, free_port, until
 from transport.address import Address, parse_address
+from transport.address_choice import probe_soon
 from transport.names import Answer, NoAnswer
-from transport.route import probe_soon
 
 
 async def test_a_listening_port_connects() -> None:

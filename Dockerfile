@@ -1,6 +1,6 @@
 # docker build --tag quorate .
 # Settings are variables such as QUORATE_BIND: deploy/container/compose.yaml has those of a cluster.
-ARG BASE=docker.io/library/debian:bookworm-slim
+ARG BASE=debian:bookworm-slim
 
 FROM ${BASE} AS python
 RUN apt-get update \

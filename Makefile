@@ -99,7 +99,7 @@ patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: R
 	@$(RUN) -m tests.patroni.needs
 	@QUORATE_PATRONI_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/patroni -m patroni --quiet --capture=no --exitfirst
 
-operating: $(READY) ## Quorate beside the software of operators (root; Debian: prometheus, iproute2, nftables)
+operating: $(READY) ## Quorate beside the software of operators (root; Debian: prometheus, etcd-client, iproute2, nftables)
 	@$(RUN) -m pytest tests/operating -m "operating and not long" -n 2 --dist loadfile
 
 package: $(PACKAGE_READY) ## Try the package with pip, uv, pipx, each Python and the lowest versions (micromamba), then build dist/

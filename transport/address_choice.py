@@ -15,7 +15,7 @@ import zmq
 
 from transport.address import Address
 from transport.greenlets import original
-from transport.names import Answer, NoAnswer, probe
+from transport.names import Answer, NoAnswer, addresses_of, probe
 
 _LOOK_S: Final = 1.0
 _PAUSE_S: Final = 0.1
@@ -25,6 +25,7 @@ _PATIENCE_S: Final = 1.0
 _PATIENCE_MAX_S: Final = 30.0
 """After so long without a handshake another address is tried. The time doubles too: a handshake on a slow network is
 not cut off for ever."""
+_RECHECK_S: Final = 10.0
 
 
 async def probe_soon(address: Address, timeout_s: float) -> Answer | NoAnswer:
@@ -69,6 +70,8 @@ class Route:
     tried: addresses that have disappointed, which are chosen only if no other one answers. Routes to one name may share
         them.
     on_trouble(text): is told why no address of a name answers.
+    on_moved(): if set, is called when the name has ceased to stand for the connected address. A stale answer of DNS may
+        have led to another server, and nothing else would end that connection.
     """
 
     def __init__(
@@ -84,6 +87,7 @@ class Route:
         self._address = address
         self.loop = loop
         self._on_trouble = on_trouble
+        self.on_moved: Callable[[], None] | None = None
         self._at: Address | None = None
         """What ZeroMQ connects to."""
         self._tried = set() if tried is None else tried
@@ -129,6 +133,8 @@ class Route:
         self._is_up = True
         self._pause_s = _PAUSE_S
         self._patience_s = _PATIENCE_S
+        if self.on_moved is not None and self._address.is_name:
+            self._recheck_later()
 
     def went_down(self) -> None:
         """There is no connection any more, or there was no handshake."""
@@ -140,6 +146,23 @@ class Route:
         """The server that has answered to a name is not the wanted one."""
         if self._at is not None:
             self._tried.add(self._at)
+
+    def _recheck_later(self) -> None:
+        start_thread = original("_thread", "start_new_thread")
+        self._timer = self.loop.call_later(_RECHECK_S, start_thread, self._recheck, (self._looks, self._at))
+
+    def _recheck(self, number: int, at: Address) -> None:
+        has_moved = False
+        with suppress(OSError):  # a connection outlasts a failure of DNS
+            has_moved = at not in addresses_of(self._address)
+        with suppress(RuntimeError):  # the loop has ended
+            self.loop.call_soon_threadsafe(self._rechecked, number, has_moved)
+
+    def _rechecked(self, number: int, has_moved: bool) -> None:
+        if number == self._looks:
+            self._recheck_later()
+            if has_moved and self.on_moved is not None:
+                self.on_moved()
 
     def _use(self, at: Address) -> None:
         self.socket.setsockopt(zmq.IPV6, int(at.is_ipv6))

@@ -116,3 +116,25 @@ def test_a_server_that_hears_its_leader_is_not_ready_before_it_has_caught_up(thr
     last.sh("nft flush ruleset")
     wait_until("it is ready", lambda: ask(last, "health", "--ready").code == 0)
     assert ask(last, "kv", "get", "k", "--consistency=stale").code == 0
+
+
+def test_servers_that_stale_names_led_to_each_other_find_the_right_ones(hosts, three):
+    """Pods may come back at each other's addresses, some seconds before DNS knows."""
+    peers = [f"{host.name}:7946" for host in three]
+
+    def start_all():
+        return [start(host, peers, f"--advertise={host.name}:7946", "--bootstrap-expect=3") for host in three]
+
+    hosts.publish({host.name: [host] for host in three})
+    servers = start_all()
+    all_write(three)
+    for server in servers:
+        server.kill()
+        server.wait()
+    hosts.publish({host.name: [three[number - 1]] for number, host in enumerate(three)})
+    start_all()
+    wait_until("all run", lambda: all(ask(host, "status").code == 0 for host in three))
+
+    hosts.publish({host.name: [host] for host in three})
+    wait_until("all are ready", lambda: all(ask(host, "health", "--ready").code == 0 for host in three))
+    all_write(three)

@@ -523,6 +523,7 @@ class Dialer:
             )
         link.open(self._on_change)
         self._loop.call_later(self._limits.dial_probe_s, self._probe_if_dialing, link)
+        link.route.on_moved = lambda: self.look_elsewhere(address)
         self._loop.call_later(self._limits.hold_s, link.give_up)
         return link
 

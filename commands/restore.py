@@ -32,6 +32,7 @@ from storage.kv_protocol import TXN_OPS_MAX, Compare, Delete, Put, encode
 from storage.leases import TTL_MAX_MS
 from transport.client.errors import NotFound, Refused
 from transport.limits import COMMAND_BYTES_MAX
+from transport.text import counted
 
 if TYPE_CHECKING:
     from quorate.client import Client
@@ -51,35 +52,41 @@ BATCH_BYTES_MAX: Final = COMMAND_BYTES_MAX // 4
     "--replace",
     is_flag=True,
     help="Take a store back to FILE: delete the keys that are not in it, then write those that differ.  Keys with a "
-    "lease, such as locks, stay.  It needs room for a copy of the store in TMPDIR.",
+    "lease, such as locks, stay.  It needs room for a copy of the store in TMPDIR, and --force if FILE is of another "
+    "cluster.",
 )
 @remote_command()
 def restore(remote: Remote, file: str, force: bool, replace: bool) -> None:
     """Write the keys of a backup FILE into an empty store.
 
     FILE can be - for stdin.  It is checked before the first key is written.  Clients see the keys arrive in batches.
-    If the command is interrupted, run it again with --force or --replace.
+    If the command is interrupted, run it again and add --force.
     """
     with _read(file) as wanted:
         try:
             checked = BackupReader(wanted, _shown(file))
             checked.check()
-            with _copy_of_store(remote) if replace else nullcontext() as present:
-                deleted = asyncio.run(_restore(remote, wanted, present, force=force or replace))
+            with _copy_of_store(remote, checked.head.cluster_id, force=force) if replace else nullcontext() as present:
+                deleted = asyncio.run(_restore(remote, wanted, present, force=force))
         except OSError as error:
             raise BackupError(f"cannot restore {_shown(file)}: {error.strerror or error}") from None
         except StoreFull:
-            raise StoreFull("the store is full before all keys are restored: raise --quota, then use --force") from None
+            raise StoreFull("the store is full before all keys are restored: raise --quota, and add --force") from None
     report = report_of(file, checked) | ({"deleted": deleted} if replace else {})
     line = f"restored {summary(report)}" + (f", and deleted {deleted}" if replace else "")
     remote.show(report, lambda _: line, err=file == STDIO)
 
 
 @contextmanager
-def _copy_of_store(remote: Remote) -> Iterator[BinaryIO]:
+def _copy_of_store(remote: Remote, cluster_id: str, *, force: bool) -> Iterator[BinaryIO]:
     source = Source(remote)
     with tempfile.TemporaryFile() as copy:
-        source.write(copy)
+        store = source.write(copy)
+        if store.keys and store.head.cluster_id != cluster_id and not force:
+            raise BackupError(
+                f"the backup is of cluster {cluster_id[:8]}, and this is cluster {store.head.cluster_id[:8]}: check "
+                f"--address, or add --force to replace its {counted(store.keys, 'key')}"
+            )
         if not source.knows_leases:
             raise BackupError("--replace cannot tell locks from other keys at a server of an earlier release")
         yield copy
@@ -89,22 +96,47 @@ async def _restore(remote: Remote, wanted: BinaryIO, present: BinaryIO | None, *
     """Returns how many keys were deleted."""
     async with remote.cluster_client() as client, AsyncExitStack() as stack:
         details = {"revision": _reader(wanted).head.revision, "force": force, "replace": present is not None}
+        if not force and present is None and (await client.kv.list(limit=1)).items:
+            raise BackupError("the store has keys: take it back to the backup with --replace, or add it with --force")
         remote.audit("restore", "begun", **details)  # this process may not live to report the end
         stack.enter_context(remote.audited("restore", **details))
-        if not force and (await client.kv.list(limit=1)).items:
-            raise BackupError("the store has keys: take it back to the backup with --replace, or add it with --force")
         with suppress(Refused):  # by a key file for some prefixes
             await client.propose(encode(RaiseRevision(_reader(wanted).head.revision)))
         leased: defaultdict[int, list[Pair]] = defaultdict(list)
-        pairs, deleted = _permanent(wanted, leased), 0
-        if present is not None:
-            # First, since it makes room below a quota.
-            extra = ((key, b"") for key, _, other in _beside(_permanent(present), _permanent(wanted)) if other is None)
-            deleted = await _send("deleted", extra, partial(_delete, client))
-            pairs = ((key, value) for key, value, other in _beside(pairs, _permanent(present)) if value != other)
-        await _send("restored", pairs, partial(_put, client, force=force))
+        deleted = 0
+        if present is None:
+            await _send("restored", _permanent(wanted, leased), partial(_put, client, force=force))
+        else:
+            deleted = await _replace(client, wanted, present, leased)
         for ttl_ms, some in leased.items():
             await _send("restored", some, partial(_put_leased, client, ttl_ms))
+    return deleted
+
+
+async def _replace(client: Client, wanted: BinaryIO, present: BinaryIO, leased: defaultdict[int, list[Pair]]) -> int:
+    """Make the keys without a lease equal those of the backup.  Returns how many were deleted."""
+
+    async def delete(goes: Callable[[bytes, bytes | None], bool]) -> int:
+        rows = _beside(_permanent(present), _permanent(wanted))
+        return await _send(
+            "deleted", ((key, b"") for key, now, then in rows if goes(now, then)), partial(_delete, client)
+        )
+
+    async def write() -> None:
+        leased.clear()
+        rows = _beside(_permanent(wanted, leased), _permanent(present))
+        await _send(
+            "restored", ((key, then) for key, then, now in rows if now != then), partial(_put, client, force=True)
+        )
+
+    # First, since it makes room below a quota.
+    deleted = await delete(lambda _, then: then is None)
+    try:
+        await write()
+    except StoreFull:
+        # A full store takes no put, not even one that would shrink it.
+        await delete(lambda now, then: then is not None and len(now) > len(then))
+        await write()
     return deleted
 
 

@@ -23,7 +23,7 @@ scrape_configs:
     # For --tls-cert.
     scheme: https
     tls_config:
-      ca_file: ca.pem
+      ca_file: ca.crt
       # For --tls-client-ca.
-      # cert_file: client.pem
+      # cert_file: client.crt
       # key_file: client.key

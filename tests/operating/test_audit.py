@@ -57,8 +57,9 @@ def test_commands(cluster, tmp_path, monkeypatch):
     server.cli("kv", "compact")
     logged(server, "compact", "ok", **who)
     server.cli("backup", backup)
-    server.cli("restore", backup)
-    logged(server, "restore", "unknown", stage="failed")
+    before = audit(server)
+    assert "the store has keys" in server.cli("restore", backup).error
+    assert audit(server) == before
     server.cli("restore", backup, "--force")
     logged(server, "restore", "ok", stage="done", force="True", **who)
     server.cli("keys", "rotate", new)

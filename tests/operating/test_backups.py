@@ -13,6 +13,7 @@ from commands.options import Remote
 from quorate import SyncClient
 from storage.backup_file import BackupReader, BackupWriter
 from storage.kv_protocol import decode_result, list_keys
+from tests.operating.test_audit import logged
 from tests.support.command import PROGRAM, environment, typed
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -113,7 +114,7 @@ def test_a_backup_is_of_one_revision_that_the_history_has_lost(cluster, dies):
 
 def test_a_running_cluster_goes_back_to_yesterday(cluster, tmp_path):
     """A mistake has filled the store. Locks keep their holders, and those of the backup get a lease."""
-    server, file = cluster.add("--quota", "100k"), str(tmp_path / "b")
+    server, file = cluster.add("--quota", "100k", "--log-format", "json"), str(tmp_path / "b")
     server.start()
     cluster.agree()
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
@@ -128,10 +129,11 @@ def test_a_running_cluster_goes_back_to_yesterday(cluster, tmp_path):
         kv.put("leader", "new", lease=held)
         kv.put("new lock", "", lease=held)
         kv.delete("deleted")
-        kv.put_many({"changed": "", "mistake": bytes(200_000)})
+        kv.put_many({"changed": bytes(200_000), "mistake": bytes(200_000)})
 
         assert "--replace" in server.cli("restore", file).error
         assert server.cli("restore", file, "--force").code == 6
+        logged(server, "restore", "unknown", stage="failed")
         assert server.cli("restore", file, "--replace", "--format", "json").json["deleted"] == 1
         leased = {"leader": b"new", "new lock": b"", "old lock": b""}
         assert {one.key: one.value for one in kv.list().items} == yesterday | leased
@@ -148,3 +150,7 @@ def test_a_running_cluster_goes_back_to_yesterday(cluster, tmp_path):
     cluster.agree()
     assert server.cli("restore", file).code == 0
     assert server.state()["same"] == (b"1", revision + 3), "revisions, and so fencing tokens, go on above the backup's"
+
+    server.put("of the new cluster", b"")
+    assert "check --address" in server.cli("restore", file, "--replace").error
+    assert server.cli("restore", file, "--replace", "--force", "--format", "json").json["deleted"] == 1

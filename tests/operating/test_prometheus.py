@@ -153,7 +153,7 @@ def test_prometheus_fills_the_dashboard_and_alerts_of_killed_servers(cluster, tm
     certificate = authority.issue_cert("127.0.0.1")
     authority.configure_trust(tls)
     certificate.configure_cert(tls)
-    ca, cert, key, tokens = (str(tmp_path / name) for name in ("ca.pem", "client.pem", "client.key", "tokens.toml"))
+    ca, cert, key, tokens = (str(tmp_path / name) for name in ("ca.crt", "client.crt", "client.key", "tokens.toml"))
     authority.cert_pem.write_to_path(ca)
     certificate.cert_chain_pems[0].write_to_path(cert)
     (tmp_path / "client.key").touch(0o600)

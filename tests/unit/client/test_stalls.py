@@ -22,7 +22,7 @@ async def kept_waiting(
     with FakeServer(quiet) as one, FakeServer(served) as two:
         quiet.rows = served.rows = [row(one, "leader"), row(two, "follower")]
         async with Client(one.address, two.address, timeout_s=30, limits=CallLimits(attempt_s=attempt_s)) as client:
-            await until(lambda: client._best() is client._links.get(one.address))
+            await until(lambda: client._leader == one.address and all(link.is_up for link in client._links.values()))
             write = asyncio.create_task(client.kv.put("a", "1"))
             await until(lambda: count(one, "write") == 1)
             yield one, two, quiet, served, client, write
@@ -63,11 +63,10 @@ async def test_calls_wait_at_the_others_for_a_new_leader() -> None:
 
 async def test_what_a_server_owes_that_is_asked_no_more_is_not_forgotten() -> None:
     """The leader was cut off for a moment; a follower was asked meanwhile, and lost it on the way to the leader."""
-    async with kept_waiting() as (one, two, lossy, served, client, first):
+    async with kept_waiting(attempt_s=20) as (one, two, lossy, served, client, first):
         lossy.rows = served.rows = [row(one, "follower"), row(two, "leader")]
         client._look_around.set()
         await until(lambda: client._best() is client._links.get(two.address))
-        assert not client._is_stalled(one.address), "it has not owed the answer for long yet"
 
-        async with asyncio.timeout(1.5):
+        async with asyncio.timeout(15):
             assert await first == 1

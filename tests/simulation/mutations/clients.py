@@ -90,7 +90,7 @@ def words_of_any_term_confirm_a_read() -> Patch:
     return patch.object(client_attested, "is_confirmed", is_confirmed)
 
 
-@MUTATIONS.row(20, seed=84)
+@MUTATIONS.row(20, story="client/test_attested.py::test_of_five_two_followers_are_needed")
 def a_leaders_word_confirms_a_read() -> Patch:
     """an attested read is confirmed by the leader alone"""
     return patch.object(client_attested, "is_confirmed", lambda leader, words: True)

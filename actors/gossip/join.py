@@ -5,6 +5,7 @@ Two clusters never merge: each side keeps its cluster id and says in its log tha
 
 from __future__ import annotations
 
+from collections import Counter
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -152,10 +153,7 @@ class Joiner:
             return False
         if target.asked:
             self._shared.out.append(JoinDone(target.address, ""))
-        self._drop(target)
-        if target.is_peer:
-            again = JoinTarget(target.address, is_peer=True, member_id=member_id)
-            self._add(again, now + self._config.join_retry_max_s)
+        self._rest(now, target, member_id)
         return True
 
     def refused(self, now: float, nonce: int, code: str, reason: str) -> bool:
@@ -168,9 +166,9 @@ class Joiner:
             self._shared.out.append(JoinDone(target.address, reason))
             target.asked = False
         # A name may stand for this server and for others: it is done with only when one of them is found.
-        is_done = code == MYSELF and self._roster.live_count > 1
+        is_done = code == MYSELF and self._roster.live_count > 1 and not self._may_lead_to_more(target)
         if not target.asked and (is_done or not (target.is_peer or target.member_id)):
-            self._drop(target)
+            self._rest(now, target, self._roster.own_id)
         else:
             self._fail(now, target, reason)
         return True
@@ -213,6 +211,25 @@ class Joiner:
         del self._targets[target.address]
         self._deadlines.drop(target.address)
 
+    def _rest(self, now: float, target: JoinTarget, member_id: str) -> None:
+        """This member has answered from there. Only a peer may be needed again."""
+        self._drop(target)
+        if target.is_peer:
+            again = JoinTarget(target.address, is_peer=True, member_id=member_id)
+            self._add(again, now + self._config.join_retry_max_s)
+            if self._may_lead_to_more(target):
+                self._shared.out.append(LookElsewhere(target.address))
+
+    def _may_lead_to_more(self, target: JoinTarget) -> bool:
+        """Whether half of the members are missing, and this peer may be a name that stands for them too.
+
+        After all have moved, such a name is the only way to them.
+        """
+        if not target.is_peer or self._roster.holder_of_address(target.address) is not None:
+            return False
+        counts = Counter(claim.status for claim in self._roster)
+        return counts[Status.FAILED] + counts[Status.SUSPECT] >= counts[Status.ALIVE]
+
     def _under_way(self, nonce: int) -> JoinTarget | None:
         return next((target for target in self._targets.values() if target.nonce and target.nonce == nonce), None)
 
@@ -227,7 +244,8 @@ class Joiner:
         holder = self._roster.holder_of_address(target.address)
         expected = self._roster.get(target.member_id)
         if target.is_peer:
-            return all(claim is None or claim.status is not Status.ALIVE for claim in (holder, expected))
+            is_vacant = all(claim is None or claim.status is not Status.ALIVE for claim in (holder, expected))
+            return is_vacant or self._may_lead_to_more(target)
         # A member that has failed: looked for where it was, unless somebody lives there or it has turned up.
         lost = expected is not None and expected.status in (Status.FAILED, Status.SUSPECT)
         return lost and expected is not None and expected.address == target.address

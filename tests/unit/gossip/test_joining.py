@@ -245,6 +245,36 @@ def test_a_peer_that_stands_for_this_server_and_for_others() -> None:
     assert sent(lone.wait(60), Join) == []
 
 
+class NamedNet(Net):
+    """The name all:1 leads each server to a first one, and to the next whenever it looks elsewhere."""
+
+    firsts = ()
+
+    def send(self, sender, address, message):
+        if address == "all:1":
+            hosts = self.up()
+            looks = sum(effect == LookElsewhere(address) for _, effect in sender.effects)
+            address = hosts[(self.firsts[hosts.index(sender)] + looks) % len(hosts)].address
+        super().send(sender, address, message)
+
+
+@pytest.mark.parametrize("firsts", [(0, 2, 1), (0, 1, 2), (1, 0, 3, 2), (1, 0, 3, 4, 2)])
+def test_all_have_moved_and_know_one_name_for_all(firsts, seed):
+    """The name leads some to themselves at first, or into groups that know nothing of each other."""
+    net = NamedNet(seed)
+    net.firsts, hosts = firsts, net.cluster(len(firsts))
+    for host in hosts:
+        host.address, host.peers = f"new-{host.address}", ("all:1",)
+    for host in hosts:
+        host.start()
+
+    assert net.until(lambda: net.agree(hosts), 60)
+    net.vanish(hosts[0])
+    net.run(30)
+    for host in hosts[1:]:
+        assert "all:1" not in [one["address"] for one in host.core.report.status(net.now)["seeking"]]
+
+
 def test_a_refused_connection_ends_an_attempt() -> None:
     """No need to wait for an answer from a port nobody listens on."""
     lone = Lone(cluster_id="")

@@ -42,7 +42,12 @@ async def test_a_server_that_keeps_quiet_is_not_asked_who_leads() -> None:
     async with kept_waiting() as (one, two, _, served, client, first):
         served.propose = lambda _: None  # it keeps calls for the next leader
         served.rows = [row(one, "follower"), row(two, "follower")]
-        await until(lambda: client._is_stalled(one.address))
+        # The second would soon count as stalled too, and then both are asked.
+        is_stalled = client._is_stalled
+        client._is_stalled = lambda address: address != two.address and is_stalled(address)
+        await until(lambda: is_stalled(one.address))
+        before = count(two, "members")
+        await until(lambda: count(two, "members") >= before + 2)  # a look that had begun is over
         asked, looked = count(one, "members"), count(two, "members")
         await until(lambda: count(two, "members") >= looked + 3)
 

@@ -8,7 +8,8 @@
 - applier.py: from committed entries to answers
 - reads.py: linearizable reads by ReadIndex
 - configuration.py, membership_changes.py: which servers take part, and changing it
-- snapshots.py: snapshots between servers; recovery.py: when a majority is lost for good
+- snapshots.py: snapshots between servers; snapshot_tasks.py: making, restoring and sending them beside the turns
+- recovery.py: when a majority is lost for good
 - state.py, messages.py, status.py: what the parts share, what servers say, what people see
 - backups.py: frozen views of the store
 """

@@ -2,21 +2,15 @@
 
 The core (core.py) decides, and this actor carries it out: it hands the core what arrives, and after each batch of
 messages it sends, writes, applies and answers, in the order of turn.py. A proposal that finds the server idle is so
-appended at once, and while a turn runs the next batch gathers. Three things take longer than a turn and have a class
-each: making a snapshot, restoring one, and sending one to a peer.
+appended at once, and while a turn runs the next batch gathers. Snapshots take longer than a turn (snapshot_tasks.py).
 """
 
-import asyncio
 import os
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterable
 from math import inf
 from typing import Any
-from zlib import crc32
 
-from msgspec.structs import replace
-
-from actors.config import NodeConfig, RaftTiming
+from actors.config import NodeConfig
 from actors.gossip.messages import FoundCluster, MemberChanged
 from actors.identity import Identity
 from actors.raft.applier import Applier, Query
@@ -60,9 +54,10 @@ from actors.raft.messages import (
     WhoLeads,
 )
 from actors.raft.proposals import Proposals, Repeats
+from actors.raft.snapshot_tasks import ChunkSender, SnapshotMaker, SnapshotRestorer
 from actors.raft.status import raft_status, raft_view
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local
-from actors.runtime.actor import Actor, AskError, Context, Ref, Sender, Timer, handles
+from actors.runtime.actor import Actor, Context, Ref, Sender, Timer, handles
 from storage.keyspace import Keyspace
 from storage.kv import KeyValueStore
 from storage.levels import LEVEL
@@ -71,32 +66,14 @@ from storage.raft_messages import (
     RaftLoad,
     RaftLoaded,
     RaftWritten,
-    SnapshotHold,
-    SnapshotPiece,
-    SnapshotRead,
-    SnapshotSave,
-    SnapshotStage,
-    SnapshotStaged,
 )
 from storage.sessions import SessionMachine
-from storage.state_machine import StateMachine, fault_of, snapshot_of
+from storage.state_machine import StateMachine
 from transport.client.protocol import AGE_UNKNOWN_MS
 from transport.logs import logger
 from transport.wire import Json
 
 LOAD_TIMEOUT_S = 120.0
-READ_TIMEOUT_S = 60.0
-STAGE_TIMEOUT_S = 60.0
-CHUNK_TIMEOUT_S = 10.0
-
-TAIL_BYTES_MAX = 16 * 1024 * 1024
-"""What stays of the log behind a snapshot, however few entries that are."""
-DAY_S = 24 * 3600.0
-"""How old the last snapshot may get."""
-PAUSE_AFTER_FAILURE_S = 30.0
-"""A snapshot that found no room would find none at the next entry either."""
-ENTRY_OVERHEAD_BYTES = 200
-"""What an entry of the log costs in memory beside its bytes, about."""
 
 APPLY_ENTRIES_PER_TURN = 64
 APPLY_TURN_S = 0.02
@@ -109,240 +86,6 @@ _OF_A_WRITE = (Append, AppendReply)
 """What servers say to each other about a write."""
 
 _log = logger("quorate.raft")
-
-
-# --- snapshots --------------------------------------------------------------------------------------------------------
-
-
-class _Replaced(Exception):  # noqa: N818 - no error: it ends one restore because another is due
-    """A newer snapshot is in force, and the chunks of the one that is being restored are gone."""
-
-
-class _BrokenOff(Exception):  # noqa: N818 - the same
-    """The actor has ended, and its thread is to end too."""
-
-
-class SnapshotRestorer:
-    """Sets a new state machine to a snapshot, in a thread, while this server goes on. One restore at a time.
-
-    The thread has the state machine to itself and shares nothing else: the event loop fetches every chunk for it.
-    ``done(machine, index)`` is called when all is restored; ``replaced()`` when a newer snapshot has arrived meanwhile,
-    which is to be restored instead.
-    """
-
-    def __init__(
-        self,
-        context: Context,
-        machine: Callable[[], StateMachine],
-        done: Callable[[StateMachine, int], None],
-        replaced: Callable[[], None],
-    ) -> None:
-        self._context = context
-        self._machine = machine
-        self._done = done
-        self._replaced = replaced
-        self._has_ended = False
-        self.is_under_way = False
-
-    def begin(self, snapshot: SnapshotSave) -> None:
-        """Start. A failure ends the actor, and its successor loads what is on disk then."""
-        self.is_under_way = True
-        self._context.spawn(self._restore(snapshot), name="restore")
-
-    async def _restore(self, snapshot: SnapshotSave) -> None:
-        machine = self._machine()
-        loop = asyncio.get_running_loop()
-        began = self._context.now()
-        try:
-            if snapshot.total:
-                await loop.run_in_executor(None, machine.restore, self._chunks(snapshot, loop))
-        except _Replaced:
-            self.is_under_way = False
-            _log.info("a newer snapshot came while that at index %d was restored", snapshot.index)
-            self._replaced()
-            return
-        except BaseException:
-            # The thread outlives a task that is cancelled, and must not go on to the end of a large snapshot.
-            self._has_ended = True
-            raise
-        self.is_under_way = False
-        _log.info("restored the snapshot at index %d in %.2f s", snapshot.index, self._context.now() - began)
-        self._done(machine, snapshot.index)
-
-    def _chunks(self, snapshot: SnapshotSave, loop: asyncio.AbstractEventLoop) -> Iterator[bytes]:
-        """The chunks for the thread, each fetched when it is wanted."""
-        for number in range(snapshot.total):
-            if self._has_ended:
-                raise _BrokenOff
-            piece = asyncio.run_coroutine_threadsafe(self._read(SnapshotRead(snapshot.index, number)), loop).result()
-            if piece is None:
-                raise _Replaced
-            yield piece
-
-    async def _read(self, wanted: SnapshotRead) -> bytes | None:
-        piece: SnapshotPiece = await self._context.ref("persistence").ask(wanted, timeout_s=READ_TIMEOUT_S)
-        return piece.data
-
-
-class SnapshotMaker:
-    """Makes snapshots of the state machine, one at a time and chunk by chunk, while this server goes on."""
-
-    def __init__(self, context: Context, core: RaftCore, applier: Applier, timing: RaftTiming) -> None:
-        self._context = context
-        self._core = core
-        self._applier = applier
-        self._timing = timing
-        self._is_under_way = False
-        self._not_before = -inf
-        self._old_at = context.now() + DAY_S
-        """When the last snapshot is too old. One from before this start counts as made at the start."""
-        self._askers: list[Sender] = []
-        self.waits_for: int | None = None
-        """The write that holds the snapshot."""
-
-    def make_if_due(self) -> None:
-        """Begin a snapshot when enough has been applied since the last one.
-
-        Enough is relative to the size of the state: a large one is not written anew for a few entries. A server that
-        still applies the log it has read at its start makes none: it is waited for, and the next one is due soon. A day
-        after the last one any entry is enough: the state may have shrunk, and the old snapshot keeps its room on disk.
-        """
-        last, timing = self._core.state.snapshot, self._timing
-        if self._core.state.engine.commit - self._applier.applied > timing.snapshot_entries:
-            return
-        entries = self._applier.applied - (last.index if last else 0)
-        size = self._applier.bytes_since_snapshot
-        now = self._context.now()
-        if now < self._old_at:
-            if entries < timing.snapshot_entries and size < timing.snapshot_bytes:
-                return
-            if size + entries * ENTRY_OVERHEAD_BYTES < (last.size if last else 0) // 2:
-                return
-        if now >= self._not_before:
-            self._begin()
-
-    def make_for(self, asker: Sender) -> None:
-        """Begin a snapshot, or wait for the one in the making, and answer once it is on disk."""
-        self._askers.append(asker)
-        self._begin()
-
-    def written(self) -> None:
-        """The snapshot is on disk: answer those who asked."""
-        self.waits_for = None
-        snapshot = self._core.state.snapshot
-        self._answer({"ok": True, "index": snapshot.index if snapshot else 0, "reason": ""})
-
-    def give_up(self, index: int, reason: str) -> None:
-        """Say that the snapshot has failed, and wait a while before the next."""
-        self._not_before = self._context.now() + PAUSE_AFTER_FAILURE_S
-        _log.warning("gave up a snapshot at %d: %s", index, reason)
-        self._answer({"ok": False, "index": index, "reason": reason})
-
-    def _begin(self) -> None:
-        if self._is_under_way:
-            return
-        last = self._core.state.snapshot
-        if last is not None and self._applier.applied <= last.index:
-            self._answer({"ok": True, "index": last.index, "reason": "nothing new since the last snapshot"})
-            return
-        try:
-            view = snapshot_of(self._applier.machine)
-        except Exception as fault:
-            self.give_up(self._applier.applied, _fault_of_machine(fault))
-            return
-        self._is_under_way = True
-        self._old_at = self._context.now() + DAY_S
-        self._context.spawn(self._make(self._applier.applied, iter(view)), name="snapshot")
-
-    async def _make(self, index: int, view: Iterator[bytes]) -> None:
-        covered, self._applier.bytes_since_snapshot = self._applier.bytes_since_snapshot, 0
-        term = self._core.state.journal.term_at(index)
-        configuration = self._core.state.configurations.at(index).encode()
-        persistence = self._context.ref("persistence")
-        count = size = 0
-        while True:
-            chunk, error = _next_chunk(view)
-            if chunk is None:
-                break
-            stage = SnapshotStage(self._context.incarnation, count, chunk)
-            staged: SnapshotStaged = await persistence.ask(stage, timeout_s=STAGE_TIMEOUT_S)
-            error = staged.error
-            if error:
-                break
-            count += 1
-            size += len(chunk)
-        self._is_under_way = False
-        newer = self._core.state.snapshot
-        if error or term is None or (newer is not None and newer.index >= index):
-            self._applier.bytes_since_snapshot += covered
-            self.give_up(index, error or "a newer snapshot came from the leader meanwhile")
-            return
-        self._save(SnapshotSave(index, term, configuration, [], 0, 0, discard_log=False, staged=count, size=size))
-
-    def _save(self, made: SnapshotSave) -> None:
-        journal = self._core.state.journal
-        keep_from = journal.before_tail(made.index, self._timing.tail_entries, TAIL_BYTES_MAX)
-        keep_from_term = journal.term_at(keep_from)
-        if keep_from_term is None:
-            raise AssertionError(f"the log has lost entry {keep_from}, which is applied and not compacted")
-        snapshot = replace(made, keep_from=keep_from, keep_from_term=keep_from_term)
-        self._core.save_snapshot(self._context.now(), snapshot)
-        self.waits_for = journal.next_promise
-        self._context.me.tell(Tick())
-        _log.info("snapshot at index %d, the log is kept from %d", made.index, keep_from + 1)
-
-    def _answer(self, value: dict[str, object]) -> None:
-        for asker in self._askers:
-            self._context.reply(asker, Json(value))
-        self._askers.clear()
-
-
-def _next_chunk(view: Iterator[bytes]) -> tuple[bytes | None, str]:
-    """The next chunk, or None behind the last one; and the error, if there is none because of one."""
-    try:
-        return next(view, None), ""
-    except Exception as fault:
-        return None, _fault_of_machine(fault)
-
-
-def _fault_of_machine(fault: Exception) -> str:
-    """Log a mistake in a program's own state machine. The server lives on, and its log grows until that is mended."""
-    _log.error("the state machine cannot make a snapshot", exc_info=fault)
-    return fault_of(fault)
-
-
-class ChunkSender:
-    """Reads the chunks of snapshots from disk that peers need, and sends them as (peer, message)."""
-
-    def __init__(self, context: Context, core: RaftCore, send: Callable[[Iterable[tuple[str, object]]], None]) -> None:
-        self._context = context
-        self._core = core
-        self._send = send
-        self._persistence = context.ref("persistence")
-        self._held: set[int] = set()
-
-    def hold(self) -> None:
-        """Keep the snapshots on disk that are being sent. A write may replace one, so call this before it."""
-        in_use = self._core.sender.in_use
-        if in_use != self._held:
-            self._held = in_use
-            self._persistence.tell(SnapshotHold(self._context.incarnation, sorted(in_use)))
-
-    def send(self, chunks: Iterable[tuple[str, SnapshotChunk]]) -> None:
-        """Send these chunks to their peers, each when its bytes have come from the disk."""
-        for peer, chunk in chunks:
-            self._context.spawn(self._read_and_send(peer, chunk), name="chunk")
-
-    async def _read_and_send(self, peer: str, chunk: SnapshotChunk) -> None:
-        # The core asks again for a chunk that cannot be read now.
-        with suppress(AskError):
-            wanted = SnapshotRead(chunk.index, chunk.offset)
-            piece: SnapshotPiece = await self._persistence.ask(wanted, timeout_s=CHUNK_TIMEOUT_S)
-            if piece.data is not None:
-                self._send([(peer, replace(chunk, data=piece.data, crc=crc32(piece.data)))])
-
-
-# --- the actor --------------------------------------------------------------------------------------------------------
 
 
 class RaftActor(Actor):

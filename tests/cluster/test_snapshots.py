@@ -8,7 +8,7 @@ import re
 import pytest
 
 from actors.config import RAFT_TIMING
-from actors.raft.actor import TAIL_BYTES_MAX
+from actors.raft.snapshot_tasks import TAIL_BYTES_MAX
 from actors.raft.snapshots import WINDOW_CHUNKS
 from quorate.client import Client
 from tests.support.cluster import Cluster

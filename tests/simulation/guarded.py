@@ -282,7 +282,7 @@ class GuardedProcess(Process):
         try:
             self.server.finish_restore(snapshot)
         except LookupError:
-            # The newer one is restored next (actors/raft/actor.py).
+            # The newer one is restored next (actors/raft/snapshot_tasks.py).
             self.simulation.count("restore overtaken")
             self.server.is_restoring = False
         else:

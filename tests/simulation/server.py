@@ -15,13 +15,13 @@ from attrs import define, field
 from msgspec.structs import replace
 
 from actors.config import RaftTiming
-from actors.raft.actor import TAIL_BYTES_MAX
 from actors.raft.applier import Answer, Applier, Query
 from actors.raft.configuration import Configuration
 from actors.raft.core import RaftCore
 from actors.raft.entries import time_of
 from actors.raft.messages import SnapshotChunk
 from actors.raft.proposals import Proposals, Repeats
+from actors.raft.snapshot_tasks import TAIL_BYTES_MAX
 from actors.raft.turn import LogClock, Turn
 from storage.kv import KeyValueStore
 from storage.kv_protocol import Changed, encode
@@ -247,7 +247,7 @@ class SimServer:
         return FrozenState(index, term, configuration, snapshot_of(self.applier.machine))
 
     def save(self, now: float, view: FrozenState, chunks: list[bytes], tail: int) -> None:
-        """Keep a snapshot and cut the log, but for a tail (actors/raft/actor.py)."""
+        """Keep a snapshot and cut the log, but for a tail (actors/raft/snapshot_tasks.py)."""
         self.judge.ledger.snapshot(self.id, view.index, _checksum(chunks))
         state = self.core.state
         newer = state.snapshot
@@ -381,7 +381,7 @@ class SimServer:
 
 
 def filled(chunk: SnapshotChunk, data: bytes) -> SnapshotChunk:
-    """A chunk with its bytes (actors/raft/actor.py)."""
+    """A chunk with its bytes (actors/raft/snapshot_tasks.py)."""
     return replace(chunk, data=data, crc=zlib.crc32(data))
 
 

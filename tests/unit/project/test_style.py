@@ -25,7 +25,7 @@ CORE_FOLDERS = {
     "actors/events": {"actor.py", "runner.py", "stream.py"},
     "actors/gossip": {"actor.py"},
     "actors/keyring": {"actor.py"},
-    "actors/raft": {"actor.py"},
+    "actors/raft": {"actor.py", "snapshot_tasks.py"},
     "actors/reconciler": {"actor.py"},
 }
 CORE_FILES = (

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from actors.raft.actor import SnapshotRestorer
+from actors.raft.snapshot_tasks import SnapshotRestorer
 from actors.runtime.actor import Context
 from storage.raft_messages import SnapshotPiece, SnapshotRead, SnapshotSave
 from storage.state_machine import StateMachine

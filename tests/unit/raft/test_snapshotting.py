@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from actors.config import RaftTiming
-from actors.raft.actor import DAY_S, PAUSE_AFTER_FAILURE_S, SnapshotMaker, _next_chunk
 from actors.raft.applier import Applier
+from actors.raft.snapshot_tasks import DAY_S, PAUSE_AFTER_FAILURE_S, SnapshotMaker, _next_chunk
 from actors.runtime.actor import Context
 from storage.raft_messages import SnapshotSave
 from storage.state_machine import StateMachine

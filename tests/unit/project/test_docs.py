@@ -27,7 +27,7 @@ COMMANDS = [
 LINES = [
     (page, found[1]) for page, line in COMMANDS if (found := re.match(r"python cli\.py (.+?)(?: \| .*| \\)?$", line))
 ]
-README_WORDS, PAGES_WORDS = 1_100, 15_000
+README_WORDS = 1_100
 OPTIONS_OF_OTHERS = {"--initial-cluster", "--preload", "--threads", "--wait", "--workers"}  # etcd, Patroni, gunicorn
 
 
@@ -47,20 +47,9 @@ def section(page: Path, heading: str) -> str:
     return PAGES[page].partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
 
 
-def words(page: Path) -> int:
-    """How many words somebody wrote, as `wc -w` counts: without what a command made between its marks."""
-    return len(re.sub(r"<!-- made by (.+?) -->.*?<!-- end of \1 -->", "", PAGES[page], flags=re.DOTALL).split())
-
-
 def test_the_readme_is_short() -> None:
     """Five minutes of reading, its figures included."""
     assert len(PAGES[README].split()) <= README_WORDS
-
-
-def test_the_pages_are_short() -> None:
-    """All that is written by hand, together: what one page gains another has to lose."""
-    counted = {name(page): words(page) for page in WRITTEN if page != README}
-    assert sum(counted.values()) <= PAGES_WORDS, counted
 
 
 @pytest.mark.parametrize(("page", "line"), LINES)

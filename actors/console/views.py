@@ -171,6 +171,7 @@ def health_view(health: Row) -> str:
     head = f"{health['node']} is {'healthy' if health['healthy'] else 'UNHEALTHY'}"
     lines = [f"[{'+' if check['ok'] else '-'}]{check['name']}: {check['detail']}" for check in health["checks"]]
     lines += [f"[!]alarm: {alarm}" for alarm in health.get("alarms", ())]
+    lines += [f"[!]warning: {warning}" for warning in health.get("warnings", ())]
     return "\n".join([head, *lines])
 
 

@@ -222,6 +222,8 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None) -
         "checks": [*healthy, *ready],
         # No check: a balancer that took all servers out would keep away the reads and deletes too.
         "alarms": [raft["store_full"]] if raft and raft.get("store_full") else [],
+        # Faults that an operator should see, but that fail no probe and change no exit code.
+        "warnings": [*raft.get("warnings", ())] if raft else [],
     }
 
 

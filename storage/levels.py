@@ -25,8 +25,11 @@ does not open it; and what the leader sends above level 1 has a name that d1b26c
 
 from typing import Final
 
-LEVEL: Final = 2
-"""The highest level that this release knows. Level 1 is what d1b26c3 does."""
+LEVEL: Final = 3
+"""The highest level that this release knows. Release 0.1.0 (d1b26c3) knows level 1, 0.2.0 (a90897a) level 2."""
 
-NEW_AT: Final = {2: ("etcd's API", "65,536 sessions", "large leases that end in steps")}
+NEW_AT: Final = {
+    2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),
+    3: ("the comparison of replicas",),
+}
 """What users gain with each level, as `status` says it."""

@@ -13,6 +13,7 @@ import pytest
 
 from quorate import __version__
 from storage.kv_protocol import Changed, Leased, decode_result, lease_of, revoke
+from storage.levels import LEVEL
 from tests.support.cluster import Cluster, State
 from tests.support.command import PROGRAM, run
 from tests.support.fixtures import made
@@ -171,7 +172,7 @@ def test_status_shows_what_waits_for_the_last_old_server(cluster: Cluster, old: 
         shown = " ".join(asked.cli("status").out.split())
         return all(line in shown for line in lines)
 
-    waits = "upgrade level 2 waits for s0; it brings etcd's API"
+    waits = f"upgrade level {LEVEL} waits for s0; it brings etcd's API"
     wait_until("both releases show", lambda: shows(f"releases 0.1.0: s0; {__version__}: s1, s2", waits))
     assert "ask a server of 0.2.0 or later" in last.cli("status").out
 
@@ -182,7 +183,7 @@ def test_status_shows_what_waits_for_the_last_old_server(cluster: Cluster, old: 
     def is_done() -> bool:
         status = asked.cli("status", "--format", "json").json
         releases = [(row["version"], row["known_level"]) for row in status["servers"]]
-        return (status["level"], status["upgrade"], releases) == (2, None, [(__version__, 2)] * 3)
+        return (status["level"], status["upgrade"], releases) == (LEVEL, None, [(__version__, LEVEL)] * 3)
 
     last.program = PROGRAM
     last.start()

@@ -2,7 +2,7 @@
 
 Ends with 0 if every seed held, 1 if one did not, 2 for wrong usage, and 130 when interrupted.
 
-One seed decides everything that goes wrong:
+One seed decides everything that goes wrong. In a storm, the default scenario:
 
 - Servers crash, also all at once or in the middle of a write. They pause, and are replaced by a made-up next release.
 - Disks are slow or full, fail to sync, and lose what was not synced.
@@ -11,6 +11,8 @@ One seed decides everything that goes wrong:
 - Evidence is false: a living server is taken for dead.
 - Operators add, move, promote, demote and remove servers, and hand leadership over.
 - Clients lose answers and connections. Holders of a lock stand still for longer than their lease.
+
+With `--scenario deposing`, leaders are replaced without their knowledge while clients read from them.
 
 A judge looks after every step:
 
@@ -33,7 +35,7 @@ from time import monotonic
 
 import click
 
-from tests.simulation.runner import Outcome, run_seed, run_seeds
+from tests.simulation.runner import SCENARIOS, STORM, Outcome, run_seed, run_seeds
 from tests.simulation.schedule import Fault
 from tests.simulation.trace import Trace
 from tests.support.tool import run_tool, show
@@ -70,25 +72,28 @@ class SeedRange(click.ParamType[range]):
 @click.option(
     "--guard", type=click.Choice(["on", "off"]), default="on", show_default=True, help="off: the raw engine instead."
 )
+@click.option("--scenario", type=click.Choice(list(SCENARIOS)), default=STORM, show_default=True, help="What happens.")
 @click.pass_context
-def simulate(ctx: click.Context, seeds: range, replay: int | None, jobs: int, guard: str) -> None:
+def simulate(ctx: click.Context, seeds: range, replay: int | None, jobs: int, guard: str, scenario: str) -> None:
     """Run what is asked for and end with the exit code."""
     is_guarded = guard == "on"
-    ctx.exit(_run(seeds, is_guarded, jobs) if replay is None else _replay(replay, is_guarded))
+    if not is_guarded and scenario != STORM:
+        raise click.UsageError(f"the raw engine runs only in a {STORM}: leave out --guard off or --scenario")
+    ctx.exit(_run(seeds, scenario, is_guarded, jobs) if replay is None else _replay(replay, scenario, is_guarded))
 
 
-def _replay(seed: int, guard: bool) -> int:
-    outcome = run_seed(seed, guard=guard, trace=Trace(show))
+def _replay(seed: int, scenario: str, guard: bool) -> int:
+    outcome = run_seed(seed, scenario=scenario, guard=guard, trace=Trace(show))
     print(_line(outcome))
     return 0 if outcome.held else EXIT_VIOLATED
 
 
-def _run(seeds: range, guard: bool, jobs: int) -> int:
+def _run(seeds: range, scenario: str, guard: bool, jobs: int) -> int:
     began = monotonic()
     counts: Counter[str] = Counter()
     failed = 0
     simulated_s = 0.0
-    outcomes = run_seeds(seeds, guard=guard, jobs=min(jobs, len(seeds)))
+    outcomes = run_seeds(seeds, scenario=scenario, guard=guard, jobs=min(jobs, len(seeds)))
     with click.progressbar(
         outcomes, length=len(seeds), label="seeds", show_pos=True, file=sys.stderr, hidden=not sys.stderr.isatty()
     ) as bar:

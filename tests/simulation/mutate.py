@@ -74,18 +74,19 @@ def caught(one: Mutation, seeds_max: int, jobs: int) -> str:
     """How a mutation was caught, in words; "" when it survived."""
     if one.story:
         return f"caught by its story, {one.story}" if _fails(one) else ""
-    with one.apply(), closing(_outcomes(one.seed, seeds_max, jobs)) as outcomes:
+    with one.apply(), closing(_outcomes(one.scenario, one.seed, seeds_max, jobs)) as outcomes:
         for tried, outcome in enumerate(outcomes, start=1):
             if outcome.invariant in _NO_LONGER_FITS:
                 return ""
             if not outcome.held:
-                return f"caught by seed {outcome.seed}, the {tried}. tried: {outcome.invariant}: {outcome.message}"
+                run = f"{one.scenario} seed {outcome.seed}"
+                return f"caught by {run}, the {tried}. tried: {outcome.invariant}: {outcome.message}"
     return ""
 
 
-def _outcomes(first: int, seeds_max: int, jobs: int) -> Generator[Outcome]:
-    yield run_seed(first)
-    yield from run_seeds(chain(range(first), range(first + 1, seeds_max)), jobs=jobs)
+def _outcomes(scenario: str, first: int, seeds_max: int, jobs: int) -> Generator[Outcome]:
+    yield run_seed(first, scenario=scenario)
+    yield from run_seeds(chain(range(first), range(first + 1, seeds_max)), scenario=scenario, jobs=jobs)
 
 
 def _fails(one: Mutation) -> bool:

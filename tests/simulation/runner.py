@@ -16,10 +16,13 @@ from functools import partial
 
 from attrs import field, frozen
 
+from tests.simulation.deposing import DeposingRun
 from tests.simulation.simulation import Simulation
 from tests.simulation.trace import SILENT, Trace
 
 SEEDS_PER_TASK = 4
+STORM = "storm"
+SCENARIOS: dict[str, type[Simulation]] = {STORM: Simulation, "deposing": DeposingRun}
 
 
 @frozen
@@ -35,6 +38,7 @@ class Outcome:
     """What was injected, and what came of it, by kind."""
     simulated_s: float = 0.0
     digest: int = 0
+    scenario: str = STORM
 
     @property
     def held(self) -> bool:
@@ -44,24 +48,27 @@ class Outcome:
     @property
     def replay(self) -> str:
         """The command line that shows the run again."""
-        return f"python -m tests.simulation{'' if self.guard else ' --guard off'} --replay {self.seed}"
+        scenario = "" if self.scenario == STORM else f" --scenario {self.scenario}"
+        return f"python -m tests.simulation{scenario}{'' if self.guard else ' --guard off'} --replay {self.seed}"
 
 
-def run_seed(seed: int, *, guard: bool = True, trace: Trace = SILENT) -> Outcome:
+def run_seed(seed: int, *, scenario: str = STORM, guard: bool = True, trace: Trace = SILENT) -> Outcome:
     """Run one seed to its end or to its first violation; without the guard, with the raw engine in its place."""
-    simulation = Simulation(seed, trace, guard=guard)
+    simulation = SCENARIOS[scenario](seed, trace, guard=guard)
     invariant = message = ""
     try:
         simulation.run()
     except Exception as error:
         invariant = getattr(error, "invariant", type(error).__name__)
         message = " ".join(str(error).split())
-    return Outcome(seed, guard, invariant, message, simulation.counts, simulation.elapsed_s, simulation.digest())
+    return Outcome(
+        seed, guard, invariant, message, simulation.counts, simulation.elapsed_s, simulation.digest(), scenario
+    )
 
 
-def run_seeds(seeds: Iterable[int], *, guard: bool = True, jobs: int = 1) -> Iterator[Outcome]:
+def run_seeds(seeds: Iterable[int], *, scenario: str = STORM, guard: bool = True, jobs: int = 1) -> Iterator[Outcome]:
     """Run seeds in ``jobs`` processes; outcomes come in the order of the seeds."""
-    run = partial(run_seed, guard=guard)
+    run = partial(run_seed, scenario=scenario, guard=guard)
     if jobs == 1:
         yield from map(run, seeds)
         return

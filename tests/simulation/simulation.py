@@ -71,12 +71,15 @@ _PROBE: Final = b"probe"
 class Simulation:
     """One run.  ``counts``: what was injected, and what came of it, by kind."""
 
+    HAS_EXTRAS = True
+    """Whether a run may have watchers, holders of locks, clients of etcd and upgrades."""
+
     def __init__(self, seed: int, trace: Trace = SILENT, *, guard: bool = True) -> None:
         self.seed = seed
         self.trace = trace
         self.counts: Counter[str] = Counter()
         self.clock = Clock()
-        self.weather = Weather.of(self._stream("weather"))
+        self.weather = self._draw_weather(self._stream("weather"))
         self.network = network_of(self._stream("network"), self.counts)
         if guard:
             self.network.bytes_per_s = self._stream("links").choice(LINKS)
@@ -100,13 +103,17 @@ class Simulation:
         self.prudence = Prudence(self)
         self.gossip = SimGossip(self, ids)
         watched = [process for process in self.processes.values() if isinstance(process, GuardedProcess)]
-        self.watchers = [SimWatcher(self, number, watched) for number in range(len(RANGES) if guard else 0)]
-        holders = [SimHolder(self, number, watched) for number in range(HOLDERS if guard and has_holders(seed) else 0)]
+        extras = guard and self.HAS_EXTRAS
+        self.watchers = [SimWatcher(self, number, watched) for number in range(len(RANGES) if extras else 0)]
+        holders = [SimHolder(self, number, watched) for number in range(HOLDERS if extras and has_holders(seed) else 0)]
         self.holders = {holder.sender.routing_id: holder for holder in holders}
-        self.releases = Releases(self, watched, self._stream("releases")) if guard and has_releases(seed) else None
-        self.etcd = EtcdWriter(self, watched, NOBODY) if guard and has_etcd(seed) else None
+        self.releases = Releases(self, watched, self._stream("releases")) if extras and has_releases(seed) else None
+        self.etcd = EtcdWriter(self, watched, NOBODY) if extras and has_etcd(seed) else None
         make_client = SimClient if guard else RawClient
         self.clients: list[SimClient | RawClient] = [make_client(self, n) for n in range(self.weather.clients)]
+
+    def _draw_weather(self, rng: random.Random) -> Weather:
+        return Weather.of(rng)
 
     def _stream(self, part: str) -> random.Random:
         return random.Random(f"{self.seed}/{part}")

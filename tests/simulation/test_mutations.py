@@ -20,6 +20,8 @@ QUICK = (
     "nobody_asks_before_standing",
     "a_new_leader_changes_at_once",
     "a_read_is_not_confirmed",
+    "a_leaders_word_confirms_a_read",
+    "words_of_any_term_confirm_a_read",
     "a_retry_is_applied_again",
     "promises_leave_before_the_write",
 )

@@ -80,7 +80,7 @@ def a_new_leader_reads_at_once() -> Patch:
     return patch.object(Reads, "flush", flush)
 
 
-@MUTATIONS.row(20, story="client/test_attested.py::test_without_a_majority_of_one_term_a_read_goes_the_common_way")
+@MUTATIONS.row(20, scenario="deposing")
 def words_of_any_term_confirm_a_read() -> Patch:
     """an attested read is confirmed by servers that may have voted for another leader since"""
 
@@ -90,7 +90,7 @@ def words_of_any_term_confirm_a_read() -> Patch:
     return patch.object(client_attested, "is_confirmed", is_confirmed)
 
 
-@MUTATIONS.row(20, story="client/test_attested.py::test_of_five_two_followers_are_needed")
+@MUTATIONS.row(20, scenario="deposing")
 def a_leaders_word_confirms_a_read() -> Patch:
     """an attested read is confirmed by the leader alone"""
     return patch.object(client_attested, "is_confirmed", lambda leader, words: True)

@@ -9,6 +9,8 @@ from typing import Any
 
 from attrs import frozen
 
+from tests.simulation.runner import STORM
+
 Patch = AbstractContextManager[Any]
 """Switches a guard off for as long as it is entered."""
 
@@ -19,7 +21,7 @@ class Mutation:
 
     seed: the simulated run that is tried first, since it showed it once; any other that does is as good.  story: where
     its harm does not show in simulated runs, or once in thousands, the test below tests/unit that must fail; else "".
-    ``what`` says then, in brackets, why.
+    ``what`` says then, in brackets, why.  scenario: the kind of the simulated runs.
     """
 
     row: int
@@ -28,18 +30,19 @@ class Mutation:
     apply: Callable[[], Patch]
     seed: int = 0
     story: str = ""
+    scenario: str = STORM
 
 
 class Table(list[Mutation]):
     """The mutations of one module."""
 
     def row(
-        self, number: int, *, seed: int = 0, story: str = ""
+        self, number: int, *, seed: int = 0, story: str = "", scenario: str = STORM
     ) -> Callable[[Callable[[], Patch]], Callable[[], Patch]]:
         """Add a mutation: a function that makes the patch, with what it switches off as its docstring."""
 
         def add(apply: Callable[[], Patch]) -> Callable[[], Patch]:
-            self.append(Mutation(number, apply.__name__, (apply.__doc__ or "").strip(), apply, seed, story))
+            self.append(Mutation(number, apply.__name__, (apply.__doc__ or "").strip(), apply, seed, story, scenario))
             return apply
 
         return add

@@ -1,0 +1,72 @@
+"""A run in which leaders are deposed without their knowledge, again and again, while clients read from them.
+
+A leader that is merely cut off steps down at about the time when the others elect, so a storm seldom has two leaders
+that serve.  Here its followers are also told that its process is dead.  They elect at once and take writes, while the
+old leader still answers clients from its old state.
+"""
+
+from __future__ import annotations
+
+import random
+from typing import Final
+
+from attrs import evolve
+
+from actors.config import RAFT_TIMING
+from tests.simulation.process import Process
+from tests.simulation.simulation import Simulation
+from tests.simulation.weather import Weather
+
+ROUNDS: Final = 3
+TIMING: Final = RAFT_TIMING["wan"]
+"""The profile in which a leader takes longest to miss its majority."""
+IN_FLIGHT_S: Final = 0.02
+"""Until the leader's last messages have arrived, which would refute its death."""
+
+
+class DeposingRun(Simulation):
+    """One run, on a good network and fast disks."""
+
+    HAS_EXTRAS = False
+
+    def _draw_weather(self, rng: random.Random) -> Weather:
+        return evolve(
+            Weather.of(rng),
+            voters=rng.choice((3, 3, 4, 5)),
+            spares=0,
+            is_founded=False,
+            is_reconciled=False,
+            timing=TIMING,
+            disk_s=0.002,
+            turn_s=0.002,
+            clients=5,
+            keys=1,
+            think_s=0.2,
+            attempt_s=0.3,
+        )
+
+    def _storm(self) -> None:
+        self.network.heal()
+        self.gossip.heal()
+        for process in self.processes.values():
+            process.start()
+        self.clock.run_until(self.clock.now + TIMING.election_max_s)
+        for client in self.clients:
+            client.start()
+        for _ in range(ROUNDS):
+            self.clock.run_until(self.clock.now + self.rng.uniform(1.0, 1.5))
+            if leaders := self.leaders():
+                self._depose(self.rng.choice(leaders))
+
+    def _depose(self, leader: Process) -> None:
+        self.trace.note(self.clock.now, f"fault: {leader.id} is cut off and taken for dead")
+        others = [process for process in self.processes.values() if process is not leader]
+        links = {link for other in others for link in ((leader.id, other.id), (other.id, leader.id))}
+        self.network.cut(links)
+        self.clock.run_until(self.clock.now + IN_FLIGHT_S)
+        for other in others:
+            other.peer_gone(leader.id)
+        self.clock.run_until(self.clock.now + TIMING.election_min_s)
+        if len(self.leaders()) > 1:
+            self.count("leader deposed without its knowledge")
+        self.network.mend(links)

@@ -32,8 +32,8 @@ def leader_of(servers: Servers) -> Member:
 
 
 def members_of(servers: Servers, leader: Member) -> list[Member]:
-    """The servers of the leader's configuration."""
-    return [servers[server.id] for server in leader.configuration.servers]
+    """The servers of the leader's configuration, without those that a platform has taken away."""
+    return [servers[server.id] for server in leader.configuration.servers if server.id in servers]
 
 
 def why_not_agreed(servers: Servers) -> str:

@@ -70,6 +70,10 @@ class SimGossip(Net):
 
     # --- servers ------------------------------------------------------------------------------------------------------
 
+    def point_at(self, id_: str, peers: Iterable[str]) -> None:
+        """Give a server other peers to join, from its next start on."""
+        self._servers[id_].peers = tuple(self._simulation.address_of(peer) for peer in peers if peer != id_)
+
     def begin(self, id_: str) -> None:
         """A process starts, and its gossip in a moment."""
         self._simulation.prudence.trouble([id_])

@@ -199,6 +199,9 @@ class Simulation:
             process.resume()
             self.start(process)
             self.gossip.announce(process.id, Status.ALIVE)
+        self._converge()
+
+    def _converge(self) -> None:
         clock, deadline = self.clock, self.clock.now + QUIET_S
         # A transfer that was begun in the storm may still come true, or is given up; and a late message of the storm
         # may hold up a lane for longer than an election takes.
@@ -292,15 +295,15 @@ class Simulation:
                 self.releases.choose(process)
             process.start()
 
-    def crash(self, process: Process, kept: int, *, is_torn: bool) -> None:
-        """A process dies: connections break, its port refuses new ones, and gossip finds out."""
+    def crash(self, process: Process, kept: int, *, is_torn: bool, refused_share: float = 0.6) -> None:
+        """A process dies: connections break, a share of the others find that its port refuses, and gossip finds out."""
         if not process.is_alive:
             return
         process.crash(kept, is_torn=is_torn)
         for client in self.clients:
             self.clock.later(self.rng.uniform(0.0, 0.1), partial(client.lose, process.id))
         for other in self.processes.values():
-            if other is not process and self.rng.random() < 0.6:
+            if other is not process and self.rng.random() < refused_share:
                 self.clock.later(self.rng.uniform(0.001, 0.2), partial(self._refuse, process, other))
 
     def _refuse(self, dead: Process, other: Process) -> None:

@@ -45,6 +45,10 @@ if TYPE_CHECKING:
 TARGETS_MAX = 10_000
 ASKED_ATTEMPTS = 3
 AT_ONCE = 8
+RECENT_MAX = 16
+"""So many failed members are looked for at the full pace: those that failed last."""
+TURN_S = 5.0
+"""All other failed members share one attempt in this time.  An autoscaler leaves hundreds, and each takes a link."""
 REASON_CHARS_MAX = 500
 
 
@@ -82,6 +86,9 @@ class Joiner:
         self._targets: dict[str, JoinTarget] = {}
         self._deadlines = Deadlines()
         """When the next attempt begins, or the one under way is given up; by address."""
+        self._recent: dict[str, float] = {}
+        """When the members that failed last did so, by address."""
+        self._next_turn_at = -inf
         self.is_stopped = False
 
     # --- addresses ---
@@ -106,12 +113,24 @@ class Joiner:
 
     def look_for(self, now: float, member: Claim) -> None:
         """A member has failed: it, or what has taken its place, is looked for at its last address."""
-        if member.address not in self._targets and len(self._targets) < TARGETS_MAX:
-            self._target(now, member.address).member_id = member.id
+        if member.address not in self._targets and len(self._targets) >= TARGETS_MAX:
+            return
+        target = self._target(now, member.address)
+        if target.is_peer or target.asked:
+            return
+        other = self._roster.get(target.member_id)
+        if other and self._is_needed(target) and self._roster.age_s(other.id, now) < self._roster.age_s(member.id, now):
+            return  # another member has had the address since
+        target.member_id = member.id
+        was_recent = target.address in self._recent
+        self._rank(now, target)
+        if not was_recent and not target.nonce:
+            self._deadlines.set(target.address, now)
 
     def look_for_all(self, now: float, members: list[Claim]) -> None:
         """All of these, as after a restart: a few at a time, for the first that answers tells of the others."""
         self._shared.rng.shuffle(members)
+        members.sort(key=lambda member: not member.is_live)
         for number, member in enumerate(members):
             self.look_for(now + number // AT_ONCE * self._config.join_retry_min_s, member)
 
@@ -209,6 +228,7 @@ class Joiner:
 
     def _drop(self, target: JoinTarget) -> None:
         del self._targets[target.address]
+        self._recent.pop(target.address, None)
         self._deadlines.drop(target.address)
 
     def _rest(self, now: float, target: JoinTarget, member_id: str) -> None:
@@ -252,11 +272,32 @@ class Joiner:
 
     def _consider(self, now: float, target: JoinTarget) -> None:
         if self._is_needed(target):
-            self._attempt(now, target)
+            self._attempt_in_turn(now, target)
         elif target.is_peer:
             self._deadlines.set(target.address, now + self._config.join_retry_max_s)
         else:
             self._drop(target)
+
+    def _rank(self, now: float, target: JoinTarget) -> None:
+        """Count a target among the recent ones, unless enough others have failed later."""
+        self._recent[target.address] = now - self._roster.age_s(target.member_id, now)
+        if len(self._recent) > RECENT_MAX:
+            del self._recent[min(self._recent, key=self._recent.__getitem__)]
+
+    def _attempt_in_turn(self, now: float, target: JoinTarget) -> None:
+        expected = self._roster.get(target.member_id)
+        if target.is_peer or target.asked or expected is None or expected.is_live:
+            self._attempt(now, target)
+            return
+        # Again, since recent ones may have come back.
+        self._rank(now, target)
+        if target.address in self._recent:
+            self._attempt(now, target)
+        elif now >= self._next_turn_at:
+            self._next_turn_at = now + TURN_S
+            self._attempt(now, target)
+        else:
+            self._deadlines.set(target.address, now + self._config.join_retry_max_s * (0.5 + self._shared.rng.random()))
 
     def _attempt(self, now: float, target: JoinTarget) -> None:
         target.nonce = self._shared.sequence()

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from actors.gossip.member import Claim
 
 
-# Up to this many members a choice looks at each; above, it draws until it has enough (memberlist's kRandomNodes).
+# Up to this many live members a choice looks at each; above, it draws until it has enough (memberlist's kRandomNodes).
 _SMALL = 64
 _DRAWS_PER_CHOICE = 4
 FLICKER_S = 1.0
@@ -138,7 +138,7 @@ class Roster:
 
     def choose(self, count: int, fits: Callable[[Claim], bool]) -> list[Claim]:
         """Up to `count` different other members that fit, at random."""
-        if len(self._order) <= _SMALL:
+        if self.live_count - 1 <= _SMALL:
             found = [claim for claim in self.others() if fits(claim)]
             return found if len(found) <= count else self._rng.sample(found, count)
         chosen: dict[str, Claim] = {}

@@ -1,4 +1,4 @@
-"""A running cluster of the release before is replaced server by server, and nobody who uses it notices.
+"""A running cluster of an earlier release is replaced server by server, and nobody who uses it notices.
 
 Writers, watchers and holders of locks go on all the while, and checkers hold every answer against what was promised
 (tests/histories).  In the end each server has applied the same log, one with the old release and the others with the
@@ -90,14 +90,14 @@ def start(cluster: Cluster, old: Program) -> None:
 
 
 @contextmanager
-def holding(server: Server, old: Program) -> Iterator[tuple[str, int]]:
-    """Somebody holds a lock all the while, by the command line of the release before; gives its key and its token."""
+def holding(server: Server, old: Program) -> Iterator[tuple[str, str, int]]:
+    """Somebody holds a lock all the while, by the command line of an earlier release; gives key, value and token."""
     says = "echo $QUORATE_LOCK_KEY $QUORATE_LOCK_TOKEN; cat"
     command = [*old, "lock", "rolling", "--ttl", "12", "--address", server.address, "--", "sh", "-c", says]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment()) as holder:
         assert holder.stdout is not None
         key, token = holder.stdout.readline().decode().split()
-        yield key, int(token)
+        yield key, (server.get(key) or b"").decode(), int(token)
         holder.communicate()
         assert holder.returncode == 0, "the lock was lost"
 
@@ -140,13 +140,13 @@ def content(server: Server) -> dict[str, Any]:
     }
 
 
-def test_a_cluster_is_replaced_server_by_server(cluster: Cluster, old: Program, seed: int, tmp_path: Path) -> None:
+def test_a_cluster_is_replaced_server_by_server(cluster: Cluster, earlier: Program, seed: int, tmp_path: Path) -> None:
     """An old server leads a new one, then the other way round; a lock is held from before to after."""
-    start(cluster, old)
+    start(cluster, earlier)
     first, second, third = cluster.servers
     audience = Audience(cluster.servers, seed)
-    with holding(first, old) as (key, token), audience:
-        with audience.recorder.operation("holder", "", WRITE, key, "") as operation:
+    with holding(first, earlier) as (key, note, token), audience:
+        with audience.recorder.operation("holder", "", WRITE, key, note) as operation:
             operation.result = token
         rolling = Rolling(cluster, audience.more)
         rolling.replace(third, PROGRAM)
@@ -163,21 +163,21 @@ def test_a_cluster_is_replaced_server_by_server(cluster: Cluster, old: Program, 
 
 
 @pytest.mark.long
-def test_a_rollback_and_servers_that_come_and_go(cluster: Cluster, old: Program, seed: int, tmp_path: Path) -> None:
+def test_a_rollback_and_servers_that_come_and_go(cluster: Cluster, earlier: Program, seed: int, tmp_path: Path) -> None:
     """One goes back to the release before, after it has led; either release takes in a server of the other."""
-    start(cluster, old)
+    start(cluster, earlier)
     first, second, third = cluster.servers
     with Audience(cluster.servers, seed) as audience:
         rolling = Rolling(cluster, audience.more)
         rolling.replace(third, PROGRAM)
         rolling.lead(third)
-        rolling.replace(third, old)
+        rolling.replace(third, earlier)
         rolling.lead(first)
         rolling.join(PROGRAM)
         rolling.leave(third)
         rolling.replace(second, PROGRAM)
         rolling.lead(second)
-        newcomer = rolling.join(old)
+        newcomer = rolling.join(earlier)
         rolling.lead(newcomer)
         rolling.lead(second)
         history = audience.told()
@@ -186,9 +186,9 @@ def test_a_rollback_and_servers_that_come_and_go(cluster: Cluster, old: Program,
 
 
 @pytest.mark.long
-def test_a_fight_for_a_lock_goes_on(cluster: Cluster, old: Program, tmp_path: Path) -> None:
+def test_a_fight_for_a_lock_goes_on(cluster: Cluster, earlier: Program, tmp_path: Path) -> None:
     """Every hand-over of the lock holds, whichever release leads, and the lead goes back and forth."""
-    start(cluster, old)
+    start(cluster, earlier)
     first, second, third = cluster.servers
     with Fight(cluster, tmp_path) as fight:
         rolling = Rolling(cluster, fight.bystander.more)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
 import urllib.request
 from base64 import b64decode
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,11 +16,12 @@ import pytest
 from quorate import __version__
 from storage.kv_protocol import Changed, Leased, decode_result, lease_of, revoke
 from storage.levels import LEVEL
+from tests.etcd.servers import call, endpoint, form
 from tests.support.cluster import Cluster, State
-from tests.support.command import PROGRAM, run
+from tests.support.command import PROGRAM, environment, run
 from tests.support.fixtures import made
-from tests.support.releases import unpack
-from tests.support.waiting import wait_until
+from tests.support.releases import PREVIOUS, RELEASE, VERSIONS, unpack
+from tests.support.waiting import DEADLINE_S, wait_until
 from transport.client.protocol import SESSION_PROPOSE, SessionCommands
 
 pytestmark = pytest.mark.cluster
@@ -27,9 +30,9 @@ pytestmark = pytest.mark.cluster
 class Left:
     """The files of a release in a folder, and what it said was in them."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, release: str) -> None:
         self.folder = folder
-        self.expected: dict[str, Any] = unpack(folder)
+        self.expected: dict[str, Any] = unpack(folder, release)
 
     @property
     def state(self) -> State:
@@ -37,10 +40,10 @@ class Left:
         return {key: (b64decode(value), revision) for key, value, revision in self.expected["store"]["state"]}
 
 
-@pytest.fixture
-def left(tmp_path: Path) -> Left:
+@pytest.fixture(params=VERSIONS)
+def left(request: pytest.FixtureRequest, tmp_path: Path) -> Left:
     """A copy of this test's own."""
-    return Left(tmp_path)
+    return Left(tmp_path, request.param)
 
 
 @pytest.fixture
@@ -57,7 +60,7 @@ def test_a_cluster_goes_on_where_it_was(left: Left, store: Cluster) -> None:
     """Two were killed and have a WAL.  Keys, values and revisions, members and tags, the lease and the session: all."""
     expected = left.expected["store"]
     directories = [path.parent for path in left.folder.glob("*/*/raft.db")]
-    assert len(directories) == 6
+    assert len(directories) == 6 + ("etcd" in left.expected)
     for directory in directories:
         checked = run("check", str(directory))
         assert (checked.code, checked.err) == (0, ""), checked
@@ -90,6 +93,7 @@ def test_a_cluster_goes_on_where_it_was(left: Left, store: Cluster) -> None:
     assert store.same_state().keys() == left.state.keys() - set(lease["keys"])
 
 
+@pytest.mark.parametrize("left", [RELEASE, pytest.param(PREVIOUS, marks=pytest.mark.long)], indirect=True)
 def test_a_server_is_recovered_alone(left: Left, store: Cluster) -> None:
     """The other two are lost: `recover` makes a cluster of what the killed one has, and its backup can be restored."""
     survivor, second, third = store.servers
@@ -124,6 +128,29 @@ def test_a_state_machine_of_ones_own(left: Left) -> None:
             assert int(client.read(b"")) == left.expected["counter"]["count"]
 
 
+def test_what_was_written_through_etcds_api(tmp_path: Path) -> None:
+    """Versions, revisions of creation, keys that are no text, and leases are kept.  The backup has keys and TTLs."""
+    expected = unpack(tmp_path, PREVIOUS)["etcd"]
+    for cluster in made(tmp_path / "etcd"):
+        (server,) = form(cluster, count=1).servers
+        ask = partial(call, endpoint(server))
+        server.wait_status("the level rises", lambda status: status["level"] == LEVEL)
+        found = ask("kv/range", key=b"\0", range_end=b"\0")
+        assert found["kvs"] == expected["kvs"]
+        for name in ("cluster_id", "member_id", "revision"):
+            assert found["header"][name] == expected["header"][name]
+        for lease in expected["leases"]:
+            now = ask("lease/timetolive", ID=lease["ID"], keys=True)
+            assert (now["grantedTTL"], now["keys"]) == (lease["grantedTTL"], lease["keys"])
+
+        ask("kv/deleterange", key=b"\0", range_end=b"\0")
+        restored = server.cli("restore", str(tmp_path / "etcd.backup"))
+        assert restored.code == 0, restored
+        kvs = ask("kv/range", key=b"\0", range_end=b"\0")["kvs"]
+        for kv, was in zip(kvs, expected["kvs"], strict=True):
+            assert (kv["key"], kv.get("value"), "lease" in kv) == (was["key"], was.get("value"), "lease" in was)
+
+
 def test_keys_and_tokens(left: Left) -> None:
     """The key files of a server and of a client, the ring that a rotation has left, and the tokens of HTTP."""
     for cluster in made(left.folder / "keyed", left.folder / "cluster.key"):
@@ -141,15 +168,15 @@ def test_keys_and_tokens(left: Left) -> None:
             answer.value.close()
 
 
-def test_the_releases_take_turns(cluster: Cluster, old: tuple[str, str]) -> None:
+def test_the_releases_take_turns(cluster: Cluster, earlier: tuple[str, str]) -> None:
     """An upgrade that is taken back, and made after all: each opens what the other one leaves when it is killed.
 
     That can be done until every server has the new release.
     """
     other, server = cluster.add(), cluster.add()
-    other.program = old
+    other.program = earlier
     other.start()
-    for number, program in enumerate([PROGRAM, old, PROGRAM]):
+    for number, program in enumerate([PROGRAM, earlier, PROGRAM]):
         server.program = program
         server.start()
         cluster.agree()
@@ -158,6 +185,61 @@ def test_the_releases_take_turns(cluster: Cluster, old: tuple[str, str]) -> None
         server.kill()
     checked = run("check", str(server.data_dir))
     assert checked.code == 0, checked
+
+
+@pytest.mark.long
+def test_an_earlier_release_refuses_data_of_this_level_and_takes_its_backup(
+    cluster: Cluster, earlier: tuple[str, str], tmp_path: Path
+) -> None:
+    """It says so in one line and spoils nothing.  The way back is a new cluster."""
+    (server,) = cluster.form(1).servers
+    server.put("k", "v")
+    server.kill()
+
+    refused = run(*server.command, program=earlier)
+    assert refused.code == 1
+    assert "raft.db has format" in refused.error
+
+    server.start()
+    cluster.agree()
+    backup = str(tmp_path / "backup")
+    assert server.cli("backup", backup).code == 0
+    fresh = cluster.add()
+    fresh.program, fresh.options = earlier, ()
+    fresh.start()
+    cluster.agree([fresh])
+    assert run("restore", backup, "--address", fresh.address, program=earlier).code == 0
+    assert fresh.get("k") == b"v"
+
+
+OLD_PROGRAM = """
+import asyncio, sys, quorate
+
+async def main():
+    async with quorate.Client(sys.argv[1], timeout_s=60) as client, client.lock("old/lock"):
+        revision = await client.kv.put("old/k", "v")
+        async for update in await client.kv.watch("old/k", after=revision - 1):
+            print(quorate.__version__, update.changes[0].value.decode())
+            break
+
+asyncio.run(main())
+"""
+
+
+def test_clients_of_an_earlier_release_are_served(cluster: Cluster, earlier: tuple[str, str], tmp_path: Path) -> None:
+    """Its library and its command line, by a cluster at this release's level."""
+    (server,) = cluster.form(1).servers
+    python, code = earlier[0], Path(earlier[1]).parent
+    command = [python, "-c", OLD_PROGRAM, server.address]
+    printed = subprocess.check_output(command, cwd=code, env=environment(), text=True, timeout=DEADLINE_S)
+    assert printed == f"{VERSIONS[code.name]} v\n"
+
+    backup = str(tmp_path / "backup")
+    views = [["status"], ["health"], ["members"], ["raft", "peers"]]
+    for words in [*views, ["backup", backup], ["restore", backup, "--force"], ["kv", "get", "old/k"]]:
+        done = run(*words, "--address", server.address, program=earlier)
+        assert done.code == 0, done
+    assert done.out == "v"
 
 
 def test_status_shows_what_waits_for_the_last_old_server(cluster: Cluster, old: tuple[str, str]) -> None:

@@ -2,9 +2,9 @@
 
 Run it in a checkout of that release, with its own environment and its own code:
 
-    git worktree add --detach ../old d1b26c3
+    git worktree add --detach ../old a90897a
     cd ../old && make setup
-    PYTHONPATH=. .venv/bin/python ../quorate/tests/releases/make.py ../quorate/tests/releases/d1b26c3.tar.xz
+    PYTHONPATH=. .venv/bin/python ../quorate/tests/releases/make.py ../quorate/tests/releases/a90897a.tar.xz
 
 Only what a user could do is done to the servers.  What they said of their content is kept beside it, in expected.json:
 so a test compares with the word of the old release, not with what today's code reads out of its files.
@@ -14,6 +14,7 @@ so a test compares with the word of the old release, not with what today's code 
 - counter/: one server with a state machine of its own (examples/counter.py).
 - keyed/: one server whose cluster was moved from old.key to cluster.key.
 - store.backup, cluster.key, client.key, tokens.toml: what commands have written.
+- etcd/, etcd.backup, from 0.2.0 on: one killed server that was filled through etcd's API.
 """
 
 from __future__ import annotations
@@ -23,9 +24,11 @@ import sys
 import tarfile
 import tempfile
 from base64 import b64encode
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from quorate import __version__
 from storage.kv_protocol import (
     VALUE_BYTES_MAX,
     Compare,
@@ -183,6 +186,38 @@ def make_keyed(folder: Path) -> dict[str, Any]:
     return {"tokens": tokens}
 
 
+def make_etcd(folder: Path) -> dict[str, Any]:
+    """Versions, keys that are no text, leases with chosen ids and a compaction, in a snapshot and in the log."""
+    from tests.etcd.servers import call, endpoint, form  # 0.1.0 does not have them
+
+    cluster = Cluster(folder)
+    try:
+        (server,) = form(cluster, count=1).servers
+        ask = partial(call, endpoint(server))
+
+        def fill(prefix: bytes, lease: int) -> None:
+            ask("lease/grant", ID=lease, TTL=LEASE_MS // 1000)
+            for value in (b"1", b"2", b"3"):
+                for key in (b"changed all along", prefix + b"\xff\xfe", prefix + b"made again"):
+                    ask("kv/put", key=key, value=value)
+            ask("kv/deleterange", key=prefix + b"made again")
+            puts = [{"key": prefix + b"made again"}, {"key": prefix + b"leased", "lease": lease}]
+            ask("kv/txn", success=[{"request_put": one} for one in puts])
+
+        leases = (7, 1 << 62)
+        fill(b"snapshot/", leases[0])
+        ask("kv/compaction", revision=3)
+        server.ask("raft.snapshot")
+        fill(b"log/", leases[1])
+        assert server.cli("backup", str(folder.parent / "etcd.backup")).code == 0
+        found = ask("kv/range", key=b"\0", range_end=b"\0")
+        lives = [ask("lease/timetolive", ID=lease, keys=True) for lease in leases]
+        server.kill()
+        return {"header": found["header"], "kvs": found["kvs"], "leases": lives}
+    finally:
+        cluster.close()
+
+
 def pack(folder: Path, out: Path) -> None:
     """Everything but logs and locks, as of nobody and no time."""
 
@@ -207,6 +242,8 @@ def main(out: Path) -> None:
             "counter": make_counter(folder / "counter"),
             "keyed": make_keyed(folder / "keyed"),
         }
+        if __version__ != "0.1.0":
+            expected["etcd"] = make_etcd(folder / "etcd")
         (folder / "expected.json").write_text(json.dumps(expected, indent=1))
         pack(folder, out)
 

@@ -69,10 +69,12 @@ def typed(*arguments: str) -> Outcome:
     return Outcome(done.exit_code, done.stdout, done.stderr)
 
 
-def run(*arguments: str, stdin: bytes = b"", env: Mapping[str, str] | None = None) -> Outcome:
+def run(
+    *arguments: str, stdin: bytes = b"", env: Mapping[str, str] | None = None, program: tuple[str, str] = PROGRAM
+) -> Outcome:
     """Run `python cli.py ARGUMENTS` to its end."""
     done = subprocess.run(
-        [*PROGRAM, *arguments],
+        [*program, *arguments],
         input=stdin,
         capture_output=True,
         env=environment({"QUORATE_TIMEOUT": str(PATIENCE_S), **(env or {})}),

@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.patient import PATIENT
-from tests.support.releases import program_of
+from tests.support.releases import PREVIOUS, RELEASE, program_of
 
 MakeCluster = Callable[..., Cluster]
 
@@ -45,13 +45,30 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="session")
 def old(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
-    """The command line of the release before, which the first of the processes that run the tests unpacks."""
+    """The command line of the first release."""
+    return _program(tmp_path_factory, RELEASE)
+
+
+@pytest.fixture(scope="session")
+def previous(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
+    """The command line of the release before this one."""
+    return _program(tmp_path_factory, PREVIOUS)
+
+
+@pytest.fixture(params=[pytest.param(RELEASE, marks=pytest.mark.long), PREVIOUS])
+def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
+    """The command line of each earlier release in turn."""
+    return _program(tmp_path_factory, request.param)
+
+
+def _program(tmp_path_factory: pytest.TempPathFactory, release: str) -> tuple[str, str]:
+    """The processes that run the tests share one copy of a release; the first to need it unpacks it."""
     folder = tmp_path_factory.getbasetemp()
     if "PYTEST_XDIST_WORKER" in os.environ:
         folder = folder.parent
     with (folder / "release.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        return program_of(folder / "release")
+        return program_of(folder / release, release)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from actors.gateway.server_interface import Server
     from actors.gossip.actor import Process
     from actors.keyring.keyring import Keyring
+    from actors.raft.replays import Replays
     from actors.runtime.actor import Actor, Context
     from actors.runtime.system import System
     from storage.data_dir import DataDir
@@ -88,6 +89,7 @@ class Wiring:
     links: LinksActor | None = None
     rate: RateLimit | None = None
     """One for all ports."""
+    replays: Replays | None = None
 
     def root(self, *, found_cluster: bool) -> Supervisor:
         """The actors that a server cannot do without."""
@@ -151,16 +153,22 @@ class Wiring:
 
     def _raft(self, context: Context, *, found_cluster: bool) -> Actor:
         from actors.raft.actor import RaftActor
+        from actors.raft.own_machine import EntryMark, OwnMachines
+        from actors.raft.replays import Replays
         from storage.kv import KeyValueStore
         from storage.sessions import SessionMachine
 
-        machine = self.machine or KeyValueStore
-
+        self.replays = self.replays or Replays()
+        mark = EntryMark(self.data_dir.path) if self.machine else None
+        if mark is not None:
+            self.system.handler_watch.explain = mark.explain
         return RaftActor(
             context,
             identity=self.server.identity,
             config=self.server.config,
-            machine=lambda: SessionMachine(machine()),
+            machine=OwnMachines(self.machine) if self.machine else lambda: SessionMachine(KeyValueStore()),
+            replays=self.replays,
+            mark=mark,
             found_cluster=found_cluster,
         )
 

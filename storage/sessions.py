@@ -9,11 +9,13 @@ clock, and are in the snapshot.
    least recently used one expires.
 4. A command of a session that has expired is not applied: nothing could tell whether it was before.
 5. A session whose client acknowledges nothing takes no more than `sequences_max` commands and `session_bytes_max`.
+6. An exception of a program's own state machine is the command's outcome, unless it depends on the machine. Those, and
+   all exceptions of the store and of the sessions, are let through: the state must not be used any more.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, repeat
 from math import ceil
 from struct import Struct
@@ -33,6 +35,7 @@ from storage.state_machine import (
     StateMachine,
     Timed,
     Weighing,
+    depends_on_machine,
     fault_of,
     frozen_view,
     snapshot_of,
@@ -126,6 +129,10 @@ FIRST_SESSIONS_MAX: Final = 4_096
 """How many sessions there may be in a cluster of level 1 (levels.py)."""
 
 
+class CommandError(Exception):
+    """A command has failed as it does on every server, and the state is still good."""
+
+
 @frozen
 class SessionLimits:
     """The same on every server: what expires is part of the replicated state."""
@@ -165,13 +172,15 @@ class SessionMachine(StateMachine):
     """Sessions around `inner`, which sees an application's commands and queries alone."""
 
     def __init__(self, inner: StateMachine, limits: SessionLimits | None = None) -> None:
-        self._inner = inner
+        self._use(inner)
         self._limits = limits or SessionLimits()
         self._sessions_max = min(self._limits.sessions_max, FIRST_SESSIONS_MAX)
-        self._timed = inner if isinstance(inner, Timed) else None
-        self._weighing = inner if isinstance(inner, Weighing) else None
-        # Not a subclass: its own `apply` has to see every command.
-        self._store = inner if type(inner) is KeyValueStore else None
+        self._refuses = False
+        self._level = 1
+        self.is_used = False
+        """Whether the application's state may have changed since it was made."""
+        self.on_use: Callable[[], None] | None = None
+        """Called when that becomes true."""
         self.time_ms = 0
         """The log's time (actors/raft/turn.py). The snapshot has it for the next leader."""
         self._last_number = 0
@@ -179,6 +188,13 @@ class SessionMachine(StateMachine):
         """By id, the least recently used first."""
         self._size = 0
         """The size of all sessions."""
+
+    def _use(self, inner: StateMachine) -> None:
+        self._inner = inner
+        self._timed = inner if isinstance(inner, Timed) else None
+        self._weighing = inner if isinstance(inner, Weighing) else None
+        # Not a subclass: its own `apply` has to see every command.
+        self._store = inner if type(inner) is KeyValueStore else None
 
     @property
     def inner(self) -> StateMachine:
@@ -194,10 +210,14 @@ class SessionMachine(StateMachine):
         """Take this for the log's time at the commands that follow."""
         self.time_ms = time_ms
         if self._timed is not None:
+            if not self.is_used:
+                self._note_use()
             try:
                 self._timed.time_ms = time_ms
                 self._timed.advance(time_ms)
-            except Exception:
+            except Exception as error:
+                if not self._is_outcome(error):
+                    raise
                 # Otherwise this entry would stop every server for ever.
                 _log.exception("the state machine's advance failed")
 
@@ -207,13 +227,15 @@ class SessionMachine(StateMachine):
         try:
             end_ms = None if self._timed is None else self._timed.next_end_ms
             return None if end_ms is None else ceil(end_ms)
-        except Exception:
+        except Exception as error:
+            if not self._is_outcome(error):
+                raise
             _log.exception("the state machine's next_end_ms failed")
             return None
 
     def at_cluster_level(self, level: int) -> None:
         """Allow as many sessions as the level does. All else about sessions is the same at each level."""
-        limits = self._limits
+        limits, self._level = self._limits, level
         self._sessions_max = limits.sessions_max if level >= 2 else min(limits.sessions_max, FIRST_SESSIONS_MAX)
         if isinstance(self._inner, Levelled):
             self._inner.at_cluster_level(level)
@@ -221,7 +243,7 @@ class SessionMachine(StateMachine):
     def apply(self, command: bytes) -> bytes:
         """Apply the command, or the commands of a session, in an envelope; the result is in one too (envelope.py).
 
-        An exception of the application's is let through for a raw command; in a session it is an outcome.
+        Raises CommandError for a raw command that has failed; in a session that is an outcome.
         """
         if command[:1] != SESSION:
             return self._apply_alone(command)
@@ -233,6 +255,8 @@ class SessionMachine(StateMachine):
         if session is None:
             return EXPIRED
         self._sessions[batch.session] = session
+        if not self.is_used:
+            self._note_use()
         before = session.size
         if batch.acknowledged > session.acknowledged:
             session.forget_below(batch.acknowledged)
@@ -242,6 +266,18 @@ class SessionMachine(StateMachine):
         if self._size > self._limits.results_bytes_max or len(self._sessions) > self._sessions_max:
             self._expire()
         return SESSION + _encode(outcomes)
+
+    def fail(self, command: bytes) -> bytes:
+        """Like `apply`, for an envelope at which the store raises in every replay.
+
+        Its new commands fail without being run, and the session remembers that. Below level 3 they are run, and the
+        exception is the outcome, since earlier releases do so.
+        """
+        store, self._store, self._refuses = self._store, None, self._level >= 3
+        try:
+            return self.apply(command)
+        finally:
+            self._store, self._refuses = store, False
 
     def read(self, query: bytes) -> bytes:
         """Answer the query, or the queries, in an envelope."""
@@ -309,12 +345,21 @@ class SessionMachine(StateMachine):
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace everything. Raises BadSnapshotError, with everything as before."""
         last_number, time_ms, records, rest = read_sessions(chunks)
+        self._note_use()
         self._inner.restore(rest)
         self._last_number, self.time_ms = last_number, time_ms
         if self._timed is not None:
             self._timed.time_ms = time_ms
         self._sessions = {name: _Session(acknowledged, outcomes) for name, acknowledged, outcomes in records}
         self._size = sum(session.size for session in self._sessions.values())
+
+    def _is_outcome(self, error: Exception) -> bool:
+        return self._store is None and not depends_on_machine(error)
+
+    def _note_use(self) -> None:
+        self.is_used = True
+        if self.on_use is not None:
+            self.on_use()
 
     def _open(self, nonce: bytes) -> bytes:
         self._last_number += 1
@@ -327,7 +372,15 @@ class SessionMachine(StateMachine):
         """Apply a command that belongs to no session."""
         kind = command[:1]
         if kind == RAW:
-            return RAW + _sound(self._inner.apply(command[1:]))
+            if not self.is_used:
+                self._note_use()
+            apply = _refuse if self._refuses else self._inner.apply
+            try:
+                return RAW + _sound(apply(command[1:]))
+            except Exception as error:
+                if not self._is_outcome(error):
+                    raise
+                raise CommandError(fault_of(error)) from error
         if kind == OPEN and len(command) == 1 + NONCE_BYTES:
             return OPEN + self._open(command[1:])
         return MALFORMED + b"the command is in no envelope of this release"
@@ -351,7 +404,7 @@ class SessionMachine(StateMachine):
 
     def _apply_once(self, session: _Session, first: int, commands: list[bytes]) -> list[Outcome]:
         """The outcomes of commands with the sequences from `first` on. Only those that have none yet are applied."""
-        kept, apply = session.outcomes, self._inner.apply
+        kept, apply = session.outcomes, _refuse if self._refuses else self._inner.apply
         end, size_max = session.acknowledged + self._limits.sequences_max, self._limits.session_bytes_max
         outcomes: list[Outcome] = []
         outcome: Outcome
@@ -368,6 +421,8 @@ class SessionMachine(StateMachine):
                     kept[sequence] = outcome = result if type(result) is bytes else _sound(result)
                     session.size += _RESULT_OVERHEAD_BYTES + len(result)
                 except Exception as error:
+                    if not self._is_outcome(error):
+                        raise
                     _log.exception("a command of a session failed")
                     # The text may differ between servers, and the state must not: only the first answer has the text.
                     kept[sequence] = Failure(f"the state machine raised {type(error).__name__}")
@@ -394,6 +449,10 @@ def _answer_order(envelope: bytes, queries: Sequence[bytes]) -> Iterable[tuple[i
     of_list = _ANSWER_BYTES_MAX // _LISTS_MAX
     short = ((at, of_list if asks_much(queries[at]) else 0) for at in positions if at not in long)
     return chain(short, ((position, _ANSWER_BYTES_MAX // _LONG_QUERIES_MAX) for position in sorted(long)))
+
+
+def _refuse(_command: bytes) -> bytes:
+    raise CommandError("this command was not applied: it, or one sent with it, meets a bug; see the server's log")
 
 
 def _sound(answer: object) -> bytes:

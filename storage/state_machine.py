@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterable
 from inspect import isasyncgenfunction, isgeneratorfunction
 from typing import Final, Protocol, TypeVar, runtime_checkable
@@ -11,6 +12,10 @@ from transport.text import text_of
 SNAPSHOT_CHUNK_BYTES_MAX = 256 << 10
 _FAULT_CHARS_MAX = 500
 _FROZEN_VIEW: Final = "quorate_frozen_view"
+_SHORTAGES: Final = frozenset(
+    {errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN, errno.EMFILE, errno.ENFILE}
+    | {errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EIO}
+)
 
 Method = TypeVar("Method", bound=Callable[..., Iterable[bytes]])
 
@@ -69,6 +74,26 @@ def snapshot_of(machine: StateMachine) -> Iterable[bytes]:
 def fault_of(error: Exception) -> str:
     """The answer if a method has raised all the same: one line, with the exception's type and text."""
     return f"the state machine raised {text_of(error)[:_FAULT_CHARS_MAX]}"
+
+
+def depends_on_machine(error: BaseException) -> bool:
+    """Whether an error, or one that led to it, says that this machine lacks memory, descriptors or a working disk.
+
+    Other errors of the system and RecursionError do not count: a client can cause them on every server at once.
+    """
+    waiting, seen = [error], set()
+    while waiting:
+        one = waiting.pop()
+        # Extension modules raise SystemError where they mishandle a failed allocation.
+        if isinstance(one, MemoryError | SystemError):
+            return True
+        if isinstance(one, OSError) and isinstance(one.errno, int) and one.errno in _SHORTAGES:
+            return True
+        seen.add(id(one))
+        parts = one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+        causes = (one.__cause__, one.__context__, *parts)
+        waiting += [cause for cause in causes if cause is not None and id(cause) not in seen]
+    return False
 
 
 @runtime_checkable

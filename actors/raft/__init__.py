@@ -5,7 +5,8 @@
 - election.py: who leads, and handing it over
 - proposals.py: what clients propose; leader.py, follower.py: the two sides of the log
 - entries.py, journal.py: what an entry is; the log in memory, and its way to the disk
-- applier.py: from committed entries to answers
+- applier.py: from committed entries to answers; replays.py: what follows when an entry fails half-way
+- own_machine.py: guards around a program's own state machine
 - reads.py: linearizable reads by ReadIndex
 - configuration.py, membership_changes.py: which servers take part, and changing it
 - snapshots.py: snapshots between servers; snapshot_tasks.py: making, restoring and sending them beside the turns

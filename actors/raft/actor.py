@@ -5,6 +5,7 @@ messages it sends, writes, applies and answers, in the order of turn.py. A propo
 appended at once, and while a turn runs the next batch gathers. Snapshots take longer than a turn (snapshot_tasks.py).
 """
 
+import gc
 import os
 from collections.abc import Callable, Iterable
 from math import inf
@@ -53,14 +54,17 @@ from actors.raft.messages import (
     VoteRequest,
     WhoLeads,
 )
+from actors.raft.own_machine import WAY_OUT, EntryMark, OwnMachines
 from actors.raft.proposals import Proposals, Repeats
+from actors.raft.replays import Replays, StateLostError
 from actors.raft.snapshot_tasks import ChunkSender, SnapshotMaker, SnapshotRestorer
 from actors.raft.status import raft_status, raft_view
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local
-from actors.runtime.actor import Actor, Context, Ref, Sender, Timer, handles
+from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
 from storage.keyspace import Keyspace
 from storage.kv import KeyValueStore
 from storage.levels import LEVEL
+from storage.log_table import Entry
 from storage.quota import Quota, without_additions
 from storage.raft_messages import (
     RaftLoad,
@@ -79,6 +83,7 @@ APPLY_ENTRIES_PER_TURN = 64
 APPLY_TURN_S = 0.02
 """After so long the rest waits behind heartbeats: commands of a program's own state machine may be slow."""
 SLOW_ENTRY_S = 0.25
+TIMER_SLACK_S = 0.01
 PEERS_MAX = 1024
 ID_CHARS_SHOWN = 8
 
@@ -88,10 +93,20 @@ _OF_A_WRITE = (Append, AppendReply)
 _log = logger("quorate.raft")
 
 
+def _free_dropped_state() -> None:
+    """Make room for the replay. A store refers to itself, and may be among the objects that the collector skips."""
+    was_frozen = gc.get_freeze_count() > 0
+    gc.unfreeze()
+    gc.collect()
+    if was_frozen:
+        gc.freeze()
+
+
 class RaftActor(Actor):
     """Raft for one server.
 
     found_cluster: with an empty data directory it starts a cluster of one, instead of waiting to be added to another.
+    replays: what has failed in earlier incarnations. mark: only for a program's own state machine.
     """
 
     def __init__(
@@ -102,12 +117,19 @@ class RaftActor(Actor):
         config: NodeConfig,
         machine: Callable[[], StateMachine],
         found_cluster: bool,
+        replays: Replays | None = None,
+        mark: EntryMark | None = None,
     ) -> None:
         super().__init__(context)
         self._identity = identity
         self._timing = config.raft_timing
         self._found_cluster = found_cluster
-        self._applier = Applier(machine())
+        self._replays = replays or Replays()
+        self._applier = Applier(machine(), self._replays.failing)
+        self._mark = mark
+        self._is_machine_reused = isinstance(machine, OwnMachines) and machine.is_reused
+        self._is_pausing = False
+        """Whether the core is halted until an entry that keeps failing is tried again."""
         self._quota = Quota(config.quota)
         self._views = Views()
         self._restorer = SnapshotRestorer(context, machine, self._restored, self._go_on)
@@ -149,6 +171,10 @@ class RaftActor(Actor):
 
     async def on_start(self) -> None:
         """Load raft.db; from then on the persistence actor refuses an older incarnation's writes."""
+        if self._mark is not None:
+            self._mark.open()
+        if self._replays.index:
+            _free_dropped_state()
         loaded: RaftLoaded = await self.context.ref("persistence").ask(
             RaftLoad(self.context.incarnation), timeout_s=LOAD_TIMEOUT_S
         )
@@ -183,6 +209,11 @@ class RaftActor(Actor):
             # The first configuration is in no entry yet.  After a restart its level comes with the snapshot.
             self._applier.enter(LEVEL)
         self.context.me.tell(Tick())
+
+    async def on_stop(self) -> None:
+        """Close the mark's file."""
+        if self._mark is not None:
+            self._mark.close()
 
     def on_turn_end(self) -> None:
         """Do what follows from a batch of messages."""
@@ -313,7 +344,11 @@ class RaftActor(Actor):
     @handles(RaftStatusRequest)
     def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> Json:
         keys = self._keyspace()
-        return Json(raft_status(self._core, self._applier, self._disk) | (self._quota.report(keys) if keys else {}))
+        status = raft_status(self._core, self._applier, self._disk) | (self._quota.report(keys) if keys else {})
+        warnings = [*self._snapshots.warnings(), *self._replays.warnings(self.context.now())]
+        status["warnings"] = [*status.get("warnings", ()), *warnings]
+        status["apply_error"] = self._replays.fault(self._applier.applied)
+        return Json(status)
 
     @handles(BackupRequest)
     def _on_backup(self, msg: BackupRequest, sender: Sender) -> Json:
@@ -355,6 +390,11 @@ class RaftActor(Actor):
         core = self._core
         # A halted core wants no ticks, which look for sleeps otherwise.
         self._sleeps.look()
+        if self._is_pausing:
+            if self.context.now() < self._replays.retry_at:
+                return
+            self._is_pausing = False
+            core.resume(self.context.now())
         if self._disk.error and not core.is_halted:
             core.halt(self.context.now())
             self.context.after(RETRY_S, RetryDisk())
@@ -406,13 +446,17 @@ class RaftActor(Actor):
         if core.restore is not None:
             restore = core.take_restore()
             if restore is not None:
+                self._applier.holds_reads = self._is_machine_reused
                 self._restorer.begin(restore)
             return
         entries = core.committed(APPLY_ENTRIES_PER_TURN)
         began = now = self.context.now()
         for entry in entries:
             before = now
-            self._applier.apply([entry])
+            if now < self._replays.retry_at and entry[1] == self._replays.index:
+                self._pause(now)
+                break
+            self._apply_entry(entry)
             now = self.context.now()
             if now - before >= SLOW_ENTRY_S:
                 _log.warning(
@@ -425,9 +469,34 @@ class RaftActor(Actor):
         core.applied(self._applier.applied)
         if self._quota.limit:
             self._check_quota()
-        if core.applied_index < core.state.engine.commit:
+        if core.applied_index < core.state.engine.commit and not self._is_pausing:
             self._go_on()
         self._snapshots.make_if_due()
+
+    def _apply_entry(self, entry: Entry) -> None:
+        if self._mark is not None:
+            self._mark.set(entry[1])
+        is_lost = False
+        try:
+            self._applier.apply([entry])
+        except StateLostError as error:
+            _log.error("%s", self._replays.failed(error, self.context.now()), exc_info=error.__cause__)
+            is_lost = True
+        except SystemExit:
+            _log.critical("the process exits while the state machine applies entry %d. %s", entry[1], WAY_OUT)
+            raise
+        if self._mark is not None:
+            self._mark.set(0)
+        if is_lost:
+            # Outside of the handler: the supervisor keeps this exception, and the cause's frames hold the whole state.
+            raise StartAnew(f"its state was dropped at entry {entry[1]}")
+
+    def _pause(self, now: float) -> None:
+        """Halt until the failed entry is tried again: a server that cannot apply must not lead."""
+        if not self._is_pausing:
+            self._is_pausing = True
+            self._core.halt(now)
+            self.context.after(self._replays.retry_at - now + TIMER_SLACK_S, Continue())
 
     def _restored(self, machine: StateMachine, index: int) -> None:
         self._applier.replace(machine, index, self._core.state.configurations.at(index).level)

@@ -5,8 +5,8 @@ No clock and no I/O. Rules:
 1. A proposal waits for the entry at its (index, term). If another term's entry is applied at that index, the proposal
    is certainly lost and may be tried again. If a snapshot jumps over the index, or this server proposes something else
    there as leader of a later term, its outcome is unknown.
-2. An exception of the state machine is an answer (``failed``), the same on every server, never a crash: an entry that
-   cannot be applied would otherwise stop every server for ever (docs/raft.md, row 18).
+2. A command that fails alike on every server gets an answer (``failed``). After any other exception the entry may be
+   applied in part, so the state is dropped: nothing reads or saves it any more (replays.py).
 3. A second copy of commands that are on their way waits for the index of the first (proposals.py), and gets its
    results.
 4. Answers to queries may be large. So a turn makes READ_BYTES_PER_TURN of them, and the queries behind those are
@@ -18,13 +18,16 @@ No clock and no I/O. Rules:
 
 import heapq
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from typing import NoReturn
 
 from actors.raft.configuration import Configuration
 from actors.raft.entries import CONFIGURATION, ForeignEntryError, configuration_of, decode_commands, time_of
+from actors.raft.replays import Place, StateLostError
 from storage.envelope import is_long_read
 from storage.kv_protocol import asks_much
 from storage.log_table import Entry
+from storage.sessions import CommandError, SessionMachine
 from storage.state_machine import Levelled, Remembering, StateMachine, Timed, Weighing, fault_of
 from transport.client.protocol import Numbers
 from transport.logs import logger
@@ -58,11 +61,26 @@ NOT_APPLIED = "not_leader"
 UNKNOWN = "outcome_unknown"
 
 
-class Applier:
-    """One server's state machine, and everything that waits for it."""
+class _Dropped:
+    """Stands in for a state machine whose state is lost."""
 
-    def __init__(self, machine: StateMachine) -> None:
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
+        raise RuntimeError("the state was dropped")
+
+    apply = read = snapshot = restore = _refuse
+
+
+_DROPPED = _Dropped()
+
+
+class Applier:
+    """One server's state machine, and everything that waits for it. failing: commands to answer as failed."""
+
+    def __init__(self, machine: StateMachine, failing: Collection[Place] = ()) -> None:
         self._use(machine)
+        self._failing = failing
+        self.holds_reads = False
+        """Whether queries wait for `replace`, since a snapshot is being restored into the very object in use."""
         self._copies: list[tuple[int, int, Numbers]] = []
         """Second copies: (the index that they wait for, the gateway's key, which commands)."""
         self._pending: deque[tuple[int, int, Sequence[int]]] = deque()
@@ -109,6 +127,7 @@ class Applier:
     def replace(self, machine: StateMachine, index: int, level: int = 1) -> None:
         """Go on with a state machine that was restored from the snapshot at ``index``, of a cluster at this level."""
         self._use(machine)
+        self.holds_reads = False
         self.enter(level)
         while self._pending and self._pending[0][0] <= index:
             self._resolve(self._pending.popleft()[2], UNKNOWN)
@@ -119,27 +138,26 @@ class Applier:
         self._answer_reads()
 
     def apply(self, entries: Sequence[Entry]) -> None:
-        """Apply committed entries, in order."""
+        """Apply committed entries, in order. Raises StateLostError."""
         for data, index, term in entries:
-            keys = self._claim(index, term) if self._pending else ()
-            time_ms = time_of(data)
-            if time_ms is not None and self._timed is not None and time_ms > self._timed.time_ms:
-                self._timed.advance(time_ms)
-            if data.startswith(CONFIGURATION):
-                self.enter(Configuration.decode(configuration_of(data)).level)
+            position = None
             try:
-                commands = decode_commands(data)
-            except ForeignEntryError as error:
-                _log.error("entry %d is skipped on every server: %s", index, error)
-                commands = []
-            for position, command in enumerate(commands):
-                code, result = self._apply_one(command, index)
-                if position < len(keys):
-                    self.answers.append((keys[position], code, result))
+                keys = self._claim(index, term) if self._pending else ()
+                for position, command in enumerate(self._begin(data, index)):
+                    code, result = self._apply_one(command, index, position)
+                    if position < len(keys):
+                        self.answers.append((keys[position], code, result))
+                position = None
+                if self._timed is not None:
+                    self.next_end_ms = self._timed.next_end_ms
+            except BaseException as error:
+                # Also at an exit or an interrupt: the program may yet stop its node, which makes a snapshot.
+                self._use(_DROPPED)
+                if isinstance(error, SystemExit | KeyboardInterrupt):
+                    raise
+                raise StateLostError(index, position, error) from error
             self.applied = index
             self.bytes_since_snapshot += len(data)
-        if self._timed is not None:
-            self.next_end_ms = self._timed.next_end_ms
         if self._copies:
             self._answer_copies()
         if self._reads:
@@ -209,6 +227,9 @@ class Applier:
         self._weighing = machine if isinstance(machine, Weighing) else None
 
     def _read(self, query: Query, word: bytes) -> None:
+        if self.holds_reads:
+            self.read_at(self.applied + 1, query, word)
+            return
         key, body = query
         try:
             answer = word + self._machine.read(body)
@@ -238,12 +259,27 @@ class Applier:
         if isinstance(self._machine, Levelled):
             self._machine.at_cluster_level(level)
 
-    def _apply_one(self, command: bytes, index: int) -> tuple[str, bytes]:
+    def _begin(self, data: bytes, index: int) -> list[bytes]:
+        """Take an entry's time and level; returns its commands."""
+        time_ms = time_of(data)
+        if time_ms is not None and self._timed is not None and time_ms > self._timed.time_ms:
+            self._timed.advance(time_ms)
+        if data.startswith(CONFIGURATION):
+            self.enter(Configuration.decode(configuration_of(data)).level)
         try:
+            return decode_commands(data)
+        except ForeignEntryError as error:
+            _log.error("entry %d is skipped on every server: %s", index, error)
+            return []
+
+    def _apply_one(self, command: bytes, index: int, position: int) -> tuple[str, bytes]:
+        try:
+            if self._failing and (index, position) in self._failing and isinstance(self._machine, SessionMachine):
+                return "ok", self._machine.fail(command)
             return "ok", self._machine.apply(command)
-        except Exception as error:
+        except CommandError as error:
             _log.exception("a command of entry %d failed", index)
-            return "failed", fault_of(error).encode()
+            return "failed", str(error).encode()
 
     def _resolve(self, keys: Sequence[int], code: str, why: bytes = b"") -> None:
         self.answers.extend((key, code, why) for key in keys)

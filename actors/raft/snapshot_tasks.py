@@ -40,6 +40,7 @@ PAUSE_AFTER_FAILURE_S = 30.0
 """A snapshot that found no room would find none at the next entry either."""
 ENTRY_OVERHEAD_BYTES = 200
 """What an entry of the log costs in memory beside its bytes, about."""
+_OVERTAKEN = "a newer snapshot came from the leader meanwhile"
 
 _log = logger("quorate.raft")
 
@@ -129,6 +130,12 @@ class SnapshotMaker:
         self._askers: list[Sender] = []
         self.waits_for: int | None = None
         """The write that holds the snapshot."""
+        self._fault = ""
+        """Why the last snapshot has failed."""
+
+    def warnings(self) -> list[str]:
+        """A line for `health` from a failed snapshot until one succeeds."""
+        return [f"snapshots fail, so the log grows: {self._fault}"] if self._fault else []
 
     def make_if_due(self) -> None:
         """Begin a snapshot when enough has been applied since the last one.
@@ -158,13 +165,14 @@ class SnapshotMaker:
 
     def written(self) -> None:
         """The snapshot is on disk: answer those who asked."""
-        self.waits_for = None
+        self.waits_for, self._fault = None, ""
         snapshot = self._core.state.snapshot
         self._answer({"ok": True, "index": snapshot.index if snapshot else 0, "reason": ""})
 
     def give_up(self, index: int, reason: str) -> None:
         """Say that the snapshot has failed, and wait a while before the next."""
         self._not_before = self._context.now() + PAUSE_AFTER_FAILURE_S
+        self._fault = "" if reason == _OVERTAKEN else reason
         _log.warning("gave up a snapshot at %d: %s", index, reason)
         self._answer({"ok": False, "index": index, "reason": reason})
 
@@ -173,16 +181,17 @@ class SnapshotMaker:
             return
         last = self._core.state.snapshot
         if last is not None and self._applier.applied <= last.index:
-            self._answer({"ok": True, "index": last.index, "reason": "nothing new since the last snapshot"})
+            if self.waits_for is None:
+                self._answer({"ok": True, "index": last.index, "reason": "nothing new since the last snapshot"})
             return
         try:
-            view = snapshot_of(self._applier.machine)
+            view = iter(snapshot_of(self._applier.machine))
         except Exception as fault:
             self.give_up(self._applier.applied, _fault_of_machine(fault))
             return
         self._is_under_way = True
         self._old_at = self._context.now() + DAY_S
-        self._context.spawn(self._make(self._applier.applied, iter(view)), name="snapshot")
+        self._context.spawn(self._make(self._applier.applied, view), name="snapshot")
 
     async def _make(self, index: int, view: Iterator[bytes]) -> None:
         covered, self._applier.bytes_since_snapshot = self._applier.bytes_since_snapshot, 0
@@ -205,7 +214,7 @@ class SnapshotMaker:
         newer = self._core.state.snapshot
         if error or term is None or (newer is not None and newer.index >= index):
             self._applier.bytes_since_snapshot += covered
-            self.give_up(index, error or "a newer snapshot came from the leader meanwhile")
+            self.give_up(index, error or _OVERTAKEN)
             return
         self._save(SnapshotSave(index, term, configuration, [], 0, 0, discard_log=False, staged=count, size=size))
 

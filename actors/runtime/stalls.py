@@ -1,4 +1,4 @@
-"""Finds what holds the event loop up: slow handlers, logged with their stack, and the lag of the loop."""
+"""Finds what holds the event loop up: slow code, logged with its stack, and the lag of the loop."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import sys
 import threading
 import traceback
 from collections import deque
+from contextlib import suppress
+from math import inf
 from typing import TYPE_CHECKING, Final
 
 from transport.logs import logger
@@ -19,6 +21,10 @@ log = logger("quorate.watch")
 
 HANGS_S: Final = 10.0
 """A handler that logs itself how long it took may run for so long before its stack is logged."""
+BLOCKED_S: Final = 2.0
+"""A loop that stands still for so long is blocked: other servers take this one for dead."""
+WARNS_S: Final = 300.0
+"""How long `health` mentions a blocked loop, since a probe gets no answer while it lasts."""
 
 Running = tuple[str, str, float]
 """A handler at work: the actor's label, the message kind, and when it began."""
@@ -42,6 +48,13 @@ class HandlerWatch:
         self._reported: Running | None = None
         self.excused: Running | None = None
         """A handler that logs itself how long it takes."""
+        self.explain: Callable[[], str] = str
+        """Says what a blocked loop is busy with, and the way out; "" if that is not known."""
+        self.overdue_s: Callable[[], float] = float
+        """How long the loop has been late for a timer."""
+        self._late_looks = 0
+        self._block: tuple[float, float, str] = (-inf, 0.0, "")
+        """Of the last block: when it was seen last, how long it had lasted, and where."""
         self._watched_thread = threading.get_ident()
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None
@@ -71,6 +84,35 @@ class HandlerWatch:
         stack = "".join(traceback.format_stack(frame))
         log.warning("%s has been handling %s for %.0f ms, it is at\n%s", actor, kind, elapsed_s * 1000, stack)
 
+    def look_at_loop(self) -> None:
+        """Log a blocked loop with its stack, once. The code at fault may be the program's, outside of any handler."""
+        # Looks are counted instead of seconds: in a process that was suspended, this thread has stood still too.
+        self._late_looks = self._late_looks + 1 if self.overdue_s() >= self._period_s else 0
+        blocked_s = self._late_looks * self._period_s
+        if blocked_s < BLOCKED_S:
+            return
+        where = self._block[2]
+        if blocked_s - self._period_s < BLOCKED_S:
+            stack = traceback.extract_stack(sys._current_frames().get(self._watched_thread))
+            where = stack[-1].name
+            if why := self.explain():
+                log.error("%s. It is at\n%s", why, "".join(stack.format()))
+            elif self.current is None:
+                log.warning(
+                    "the event loop has been blocked for %.0f s, and this server is silent meanwhile: move blocking "
+                    "calls to a thread. It is at\n%s",
+                    blocked_s,
+                    "".join(stack.format()),
+                )
+        self._block = (self._clock(), blocked_s, where)
+
+    def warnings(self) -> list[str]:
+        """A line for `health` about a recent block."""
+        seen_at, blocked_s, where = self._block
+        ago_s = self._clock() - seen_at
+        line = f"the event loop was blocked for {blocked_s:.0f} s or more in {where}(), {ago_s:.0f} s ago"
+        return [line] if ago_s < WARNS_S else []
+
     def finished(self, running: Running) -> None:
         """Log a handler that took longer than `slow_s`, unless it does so itself."""
         if running is self.excused:
@@ -80,7 +122,10 @@ class HandlerWatch:
 
     def _run(self) -> None:
         while not self._stopped.wait(self._period_s):
-            self.look()
+            # The thread has to outlive a shortage of memory.
+            with suppress(MemoryError):
+                self.look()
+                self.look_at_loop()
 
 
 class LoopLag:
@@ -103,8 +148,11 @@ class LoopLag:
 
     def value_s(self) -> float:
         """The worst lag of the last periods, that of an overdue measurement included."""
-        overdue = self._loop.time() - self._timer.when()
-        return max(overdue, self._worst_s, *self._recent)
+        return max(self.overdue_s(), self._worst_s, *self._recent)
+
+    def overdue_s(self) -> float:
+        """How late the next measurement is. Any thread may ask."""
+        return self._loop.time() - self._timer.when()
 
     def note(self, due_s: float) -> None:
         """A callback that was due at `due_s`, in the loop's time, runs now."""

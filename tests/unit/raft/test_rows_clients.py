@@ -10,7 +10,9 @@ import pytest
 from actors.raft.applier import Applier
 from actors.raft.entries import ForeignEntryError, decode_commands, encode_commands
 from actors.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, ReadIndex, ReadIndexReply
+from storage.envelope import RAW
 from storage.kv import KeyValueStore
+from storage.sessions import SessionMachine
 from tests.unit.raft.stage import Letter, Stage
 
 # --- row 18: the apply loop ------------------------------------------------------------------------------------------
@@ -71,18 +73,18 @@ def test_row_18_failing_command_is_an_answer(caplog: pytest.LogCaptureFixture) -
             if command == b"bad":
                 raise RuntimeError("boom")
             if command == b"worse":
-                raise MemoryError
+                raise RecursionError
             return b"good"
 
-    applier = Applier(Failing())
+    applier = Applier(SessionMachine(Failing()))
     applier.expect(2, 1, [10, 11, 12])
 
-    applier.apply([(encode_commands([b"bad", b"worse", b"fine"]), 2, 1), (b"\x77", 3, 1)])
+    applier.apply([(encode_commands([RAW + b"bad", RAW + b"worse", RAW + b"fine"]), 2, 1), (b"\x77", 3, 1)])
 
     assert applier.take_answers() == [
         (10, "failed", b"the state machine raised RuntimeError: boom"),
-        (11, "failed", b"the state machine raised MemoryError"),
-        (12, "ok", b"good"),
+        (11, "failed", b"the state machine raised RecursionError"),
+        (12, "ok", RAW + b"good"),
     ]
     assert applier.applied == 3
     assert "skipped on every server" in caplog.text

@@ -11,7 +11,7 @@ from storage.envelope import EXPIRED, MALFORMED, OPEN, RAW, SESSION, wrap_querie
 from storage.errors import BadSnapshotError
 from storage.kv import KeyValueStore
 from storage.kv_protocol import get, list_down, list_keys, put
-from storage.sessions import SessionLimits, SessionMachine
+from storage.sessions import CommandError, SessionLimits, SessionMachine
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX, StateMachine, frozen_view
 from tests.support.calls import python_calls
 from transport.client.protocol import (
@@ -217,7 +217,7 @@ def test_what_is_not_bytes_is_a_failure_and_is_not_kept() -> None:
 
     answered_with_none = "the state machine raised TypeError: the state machine answered with NoneType, not with bytes"
     assert bench.send(session, 1, b"a") == [Failure(answered_with_none)]
-    with pytest.raises(TypeError, match="answered with NoneType, not with bytes"):
+    with pytest.raises(CommandError, match="answered with NoneType, not with bytes"):
         bench.machine.apply(RAW + b"a")
     with pytest.raises(TypeError, match="answered with str, not with bytes"):
         bench.machine.read(RAW + b"0")

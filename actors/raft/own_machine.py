@@ -1,0 +1,151 @@
+"""Guards around a program's own state machine: a command may end the process, and a factory may reuse its object."""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from copy import deepcopy
+from pathlib import Path
+from typing import Any, Final
+from weakref import finalize
+
+from storage.sessions import SessionMachine
+from storage.state_machine import StateMachine, Timed
+from transport.errors import QuorateError
+from transport.logs import logger
+from transport.text import text_of
+
+MARK_FILE: Final = "applying"
+WAY_OUT: Final = (
+    "Every server applies that entry, also after a restart: change the class so that it answers the command, and "
+    "restart each server with it (docs/recovery.md)"
+)
+_MARK: Final = b"%20d\n"
+
+_log = logger("quorate.raft")
+
+
+class EntryMark:
+    """The index of the entry that is being applied, kept in a file so that the next start can name it after a crash.
+
+    The file is only a hint. It is never synced, and the server works without it.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / MARK_FILE
+        self._descriptor = -1
+        self._index = 0
+
+    def open(self) -> None:
+        """Log the entry in which the last run has ended, if any."""
+        with suppress(OSError, ValueError):
+            self._descriptor = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
+            if index := int(os.pread(self._descriptor, len(_MARK % 0), 0)):
+                _log.error(
+                    "the last run ended while the state machine applied entry %d: one of its commands may hang, exit "
+                    "or crash. %s",
+                    index,
+                    WAY_OUT,
+                )
+        self.set(0)
+
+    def set(self, index: int) -> None:
+        """Note that this entry is applied next; 0 stands for none."""
+        self._index = index
+        with suppress(OSError):
+            os.pwrite(self._descriptor, _MARK % index, 0)
+
+    def explain(self) -> str:
+        """What holds the event loop up, if it is a command. Another thread calls this."""
+        index = self._index
+        return f"the state machine has not finished entry {index}, and may hang. {WAY_OUT}" if index else ""
+
+    def close(self) -> None:
+        """Close the file, and leave its content."""
+        descriptor, self._descriptor, self._index = self._descriptor, -1, 0
+        with suppress(OSError):
+            os.close(descriptor)
+
+
+class ReusedMachineError(QuorateError):
+    """A factory returns an object that has applied commands, and the object cannot be emptied."""
+
+    is_final = True
+
+
+class _Beginning:
+    """The state of a reused object before its first command."""
+
+    def __init__(self, machine: StateMachine) -> None:
+        self.is_left = False
+        """Whether the object may have changed since."""
+        self._chunks: list[bytes] | None = None
+        self._containers: dict[str, Any] = {}
+        # A machine whose `snapshot` fails still works until it has to be emptied.
+        with suppress(Exception):
+            self._chunks = list(machine.snapshot())
+        for name, value in getattr(machine, "__dict__", {}).items():
+            if isinstance(value, list | dict | set):
+                with suppress(Exception):
+                    self._containers[name] = deepcopy(value)
+
+    def leave(self) -> None:
+        """Note that the object is about to change."""
+        self.is_left = True
+
+    def go_back(self, machine: StateMachine) -> None:
+        """Empty the object. Raises an exception if its methods cannot do that."""
+        if self._chunks is None:
+            raise ValueError("its first snapshot has failed")
+        attributes = getattr(machine, "__dict__", {})
+        before = dict(attributes)
+        machine.restore(iter(self._chunks))
+        # Many a `restore` gets the empty state wrong: b"".split(b",") has one item. Attributes that it leaves alone
+        # are no state, and stay as the program has set them.
+        for name, first in self._containers.items():
+            if attributes.get(name) is not before.get(name) and attributes.get(name) != first:
+                attributes[name] = deepcopy(first)
+        if isinstance(machine, Timed):
+            machine.time_ms = 0
+        # The lengths, since equal states may give their parts in another order.
+        if sum(map(len, machine.snapshot())) > sum(map(len, self._chunks)):
+            raise ValueError("its restore does not replace the whole state")
+        self.is_left = False
+
+
+_beginnings: Final[dict[int, _Beginning]] = {}
+"""By the id of the object, which may outlive a node and be given to the next one."""
+_pinned: Final[list[StateMachine]] = []
+"""Objects that take no weak reference. They are kept so that no other object gets their id."""
+
+
+class OwnMachines:
+    """Makes empty state machines with a program's factory, also if that is `lambda: book`."""
+
+    def __init__(self, factory: Callable[[], StateMachine]) -> None:
+        self._factory = factory
+        first = factory()
+        self.is_reused = factory() is first
+        if self.is_reused and id(first) not in _beginnings:
+            _beginnings[id(first)] = _Beginning(first)
+            try:
+                finalize(first, _beginnings.pop, id(first))
+            except TypeError:
+                _pinned.append(first)
+
+    def __call__(self) -> SessionMachine:
+        """An empty state machine, with sessions around it. Raises ReusedMachineError."""
+        inner = self._factory()
+        machine = SessionMachine(inner)
+        beginning = _beginnings.get(id(inner))
+        if beginning is None:
+            return machine
+        if beginning.is_left:
+            try:
+                beginning.go_back(inner)
+            except Exception as error:
+                raise ReusedMachineError(
+                    f"the factory returns the same {type(inner).__name__} again, which cannot be emptied "
+                    f"({text_of(error)}): restart the program, and let the factory make a new object each time"
+                ) from error
+        machine.on_use = beginning.leave
+        return machine

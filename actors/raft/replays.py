@@ -1,0 +1,78 @@
+"""What a server does after an entry has failed half-way: it drops its state, and replays snapshot and log.
+
+No clock and no I/O. One `Replays` outlives the incarnations of the raft actor. Rules:
+
+1. The first replay begins at once.
+2. A command that raises the same exception in the replay has met a bug, which every server meets. The next replay
+   answers it as failed (`SessionMachine.fail`), and goes on.
+3. Rule 2 never covers an error that depends on the machine, since other servers may have applied the command. If such
+   an error returns, the server waits before the entry, longer each time. It does not end.
+"""
+
+from math import inf
+from typing import Final
+
+from storage.state_machine import depends_on_machine
+from transport.text import text_of
+
+FIRST_PAUSE_S: Final = 1.0
+PAUSE_MAX_S: Final = 60.0
+WARNS_S: Final = 600.0
+"""How long `health` mentions a replay."""
+_CAUSE_CHARS_MAX: Final = 200
+
+Place = tuple[int, int]
+"""The index of an entry, and the position of a command in it."""
+
+
+class StateLostError(Exception):
+    """An entry may be applied in part. `position` is that of the command, or None if another step has failed."""
+
+    def __init__(self, index: int, position: int | None, cause: BaseException) -> None:
+        super().__init__(f"entry {index} failed with {text_of(cause)[:_CAUSE_CHARS_MAX]}")
+        self.index = index
+        self.bug = None if position is None or depends_on_machine(cause) else ((index, position), type(cause))
+        """Where and how a command has failed, unless the machine is to blame."""
+
+
+class Replays:
+    """The failures of one server's state machine."""
+
+    def __init__(self) -> None:
+        self.failing: set[Place] = set()
+        """Commands that are answered as failed."""
+        self.index = 0
+        """The entry that has failed last."""
+        self.retry_at = -inf
+        """When that entry may be applied again."""
+        self._bugs: set[tuple[Place, type[BaseException]]] = set()
+        self._furthest = 0
+        self._pause_s = 0.0
+        self._why = ""
+        self._failed_at = -inf
+
+    def failed(self, error: StateLostError, now: float) -> str:
+        """Note a failure; returns a line that says what follows from it."""
+        is_progress = error.index > self._furthest
+        plan = "this server drops its state and replays its log"
+        if error.bug is not None and error.bug[0] not in self.failing:
+            is_progress = True
+            if error.bug in self._bugs:
+                self.failing.add(error.bug[0])
+                plan += ", and answers the command as failed. This is a bug in Quorate: please report it"
+            self._bugs.add(error.bug)
+        self._pause_s = 0.0 if is_progress else min(max(2 * self._pause_s, FIRST_PAUSE_S), PAUSE_MAX_S)
+        if self._pause_s:
+            plan += f", and tries the entry again in {self._pause_s:g} s. Remove the cause: see docs/recovery.md"
+        self.index, self._furthest = error.index, max(error.index, self._furthest)
+        self._why, self._failed_at, self.retry_at = str(error), now, now + self._pause_s
+        return f"{error}: {plan}"
+
+    def fault(self, applied: int) -> str:
+        """Why this server is not healthy; "" once it has got past the entries that failed."""
+        return f"{self._why}; this server replays its log and tries again" if applied < self._furthest else ""
+
+    def warnings(self, now: float) -> list[str]:
+        """A line about a recent replay."""
+        ago_s = now - self._failed_at
+        return [f"the state was dropped {ago_s:.0f} s ago: {self._why}"] if ago_s < WARNS_S else []

@@ -12,6 +12,7 @@
 6. Only the incarnation of the raft actor that loaded last may write.  Writes of earlier ones are dropped.
 7. Changes to the files by others are found at the next write, or within a second: what was acknowledged must stay on
    the disk.
+8. A store in quarantine is copied as evidence while the files are closed, so the actor is restarted for that.
 
 Syncs fail for lack of room on btrfs, NFS and thin volumes.
 """
@@ -27,12 +28,15 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec
 
 from attrs import define, field
 from msgspec import Struct
+from msgspec.structs import replace
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_fixed
 
 from actors.runtime.actor import Actor, Context, Sender, StartAnew, handles
 from storage.errors import FullAtSync, StorageError, WriteError
 from storage.keyring_file import KeyringWrite, KeyringWritten, write_keyring
+from storage.quarantine import begin_quarantine, end_quarantine, keep_evidence
 from storage.raft_messages import (
+    QuarantineStore,
     RaftLoad,
     RaftLoaded,
     RaftWrite,
@@ -95,6 +99,9 @@ ROOM_PERIOD_S = 1.0
 """How often a full disk is tried again: that writes a few megabytes."""
 CHECK_PERIOD_S = 1.0
 """How often the files are checked for changes by others."""
+LAST_ANSWERS_S = 0.5
+"""Before the restart for a quarantine, which closes the links: the answer to `verify` is still on its way."""
+_FOR_EVIDENCE = "the store is in quarantine, and its files are copied as evidence"
 
 _log = logger("quorate.persistence")
 
@@ -121,10 +128,14 @@ class PersistenceActor(Actor):
         self._serf_writers: list[Sender] = []
         self._full: FullAtSync | None = None
         """The sync that has failed for lack of room; nothing is written until there is some."""
+        self._is_evidence_due = False
         self._commits: defaultdict[str, CommitTimes] = defaultdict(CommitTimes)
 
     async def on_start(self) -> None:
         """Open both files.  That needs some room on the disk, and waits for it."""
+        if self._data_dir.quarantine():
+            self._data_dir.close_files()
+            await asyncio.to_thread(keep_evidence, self._data_dir.path)
         full = retry_if_exception_type((WriteError, FullAtSync))
         await AsyncRetrying(retry=full, wait=wait_fixed(ROOM_PERIOD_S))(self._open)
         self.context.every(CHECK_PERIOD_S, CheckFiles())
@@ -145,7 +156,10 @@ class PersistenceActor(Actor):
         loaded = self._raft.load()
         self._raft.hold(())
         self._raft_incarnation, self._written, self._refused = msg.incarnation, 0, None
-        return loaded
+        # A raft actor that loads a quarantine asks for a refill at once, so the evidence comes first.
+        if self._is_evidence_due:
+            raise StartAnew(_FOR_EVIDENCE)
+        return replace(loaded, quarantine=self._data_dir.quarantine(), evidence=self._data_dir.evidence())
 
     @handles(RaftWrite)
     def write_raft(self, msg: RaftWrite, sender: Sender) -> None:
@@ -160,6 +174,8 @@ class PersistenceActor(Actor):
             try:
                 self._commit("raft.db", self._raft.write, msg)
                 self._written, self._refused = msg.sequence, None
+                if msg.snapshot is not None and msg.snapshot.received and self._data_dir.quarantine():
+                    end_quarantine(self._data_dir.path)
             except WriteError as error:
                 self._refused, refusal = msg.sequence, str(error)
         self.context.ref("raft").tell(RaftWritten(msg.incarnation, msg.sequence, refusal))
@@ -185,6 +201,23 @@ class PersistenceActor(Actor):
         """Keep the snapshots that are being sent to other servers."""
         if msg.incarnation == self._raft_incarnation:
             self._raft.hold(msg.indexes)
+
+    @handles(QuarantineStore)
+    def quarantine_store(self, msg: QuarantineStore, sender: Sender) -> None:
+        """Mark the store, and start anew.  The raft actor asks until that has happened."""
+        if self._is_evidence_due:
+            return
+        try:
+            begin_quarantine(self._data_dir.path, msg.why)
+        except WriteError as error:
+            _log.error("%s", error)
+            return
+        self._is_evidence_due = True
+        self.context.spawn(self._restart_for_evidence(), name="quarantine")
+
+    async def _restart_for_evidence(self) -> None:
+        await asyncio.sleep(LAST_ANSWERS_S)
+        raise StartAnew(_FOR_EVIDENCE)
 
     # --- serf.db ---
 

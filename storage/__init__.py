@@ -8,6 +8,7 @@ Files:
 - serf_db.py, keyring_file.py: this server's identity and the members it knew; its keys during a rotation
 - sqlite_file.py, wal.py, data_check.py: one file, its write-ahead log, finding damage
 - recovery.py, backup_file.py, errors.py: writing a recovery; the format of a backup; what can go wrong
+- quarantine.py: the mark and the evidence of a store that differs from the majority's
 
 State machines:
 

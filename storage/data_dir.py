@@ -23,6 +23,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from storage.errors import CorruptFile, DataDirError, OtherAppError, StorageError
+from storage.quarantine import evidence_in, read_quarantine
 from storage.raft_db import FILE_NAME as RAFT_DB
 from storage.raft_db import RaftDb
 from storage.serf_db import FILE_NAME as SERF_DB
@@ -209,6 +210,14 @@ class DataDir:
         # The two files are written one after the other, and a crash may have come between.
         raft, serf = self._raft or self.open_raft(), self._serf or self.open_serf()
         return serf.me.cluster_id or raft.cluster_id
+
+    def quarantine(self) -> str:
+        """Why the store must not be served; "" if it may."""
+        return read_quarantine(self.path)
+
+    def evidence(self) -> list[str]:
+        """The folders with the files of stores that differed."""
+        return [*map(str, evidence_in(self.path))]
 
     def sizes(self) -> dict[str, int]:
         """The bytes that each file takes with its write-ahead log."""

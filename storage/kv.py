@@ -197,6 +197,11 @@ class KeyValueStore(StateMachine):
         """The keys, the last changes and the leases as of now."""
         return write_snapshot(self._keys)
 
+    @frozen_view
+    def compared_state(self) -> Iterable[bytes]:
+        """The snapshot without the last changes, of which a restored server knows fewer."""
+        return write_snapshot(self._keys, with_history=False)
+
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace everything. Raises BadSnapshotError."""
         keys = read_snapshot(chunks)

@@ -42,10 +42,13 @@ _decode_rest: Decode[_Rest] = decoder(_Rest)
 _decode_first_rest: Decode[_FirstRest] = decoder(_FirstRest)
 
 
-def write_snapshot(keys: Keyspace) -> Iterator[bytes]:
-    """The chunks of a snapshot as of now, each made when it is taken."""
+def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[bytes]:
+    """The chunks of a snapshot as of now, each made when it is taken.
+
+    Replicas compare these bytes without the history, so all else in them must follow from the log alone.
+    """
     records: Iterable[tuple[bytes, bytes]] = keys.records.freeze()
-    changes = keys.history.tail()
+    changes = keys.history.tail() if with_history else []
     rest = keys.time_ms, keys.leases.last_id, keys.leases.rows(), keys.compacted
     sizes = keys.revision, len(keys.records), len(changes)
     if keys.has_versions:

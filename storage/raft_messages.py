@@ -167,3 +167,14 @@ class RaftLoaded(Struct, frozen=True):
     """The last saved one, its chunks left in raft.db; its `keep_from` is the anchor."""
     arriving: Staging = field(default_factory=Staging)
     """What has arrived of a leader's snapshot."""
+    quarantine: str = ""
+    """Why the store must not be served (quarantine.py); "" if it may."""
+    evidence: list[str] = field(default_factory=list)
+    """The folders with the files of stores that differed."""
+
+
+@message("raft.quarantine")
+class QuarantineStore(Struct, frozen=True):
+    """Mark the store on disk, keep the files as evidence, and have the raft actor started anew."""
+
+    why: str

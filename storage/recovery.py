@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from storage.data_check import check_files
 from storage.data_dir import locked
 from storage.errors import DataDirError, StorageError
+from storage.quarantine import QUARANTINE_FILE, read_quarantine
 from storage.raft_db import FILE_NAME as RAFT_DB
 from storage.raft_db import RaftDb
 from storage.raft_messages import RaftLoaded
@@ -152,6 +153,11 @@ def stopped_server(path: Path) -> Iterator[Stopped]:
             raise UnsoundError(
                 f"{path} is damaged ({findings[0].file}: {findings[0].what}): a cluster made of it would be too. "
                 f"Recover another server{undo}"
+            )
+        if read_quarantine(path):
+            raise UnsoundError(
+                f"the store in {path} differed from the majority's. Recover another server; if there is none, remove "
+                f"{path / QUARANTINE_FILE} to accept this store"
             )
         yield _read(path)
 

@@ -36,7 +36,7 @@ from actors.raft.messages import (
 )
 from actors.raft.reads import Reads
 from actors.raft.snapshots import SnapshotReceiver, SnapshotSender
-from actors.raft.state import Outbox, RaftState, Random
+from actors.raft.state import Outbox, Quarantine, RaftState, Random
 from storage.levels import LEVEL
 from storage.log_table import Entry
 from storage.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
@@ -100,6 +100,7 @@ class RaftCore:
     6. Answer reads of ``take_reads()`` whose index is applied; tell ``take_failed_reads()`` to try again.
     7. Call ``tick()`` at ``next_deadline()`` at the latest.
     8. When the disk refuses a write, keep it and ``halt()``; ``resume()`` when what was refused is on disk.
+    9. After ``quarantine()``, mark the store on disk, keep the evidence, and go on with a new core.
     """
 
     def __init__(
@@ -126,6 +127,8 @@ class RaftCore:
             self.restore = self.state.snapshot = snapshot = loaded.snapshot.without_chunks()
             self.state.configurations.restart(snapshot.index, Configuration.decode(snapshot.configuration))
             self.applied_index = snapshot.index
+        if loaded.quarantine:
+            self.restore, self.state.quarantine = None, Quarantine(loaded.quarantine, self.applied_index)
         self.state.configurations.append(journal.entries(self.applied_index + 1, journal.last_index))
         self.leader = Leader(self.state)
         self.follower = Follower(self.state)
@@ -191,7 +194,7 @@ class RaftCore:
     def read(self, now: float, token: int) -> None:
         """Ask for an index at which ``token`` reads linearizably. A halted server would not apply that far."""
         self.state.now = now
-        if self.is_halted or self.state.divergence.why:
+        if self.is_halted or self.state.why_no_reads:
             self.reads.failed.append(token)
         else:
             self.reads.request(token)
@@ -243,6 +246,13 @@ class RaftCore:
         self.abdicate(now)
         self.is_halted = self.state.outbox.is_mute = True
 
+    def quarantine(self, now: float, why: str) -> None:
+        """This server's store differs from the majority's (state.py)."""
+        self.abdicate(now)
+        self.reads.fail_all()
+        self.election.reset()
+        self.state.quarantine = Quarantine(why)
+
     def resume(self, now: float) -> None:
         """The disk has everything it had refused."""
         self.state.now = now
@@ -287,7 +297,7 @@ class RaftCore:
 
     def committed(self, entries_max: int) -> list[Entry]:
         """The next committed entries to apply; none while there is a snapshot to restore."""
-        if self.restore is not None:
+        if self.restore is not None or self.state.quarantine.why:
             return []
         last = min(self.state.engine.commit, self.applied_index + entries_max)
         return self.state.journal.entries(self.applied_index + 1, last)
@@ -350,7 +360,7 @@ class RaftCore:
 
     def _on_timeout_now(self, sender: str, request: TimeoutNow) -> None:
         state = self.state
-        if request.term == state.engine.term and sender == state.leader and state.is_voter:
+        if request.term == state.engine.term and sender == state.leader and state.may_lead:
             self._campaign(transfer=True)
 
     def _campaign(self, *, transfer: bool) -> None:

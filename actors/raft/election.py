@@ -77,7 +77,7 @@ class Election:
             self._asked_at = state.now
         self.reset()
         state.leader = None
-        if not state.is_voter:
+        if not state.may_lead:
             return False
         self._stage = "pre"
         if state.is_quorum(()):
@@ -208,6 +208,8 @@ class Transfer:
             return "there is no other voter to hand over to"
         if target and target not in state.configuration.voters:
             return "the target is not another voter"
+        if self._leader.progress[target or successor].is_in_quarantine:
+            return f"{state.configuration.name_of(target or successor)} cannot lead until its store is refilled"
         if not target and not self._is_heard(successor):
             return "no other voter answers"
         self.attempt = _Attempt(target or successor, state.now + state.timing.election_max_s)
@@ -249,7 +251,8 @@ class Transfer:
             state.outbox.send(attempt.target, TimeoutNow(state.engine.term))
 
     def _fitness(self, peer: str) -> tuple[bool, int, str]:
-        return self._is_heard(peer), self._state.engine.match_index[peer], peer
+        is_fit = self._is_heard(peer) and not self._leader.progress[peer].is_in_quarantine
+        return is_fit, self._state.engine.match_index[peer], peer
 
     def _is_heard(self, peer: str) -> bool:
         last_ack = self._leader.progress[peer].last_ack

@@ -109,6 +109,7 @@ class Progress:
     """The highest level of a cluster that it knows; 0 until it has said so in this leadership."""
     wants_news: bool = True
     """Clients of this peer watch, or have read lately."""
+    is_in_quarantine: bool = False
     must_compare: bool = False
     """The peer was restarted: it has what it acknowledged, but does not know yet that it is still our log."""
 
@@ -399,10 +400,13 @@ class Leader:
     @property
     def knows_who_answers(self) -> bool:
         """Whether this leader has heard of everybody in its term, or has waited long enough to miss the others."""
+        return self.has_waited_for_peers or all(progress.last_ack > self._won_at for progress in self.progress.values())
+
+    @property
+    def has_waited_for_peers(self) -> bool:
+        """Whether this leader has led long enough for every running peer to answer."""
         timing = self._state.timing
-        return self._state.now - self._won_at > timing.election_max_s + timing.heartbeat_s or all(
-            progress.last_ack > self._won_at for progress in self.progress.values()
-        )
+        return self._state.now - self._won_at > timing.election_max_s + timing.heartbeat_s
 
     def fresh_at(self) -> float:
         """When this server last had all that was committed: for a leader, when a majority last answered it."""

@@ -14,6 +14,7 @@ hands each one to the journal as it arrives. The engine's own dumps, pickled and
    twice the time each time, as on a slow link they are only late, and copies would keep them so. A transfer stays with
    the snapshot it began with, also when there is a newer one: else a large state would never arrive anywhere.
 5. A peer that is silent for ``ABANDON_AFTER_S`` is sent nothing more until it is heard again.
+6. A store in quarantine (state.py) is replaced also by a snapshot below the commit index. The log behind it stays.
 """
 
 import zlib
@@ -99,6 +100,12 @@ class SnapshotSender:
         for peer in list(self.outgoing):
             if peer not in self._leader.progress:
                 self._abandon(peer)
+
+    def refill(self, peer: str) -> None:
+        """Send the snapshot to a peer in quarantine. It gets entries meanwhile, since a majority may need it."""
+        if peer not in self.outgoing and self._state.snapshot is not None:
+            self.outgoing[peer] = _Outgoing(self._state.snapshot, self._state.now)
+            self._send_window(peer)
 
     def tick(self) -> None:
         """Go back to the last wanted chunk of a transfer that does not move, or give it up."""
@@ -191,7 +198,9 @@ class SnapshotReceiver:
     def on_chunk(self, leader: str, chunk: SnapshotChunk) -> SnapshotSave | None:
         """Take a chunk and answer it; returns the snapshot once it is whole and installed."""
         state = self._state
-        if chunk.index <= state.engine.commit:
+        if state.quarantine.holds_store and state.quarantine.refill_from is None:
+            return None  # the evidence is not kept yet
+        if chunk.index <= state.engine.commit and not state.quarantine.wants(chunk.index):
             # All that it holds is committed here: our log equals the leader's up to its index.
             self._answer(leader, chunk, installed=True)
             return None
@@ -263,7 +272,8 @@ class SnapshotReceiver:
         state.configurations.append(state.journal.entries(snapshot.index + 1, state.journal.last_index))
         state.snapshot = snapshot
         state.verified_index = max(state.verified_index, snapshot.index)
-        state.engine.restart_at(snapshot.index)
+        state.engine.restart_at(max(snapshot.index, state.engine.commit))
+        state.quarantine.installed()
         state.reconfigured()
 
     def _answer(self, leader: str, chunk: SnapshotChunk, *, installed: bool) -> None:

@@ -46,6 +46,39 @@ class Divergence:
 
 
 @define
+class Quarantine:
+    """Whether this server's store differs from the majority's (comparison.py).
+
+    Its log is sound, so it still votes and acknowledges entries. It applies none, answers no read, makes no snapshot
+    and does not stand for election, until it has restored a leader's snapshot.
+    """
+
+    why: str = ""
+    """A line for people; "" while the store is served."""
+    refill_from: int | None = None
+    """The lowest index of a snapshot that can refill it. None until the files are kept as evidence, and afterwards."""
+    is_refilled: bool = False
+    """A leader's snapshot is installed, but not restored yet."""
+
+    @property
+    def holds_store(self) -> bool:
+        """Whether the store that differs is still the one in force."""
+        return bool(self.why) and not self.is_refilled
+
+    def wants(self, index: int) -> bool:
+        """Whether a snapshot at this index refills the store."""
+        return self.refill_from is not None and index >= self.refill_from
+
+    def installed(self) -> None:
+        """A leader's snapshot has replaced this server's."""
+        self.refill_from, self.is_refilled = None, bool(self.why)
+
+    def end(self) -> None:
+        """That snapshot is restored."""
+        self.why, self.is_refilled = "", False
+
+
+@define
 class Freshness:
     """How old the state of this server may be: the age of a stale read.
 
@@ -170,6 +203,17 @@ class RaftState:
     """As follower: up to here our log is known to equal the log of this term's leader; 0 in a new term."""
     divergence: Divergence = field(factory=Divergence)
     freshness: Freshness = field(factory=Freshness)
+    quarantine: Quarantine = field(factory=Quarantine)
+
+    @property
+    def why_no_reads(self) -> str:
+        """Why nothing may be read from this server's state; "" if it may."""
+        return self.divergence.why or self.quarantine.why
+
+    @property
+    def may_lead(self) -> bool:
+        """Whether this server may stand for election."""
+        return self.is_voter and not self.quarantine.why
 
     @property
     def configuration(self) -> Configuration:

@@ -26,7 +26,9 @@ def answer_local(read: Read, core: RaftCore, applier: Applier) -> list[Query]:
     core.state.news_wanted_until = core.state.now + NEWS_S
     linearizable: list[Query] = []
     for key, query, consistency in read.batch:
-        if consistency == LINEARIZABLE:
+        if core.state.quarantine.why and consistency != ATTESTED:
+            applier.refuse([key], "diverged", core.state.quarantine.why.encode())
+        elif consistency == LINEARIZABLE:
             linearizable.append((key, query))
         elif consistency == ATTESTED:
             _attest((key, query), core, applier)
@@ -184,6 +186,7 @@ class Turn:
         # A follower that writes applies in the next turn, since its leader waits for the write; but it never puts
         # applying off twice in a row.
         self.applies_later = write is not None and not state.engine.is_leader and not self.applies_later
-        if not self.applies_later and (core.applied_index < state.engine.commit or core.restore is not None):
+        has_entries = core.applied_index < state.engine.commit and not state.quarantine.why
+        if not self.applies_later and (has_entries or core.restore is not None):
             self.apply()
         self.answer()

@@ -47,6 +47,8 @@ class SimDisk:
         self._held: dict[int, list[bytes]] = {}
         """Chunks of snapshots that were replaced, for who still sends them; a crash loses them."""
         self._to_hold: set[int] = set()
+        self.quarantine = ""
+        """Why the store is not served, until a leader's snapshot is written (storage/quarantine.py)."""
 
     def write(self, write: RaftWrite, now: float) -> None:
         """Do a write as RaftDb does.  Raises WriteError with nothing of it done, and SyncError."""
@@ -155,6 +157,7 @@ class SimDisk:
         if save is not None and save.received:
             if save.staged != len(self.staged):
                 raise InvalidWriteError(f"{save.staged} chunks named where {len(self.staged)} are kept")
+            self.quarantine = ""
             snapshot = replace(save, chunks=self.staged, staged=0, size=0, received=False)
             self.staged, self.source = [], None
         replaced = self.snapshot

@@ -145,13 +145,23 @@ class _Files:
     def __init__(self, disk: SimDisk, clock: Callable[[], float]) -> None:
         self._disk = disk
         self._clock = clock
+        self._is_open = False
 
     def open_raft(self) -> Any:
         """What RaftDb is to the actor."""
+        self._is_open = True
         return self
 
     def open_serf(self) -> None:
         """Nothing is written to it here."""
+
+    def quarantine(self) -> str:
+        """Why the store is not served. The actor hears it only once the disk is open, since it would copy files."""
+        return self._disk.quarantine if self._is_open else ""
+
+    def evidence(self) -> list[str]:
+        """No files are copied here."""
+        return []
 
     def close_files(self) -> None:
         """After a failed sync."""

@@ -10,12 +10,13 @@ import random
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from actors.gateway.messages import Forward, Forwarded
 from actors.gateway.requests import PROPOSE, READ
 from actors.raft.journal import RETRY_S, Disk
 from actors.raft.messages import Configure, LeaderChanged, Propose, Read, Results, SnapshotChunk
+from actors.raft.status import raft_status
 from actors.raft.turn import answer_local
 from actors.runtime.actor import Sender
 from storage.kv_protocol import get, put
@@ -56,7 +57,7 @@ class GuardedProcess(Process):
         self._persistence: SimPersistence
         self._disk: Disk
         self._gateway: SimGateway
-        self._reconciling: Reconciling
+        self.reconciling: Reconciling
         server.restore, server.fetch = self._begin_restore, self._fetch
 
     # --- its life -------------------------------------------------------------------------------------------------
@@ -92,7 +93,7 @@ class GuardedProcess(Process):
             self._sync_failed,
         )
         self._gateway = SimGateway(self)
-        self._reconciling = Reconciling(self)
+        self.reconciling = Reconciling(self)
         self._start_raft()
 
     def crash(self, kept: int, *, is_torn: bool) -> None:
@@ -196,7 +197,7 @@ class GuardedProcess(Process):
             self._gateway.leader_changed(changed)
             if is_me and not changed.ready and simulation.weather.is_eager:
                 self.change(self._rng.choice(("add_standby", "promote")), self._rng.choice(list(simulation.processes)))
-            self._reconciling.leader_changed(changed)
+            self.reconciling.leader_changed(changed)
 
     def _arm(self) -> None:
         server, now = self.server, self.simulation.clock.now
@@ -311,7 +312,7 @@ class GuardedProcess(Process):
         if self.is_alive:
             if is_gone:
                 self._gateway.server_gone(address)
-            self._reconciling.wake()
+            self.reconciling.wake()
 
     # --- operators ------------------------------------------------------------------------------------------------
 
@@ -343,6 +344,10 @@ class GuardedProcess(Process):
             base = self.server.configuration_index
             self.configure(Configure(kind, base, id_, f"name-{id_}", self.simulation.address_of(id_)))
         return self.is_up
+
+    def status(self) -> dict[str, Any]:
+        """What its raft actor reports."""
+        return raft_status(self.server.core, self.server.applier, self._disk)
 
     def members(self) -> dict[str, bool]:
         """The servers of its configuration, and whether they vote."""

@@ -142,8 +142,9 @@ class NodeConfig:
     profile: `lan`, `wan` or `local`; "" for `local` on loopback, otherwise `lan`.
     bootstrap_expect: so many servers, this one and its peers, start a cluster together; 0 to join one.
     max_voters: further servers are standbys.
-    min_voters, dead_server_timeout: a server that has failed for so many seconds (0 for never) is removed, unless fewer
-        would vote then.
+    min_voters: a failed or stopping server keeps its vote if fewer would vote without it.
+    dead_server_timeout: a server that has failed for so many seconds (0 for never) is removed, unless it has to vote.
+    leave_on_stop: whether a server that is stopped leaves the cluster, unless no other server stays.
     replay: whether a server that joins gets the latest user events, too.
     event_handlers: commands that are run on events, each FILTER=COMMAND.
     app: the state machine as MODULE:CLASS, the same on all servers; "" for the key-value store, or the Node's own.
@@ -189,6 +190,7 @@ class NodeConfig:
     rate_limit: int = 0
     compact_after: float = 0.0
     snapshot_count: int = 0
+    leave_on_stop: bool = False
 
     @property
     def advertised(self) -> str:

@@ -221,13 +221,13 @@ class Node:
             raise asyncio.CancelledError
 
     async def stop(self) -> None:
-        """Hand leadership over, answer open requests, and stop all actors.  The server remains a member."""
+        """Hand leadership over, answer open requests, and stop all actors.  It leaves only with `leave_on_stop`."""
         if not self._is_open:
             return
         self._is_open = False
         try:
             if not self.is_starting and not self._gave_up and self._failure is None:
-                await Stopping(self.system, self.identity, self.config.raft_timing.election_max_s).run()
+                await Stopping(self.system, self.identity, self.config).run()
         finally:
             for supervisor in self._supervisors:
                 await supervisor.stop()

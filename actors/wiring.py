@@ -176,7 +176,7 @@ class Wiring:
         from actors.reconciler.actor import Reconciler
         from actors.reconciler.plan import Policy
 
-        return Reconciler(context, policy=Policy.of(self.server.config))
+        return Reconciler(context, server_id=self.server.identity.id, policy=Policy.of(self.server.config))
 
     def _keys(self, context: Context) -> Actor:
         from actors.keyring.actor import KeyringActor

@@ -156,7 +156,7 @@ def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Com
     "--min-voters",
     type=click.IntRange(min=1),
     show_default=True,
-    help="Remove a failed server only if at least so many voters remain.",
+    help="Take the vote of a failed server only if at least so many voters remain.",
 )
 @_option(
     "--dead-server-timeout",
@@ -164,6 +164,11 @@ def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Com
     show_default="72 hours",
     metavar="SECONDS",
     help="Remove a server from Raft when it has failed for so long; 0 for never.",
+)
+@_option(
+    "--leave-on-stop",
+    is_flag=True,
+    help="Leave the cluster when stopped, so that an autoscaler can shrink it.  The last server stays.",
 )
 @_option(
     "--quota",

@@ -80,6 +80,7 @@ ROWS: Final = {
         _graph("Knows a leader", "bool_yes_no", "raft_leader_known"),
         _graph("Elections", "ops", "raft_elections"),
         _graph("Log", "none", *(f"raft_{one}_index" for one in ("last", "durable", "commit", "applied"))),
+        _graph("Voters that may fail", "short", "raft_failure_tolerance"),
         _graph("Entries that followers lack", "short", "raft_peer_lag"),
         _graph("Silence of followers", "s", "raft_peer_heard_seconds"),
         _graph("Snapshot", "none", "raft_snapshot_index"),

@@ -55,6 +55,7 @@ DEFINITIONS: Final = (
     Metric("raft_durable_index", "gauge", "The last entry that is on this server's disk."),
     Metric("raft_snapshot_index", "gauge", "The last entry in the snapshot; 0 without one."),
     Metric("raft_voters", "gauge", "Servers with a vote."),
+    Metric("raft_failure_tolerance", "gauge", "How many more voters may fail before the quorum is lost."),
     Metric("raft_standbys", "gauge", "Servers of the configuration without a vote."),
     Metric("raft_elections", "counter", "How often this server stood for election."),
     Metric(

@@ -23,6 +23,7 @@ from actors.gateway.log_tap import Level
 from actors.gateway.messages import OperatorRequest
 from actors.gateway.metrics import Samples, actor_samples, gossip_samples, raft_samples, storage_samples, tls_samples
 from actors.gateway.reports import (
+    failure_tolerance,
     force_leave_report,
     health_report,
     info_report,
@@ -49,7 +50,7 @@ from actors.keyring.messages import KeysList, KeysStep
 from actors.leaving import LeaveError
 from actors.persistence import PersistenceStatusRequest
 from actors.raft.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
-from actors.reconciler.messages import ReconcilerStatusRequest, RemoveServer
+from actors.reconciler.messages import AdmissionRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
 from transport import audit
 from transport.client.protocol import Code, Response, encode_payload
@@ -306,7 +307,10 @@ class Operations:
         return info_report(self._server, await self._raft(), gossip, await self._gossip(), handlers or {})
 
     async def _health(self, _arguments: NoArguments, _timeout_s: float) -> Any:
-        return health_report(self._server, await _or_none(self._raft()), await _or_none(self._gossip()))
+        raft, view = await _or_none(self._raft()), await _or_none(self._gossip())
+        # The reconciler starts after Raft: a probe does not wait for both.
+        why_wait = await _or_none(self._ask("reconciler", AdmissionRequest(), LOOK_TIMEOUT_S)) if raft else None
+        return health_report(self._server, raft, view, why_wait)
 
     async def _metrics(self, _arguments: NoArguments, _timeout_s: float) -> Samples:
         """What all actors of this server count; one that does not answer is left out."""
@@ -322,7 +326,11 @@ class Operations:
         return samples
 
     async def _raft_samples(self) -> Samples:
-        return raft_samples(await self._raft())
+        raft, view = await self._raft(), await _or_none(self._gossip())
+        samples = raft_samples(raft)
+        if view is not None:
+            samples["raft_failure_tolerance"] = [([], failure_tolerance(raft, view))]
+        return samples
 
     async def _gossip_samples(self) -> Samples:
         view = await self._gossip()

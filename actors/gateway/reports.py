@@ -43,6 +43,12 @@ LOOP_LAG_MAX_S: Final = 1.0
 APPLY_LAG_MAX: Final = 1_000
 """Committed entries that a ready server may still have to apply."""
 
+SILENT_S: Final = 5.0
+"""A voter that has not answered its leader for longer is down, in every profile."""
+
+TOLERANT_FROM_SERVERS: Final = 3
+"""A smaller cluster cannot survive a failure, and is not warned of it."""
+
 Raft = Mapping[str, Any]
 
 
@@ -207,14 +213,15 @@ def force_leave_report(member: Mapping[str, Any], raft: Raft | None) -> Json:
     return {**member, "keeps_vote": any(peer["id"] == member["id"] and peer["voter"] for peer in peers)}
 
 
-def health_report(server: Server, raft: Raft | None, view: MembersView | None) -> Json:
+def health_report(server: Server, raft: Raft | None, view: MembersView | None, why_wait: str | None) -> Json:
     """The answer to `health`: all checks and their results.
 
     healthy: this server works, and its cluster has a leader and a quorum.  ready: it is also a member, is in the Raft
-    configuration, and has applied nearly all committed entries.
+    configuration, has applied nearly all committed entries, and waits for no vote.  `why_wait` is that of its admission
+    (actors/reconciler/admission.py).  An argument is None where its actor does not answer.
     """
     healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft)]
-    ready = [_member_check(view), *_serving_checks(raft, server.identity)]
+    ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
     return {
         "node": server.identity.name,
         "healthy": all(check["ok"] for check in healthy),
@@ -223,8 +230,31 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None) -
         # No check: a balancer that took all servers out would keep away the reads and deletes too.
         "alarms": [raft["store_full"]] if raft and raft.get("store_full") else [],
         # Faults that an operator should see, but that fail no probe and change no exit code.
-        "warnings": [*raft.get("warnings", ())] if raft else [],
+        "warnings": [*raft.get("warnings", ()), *_tolerance_warnings(raft, view)] if raft else [],
     }
+
+
+def failure_tolerance(raft: Raft, view: MembersView) -> int:
+    """How many more voters may fail before the quorum is lost, as far as this server knows."""
+    voters = len(raft["voters"])
+    return max(0, (voters - 1) // 2 - sum(peer["voter"] for peer in _down(raft, view)))
+
+
+def _down(raft: Raft, view: MembersView) -> list[Json]:
+    """The servers of the configuration that are not alive in gossip, or that this leader does not hear."""
+    alive = {member.id for member in view.members if member.status == Status.ALIVE}
+    return [peer for peer in raft["peers"] if peer["id"] not in alive or (peer.get("heard_s_ago") or 0) > SILENT_S]
+
+
+def _tolerance_warnings(raft: Raft, view: MembersView | None) -> list[str]:
+    if view is None or not raft["quorum"] or failure_tolerance(raft, view):
+        return []
+    down = _down(raft, view)
+    if sum(peer["voter"] or peer not in down for peer in raft["peers"]) < TOLERANT_FROM_SERVERS:
+        return []
+    missing = ", ".join(peer["name"] for peer in down if peer["voter"])
+    advice = f"start or replace {missing}" if missing else "`raft peers` says why no more servers vote"
+    return [f"the cluster would not survive the failure of one more voter: {advice}"]
 
 
 def requests_report(core: GatewayCore) -> Json:
@@ -321,7 +351,7 @@ def _member_check(view: MembersView | None) -> Json:
     return _check("member", status == "alive", f"this server is {status}")
 
 
-def _serving_checks(raft: Raft | None, identity: Identity) -> list[Json]:
+def _serving_checks(raft: Raft | None, identity: Identity, why_wait: str | None) -> list[Json]:
     if raft is None:
         return []
     role = str(raft["role"])
@@ -338,4 +368,13 @@ def _serving_checks(raft: Raft | None, identity: Identity) -> list[Json]:
     return [
         _check("configuration", ok=True, detail=f"this server's role in Raft is {role}"),
         _check("applied", raft["caught_up"] and behind <= APPLY_LAG_MAX, detail),
+        _vote_check(raft, why_wait),
     ]
+
+
+def _vote_check(raft: Raft, why_wait: str | None) -> Json:
+    if raft["role"] != "standby" and (why_wait == "" or raft["configuration_committed"]):
+        return _check("vote", ok=True, detail="this server votes")
+    if why_wait is None:
+        return _check("vote", ok=False, detail="the reconciler actor does not answer")
+    return _check("vote", not why_wait, why_wait or "this server stands by")

@@ -3,6 +3,8 @@
 In a pass it asks gossip and Raft for all they know, and makes the one change that plan.py allows.  There is a pass when
 leadership begins, after each event of gossip, and every `PASS_EVERY_S`.  So a lost or early event costs time, and never
 a server (the pattern of Consul and Nomad).
+
+On every server it also waits for that server's admission, and keeps the notices of stopping servers.
 """
 
 import asyncio
@@ -13,7 +15,9 @@ from typing import Any
 from actors.events.messages import Decided
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
 from actors.raft.messages import Configure, LeaderChanged, RaftView, ViewRequest, WhoLeads
-from actors.reconciler.messages import ReconcilerStatusRequest, RemoveServer
+from actors.reconciler.admission import Admission
+from actors.reconciler.handover import StopNotices
+from actors.reconciler.messages import AdmissionRequest, ReconcilerStatusRequest, RemoveServer, StopNotice, WhoStops
 from actors.reconciler.plan import Decision, Planner, Policy
 from actors.runtime.actor import Actor, AskError, Context, Sender, handles
 from transport.logs import logger
@@ -33,7 +37,7 @@ _log = logger("quorate.reconciler")
 class Reconciler(Actor):
     """Makes one change at a time, and knows the reason for each server's place."""
 
-    def __init__(self, context: Context, *, policy: Policy) -> None:
+    def __init__(self, context: Context, *, server_id: str, policy: Policy) -> None:
         super().__init__(context)
         self._policy = policy
         self._planner = Planner(policy)
@@ -41,15 +45,20 @@ class Reconciler(Actor):
         self._woken = asyncio.Event()
         """Something has happened that the next pass has to see."""
         self._reasons: dict[str, str] = {}
+        self._notices = StopNotices()
+        self._admission = Admission(server_id, policy)
+        self._leader_address = ""
         self._events = context.ref("events")
 
     async def on_start(self) -> None:
         """Begin, and ask who leads: Raft may have announced it to an earlier incarnation."""
         self.context.spawn(self._run(), name="passes")
+        self.context.spawn(self._await_admission(), name="admission")
         self.context.ref("raft").tell(WhoLeads())
 
     @handles(LeaderChanged)
     def _on_leader(self, msg: LeaderChanged, sender: Sender) -> None:
+        self._leader_address = msg.address
         led, self._leads = self._leads, msg.is_me and msg.ready
         if self._leads and not led:
             # What was seen in an earlier leadership may have changed since.
@@ -67,10 +76,39 @@ class Reconciler(Actor):
     def _on_status(self, msg: ReconcilerStatusRequest, sender: Sender) -> Json:
         return Json(self._reasons)
 
+    @handles(AdmissionRequest)
+    def _on_admission(self, msg: AdmissionRequest, sender: Sender) -> Json:
+        return Json(self._admission.why_wait)
+
+    @handles(StopNotice)
+    def _on_stop_notice(self, msg: StopNotice, sender: Sender) -> None:
+        self._notices.add(self.context.now(), msg)
+        self._woken.set()
+
+    @handles(WhoStops)
+    def _on_who_stops(self, msg: WhoStops, sender: Sender) -> Json:
+        return Json(sorted(self._notices.stopping(self.context.now(), msg.members)))
+
     @handles(RemoveServer)
     async def _on_remove(self, msg: RemoveServer, sender: Sender) -> Json:
         reason = await self._remove(msg.name)
         return Json({"ok": not reason, "reason": reason})
+
+    async def _await_admission(self) -> None:
+        """Ask the leader about this server's vote until the server is admitted."""
+        while self._admission.why_wait:
+            if self._leader_address:
+                with suppress(AskError):
+                    await self._ask_leader(self._leader_address)
+            await asyncio.sleep(WAITING_PASS_S)
+
+    async def _ask_leader(self, address: str) -> None:
+        reasons = self._reasons
+        reconciler = self.context.ref("reconciler", address)
+        if reconciler.address is not None:
+            reasons = (await reconciler.ask(ReconcilerStatusRequest(), timeout_s=ASK_TIMEOUT_S)).value
+        view: RaftView = await self.context.ref("raft", address).ask(ViewRequest(), timeout_s=ASK_TIMEOUT_S)
+        self._admission.look(self.context.now(), view, reasons)
 
     async def _run(self) -> None:
         """Make a pass when something has happened, or as soon as the last one wants."""
@@ -94,7 +132,9 @@ class Reconciler(Actor):
         members, view = await self._views()
         if not view.is_leader:
             return PASS_EVERY_S
-        decision = self._planner.plan(self.context.now(), [*members.members, *members.pruned], view)
+        now = self.context.now()
+        stopping = self._notices.stopping(now, members.members)
+        decision = self._planner.plan(now, [*members.members, *members.pruned], view, stopping)
         self._keep_reasons(decision, members, view)
         change = decision.change
         if change is not None:

@@ -2,6 +2,7 @@
 
 from msgspec import Struct
 
+from actors.gossip.member import Member
 from transport.wire import message
 
 
@@ -18,3 +19,23 @@ class RemoveServer(Struct, frozen=True, forbid_unknown_fields=True):
     """
 
     name: str = ""
+
+
+@message("reconciler.admission", urgent=True)
+class AdmissionRequest(Struct, frozen=True):
+    """Asks what this server waits for before it is ready (admission.py); answered with `Json`, "" for nothing."""
+
+
+@message("reconciler.stop_notice", urgent=True)
+class StopNotice(Struct, frozen=True):
+    """From a stopping server to all members, with its incarnation in gossip."""
+
+    id: str
+    incarnation: int
+
+
+@message("reconciler.who_stops", urgent=True)
+class WhoStops(Struct, frozen=True):
+    """Asks which of these members are stopping; answered with `Json` [server id]."""
+
+    members: list[Member]

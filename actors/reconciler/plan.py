@@ -5,9 +5,11 @@ The rules, in the order in which they get the one change of a pass:
 1. Servers that have left, or are leaving, are removed at once.
 2. A server whose address or name has changed is updated in place; its id is the same.
 3. An alive member that is not in the configuration is added as a standby.  If a server that is gone still has its
-   address or its name, that one is removed first.
-4. Votes are given and taken: at most `--max-voters` servers vote, and standbys replace voters that are lost.
+   address or its name, that one is removed first.  So is the standby that failed first, if there is no room.
+4. Votes are given and taken: at most `--max-voters` servers vote, and standbys replace voters that are lost or
+   stopping.
 5. Dead servers are removed, long after they have failed: until then they are expected back.
+6. Lost voters that no standby replaces give up their votes, down to `--min-voters`.
 
 No server is removed, or loses its vote, unless a majority of the voters is up before and after.  The leader never is.
 
@@ -24,6 +26,7 @@ from msgspec.structs import replace
 
 from actors.config import NodeConfig
 from actors.gossip.member import Member, Status
+from actors.raft.configuration import SERVERS_MAX
 from actors.raft.messages import Configure, RaftView, ServerView
 
 STALE_S = 60.0
@@ -33,6 +36,8 @@ LAG_ENTRIES_MAX = 250
 FRESH_LEADER_FACTOR = 1.1
 """A leader asks for no stability before it has led for this times `stable_s`: it could not know (as in autopilot)."""
 STABILITY_WAIVED_BELOW_VOTERS = 3
+ENOUGH_VOTERS = "standby: there are {} voters"
+"""How the reason of a standby begins whose vote is not needed.  Standbys read it, also those of other releases."""
 
 _HOUR_S = 3600.0
 _GONE = frozenset((Status.LEFT, Status.LEAVING))
@@ -43,9 +48,9 @@ class Policy:
     """What an operator decides about the configuration.  The leader's policy counts; all servers should have the same.
 
     voters_max: at most so many servers vote.
-    voters_min: no dead server is removed if fewer would vote then.
+    voters_min: no failed or stopping server loses its vote if fewer would vote then.
     stable_s: how long a standby must have been healthy before it gets a vote.
-    lost_s: how long a voter must have failed before a standby takes its vote.
+    lost_s: how long a voter must have failed, or been silent, before it loses its vote.
     dead_s: how long a server must have failed before it is removed; infinity for never.
     heard_s: a server that has not answered the leader for longer is not healthy.
     """
@@ -75,6 +80,15 @@ class Policy:
         """How long a stale server is kept; infinity when dead servers are kept."""
         return inf if self.dead_s == inf else min(STALE_S, self.dead_s)
 
+    def has_spare_vote(self, voters: int) -> bool:
+        """Whether one of so many votes can go at no cost: an even number survives no more than the odd one below."""
+        return voters > self.voters_max or (voters % 2 == 0 and voters > self.voters_min)
+
+
+def is_heard(server: ServerView, within_s: float) -> bool:
+    """Whether the server has answered the leader in the last so many seconds."""
+    return server.heard_s_ago is not None and server.heard_s_ago <= within_s
+
 
 @define
 class History:
@@ -84,6 +98,7 @@ class History:
     healthy_since: dict[str, float] = field(factory=dict)
     unknown_since: dict[str, float] = field(factory=dict)
     """Servers of the configuration that gossip does not know."""
+    silent_since: dict[str, float] = field(factory=dict)
 
 
 @frozen
@@ -99,6 +114,7 @@ class Cluster:
     members: Mapping[str, Member]
     view: RaftView
     history: History
+    stopping: Container[str]
 
     def remember(self) -> None:
         history, now, servers = self.history, self.now, self.view.servers
@@ -106,6 +122,7 @@ class Cluster:
         history.unknown_since = {
             s.id: history.unknown_since.get(s.id, now) for s in servers if s.id not in self.members
         }
+        history.silent_since = {s.id: history.silent_since.get(s.id, now) for s in servers if self.is_silent(s)}
 
     # --- one server ---
 
@@ -154,14 +171,23 @@ class Cluster:
             return False
         return server.heard_s_ago is None or server.heard_s_ago >= stale_s
 
+    def is_silent(self, server: ServerView) -> bool:
+        return not self.is_local(server) and not self._is_heard(server)
+
     def is_lost(self, server: ServerView) -> bool:
-        """Whether a standby should take its vote."""
-        return self.is_stale(server) or self.has_failed(server, self.policy.lost_s)
+        """Whether it should give up its vote.  One that answers again may be ready before gossip knows of it."""
+        lost_s = self.policy.lost_s
+        silent_s = self.now - self.history.silent_since.get(server.id, self.now)
+        return self.is_silent(server) and (
+            silent_s >= lost_s or self.is_stale(server) or self.has_failed(server, lost_s)
+        )
 
     def why_not_vote(self, server: ServerView) -> str:
         """Why a standby is not fit to vote yet; "" when it is."""
         if not self.is_alive(server):
             return "standby: not alive"
+        if server.id in self.stopping:
+            return "standby: it is stopping"
         ill = self.why_ill(server) or ("suspected" if self.status(server.id) == Status.SUSPECT else "")
         if ill:
             return f"waiting: {ill}"
@@ -175,6 +201,15 @@ class Cluster:
     @property
     def voters(self) -> list[ServerView]:
         return [server for server in self.view.servers if server.voter]
+
+    @property
+    def stopping_voters(self) -> list[ServerView]:
+        return [voter for voter in self.voters if voter.id in self.stopping]
+
+    def doubtful_voters(self, standby: ServerView) -> list[ServerView]:
+        """The voters that are not up, or have not answered since this standby came: it may be their replacement."""
+        here_s = self.now - self.history.healthy_since[standby.id]
+        return [v for v in self.voters if not self.is_local(v) and not (self.is_up(v) and is_heard(v, here_s))]
 
     def why_needed(self, server: ServerView) -> str:
         """Why the cluster cannot do without this server or its vote; "" when it can.
@@ -204,11 +239,12 @@ class Cluster:
         return Configure(kind, self.view.configuration_index, server.id, server.name, server.address)
 
     def _is_heard(self, server: ServerView) -> bool:
-        return server.heard_s_ago is not None and server.heard_s_ago <= self.policy.heard_s
+        return is_heard(server, self.policy.heard_s)
 
     def _stable_s(self) -> float:
         is_fresh = self.now - self.history.leading_since < FRESH_LEADER_FACTOR * self.policy.stable_s
-        return 0.0 if is_fresh or len(self.voters) < STABILITY_WAIVED_BELOW_VOTERS else self.policy.stable_s
+        is_urgent = self.stopping_voters or len(self.voters) < STABILITY_WAIVED_BELOW_VOTERS
+        return 0.0 if is_fresh or is_urgent else self.policy.stable_s
 
 
 class Decision(Struct, frozen=True):
@@ -235,9 +271,9 @@ class Planner:
     _refused: dict[Configure, str] = field(factory=dict)
     """Changes that are due and that Raft has refused, with its reason, in the order of the latest refusals."""
 
-    def plan(self, now: float, members: Iterable[Member], view: RaftView) -> Decision:
-        """Compare gossip's members and Raft's configuration."""
-        cluster = self._cluster(now, members, view)
+    def plan(self, now: float, members: Iterable[Member], view: RaftView, stopping: Container[str] = ()) -> Decision:
+        """Compare gossip's members and Raft's configuration.  stopping: the ids of servers that are about to end."""
+        cluster = self._cluster(now, members, view, stopping)
         cluster.remember()
         due, reasons = _apply_rules(cluster)
         refused = self._refused = self._still_due(due, view.configuration_index)
@@ -258,9 +294,9 @@ class Planner:
         """Why an operator cannot have this server removed; "" when it can be."""
         return self._cluster(now, members, view).why_needed(server)
 
-    def _cluster(self, now: float, members: Iterable[Member], view: RaftView) -> Cluster:
+    def _cluster(self, now: float, members: Iterable[Member], view: RaftView, stopping: Container[str] = ()) -> Cluster:
         self._history = self._history or History(now)
-        return Cluster(self.policy, now, {member.id: member for member in members}, view, self._history)
+        return Cluster(self.policy, now, {member.id: member for member in members}, view, self._history, stopping)
 
     def _still_due(self, due: Container[Configure], base_index: int) -> dict[Configure, str]:
         """The refused changes, as changes of the present configuration."""
@@ -277,7 +313,7 @@ def _apply_rules(cluster: Cluster) -> tuple[dict[Configure, str], dict[str, str]
     """All changes that are due with their reasons, most urgent first, and a reason for each server by id."""
     due: dict[Configure, str] = {}
     reasons: dict[str, str] = {}
-    for rule in (_departures, _updates, _additions, _votes, _dead_servers):
+    for rule in (_departures, _updates, _additions, _votes, _dead_servers, _lost_votes):
         for change, server_id, reason in rule(cluster):
             if change is not None:
                 due.setdefault(change, reason)
@@ -326,6 +362,11 @@ def _addition(cluster: Cluster, member: Member) -> Proposals:
                 return
     if holder is not None:
         yield None, member.id, f"refused: {holder.name} is alive at the same address {member.address}"
+        return
+    failed = [server for server in cluster.view.servers if not server.voter and cluster.has_failed(server)]
+    if failed and len(cluster.view.servers) >= SERVERS_MAX:
+        oldest = max(failed, key=lambda server: cluster.members[server.id].status_age_s)
+        yield cluster.change("remove", oldest), oldest.id, f"removing: it has failed, and {member.name} needs its place"
     else:
         yield addition, member.id, "joined: adding as standby"
 
@@ -333,29 +374,34 @@ def _addition(cluster: Cluster, member: Member) -> Proposals:
 def _votes(cluster: Cluster) -> Proposals:
     """The promotion or demotion that is due, and why each server votes or does not.
 
-    1. If too many vote, one is demoted, one that is not up before others.
-    2. If a voter is lost and a standby is fit to vote, the lost one is demoted first when the number of voters is odd,
+    1. A spare vote is taken at once from a voter that is stopping.
+    2. If too many vote, one is demoted, one that is not up before others.
+    3. If a voter is lost and a standby is fit to vote, the lost one is demoted first when the number of voters is odd,
        or the maximum.  An odd cluster tolerates as many failures without it; with one voter more, and one of them dead,
        it would need one more answer for each commit.  With an even number the standby is added, which makes it odd.
-    3. While a voter of an odd cluster has failed but is not lost yet, the standby waits: it may have to replace it.
-    4. Otherwise a standby that is fit gets a vote, up to the maximum.
+    4. While a voter of an odd cluster is in doubt but is not lost yet, the standby waits: it may have to replace it.
+    5. Otherwise a standby that is fit gets a vote, up to the maximum.  While a voter is stopping, one more may vote,
+       which makes that voter's vote a spare one.
 
     A demoted server keeps its log and is a standby from then on.
     """
-    voters_max = cluster.policy.voters_max
     voters = cluster.voters
-    if len(voters) > voters_max:
-        yield from _surplus(cluster, voters)
+    yield from _surplus(cluster, voters)
     yield from _standbys(cluster, voters)
     for voter in voters:
         yield None, voter.id, "voter"
 
 
 def _surplus(cluster: Cluster, voters: list[ServerView]) -> Proposals:
+    policy = cluster.policy
     others = [voter for voter in voters if not cluster.is_local(voter)]
-    if others:
+    if policy.has_spare_vote(len(voters)):
+        for voter in others:
+            if voter.id in cluster.stopping:
+                yield _unless_needed(cluster, "demote", voter, "demoting: it is stopping")
+    if len(voters) > policy.voters_max + bool(cluster.stopping_voters):
         one = min(others, key=lambda voter: (cluster.is_up(voter), voter.match_index or 0, voter.id))
-        why = f"demoting: {len(voters)} servers vote (--max-voters {cluster.policy.voters_max})"
+        why = f"demoting: {len(voters)} servers vote (--max-voters {policy.voters_max})"
         yield _unless_needed(cluster, "demote", one, why)
 
 
@@ -364,29 +410,35 @@ def _standbys(cluster: Cluster, voters: list[ServerView]) -> Proposals:
     obstacles = {standby.id: cluster.why_not_vote(standby) for standby in standbys}
     fit = [standby for standby in standbys if not obstacles[standby.id]]
     voters_max = cluster.policy.voters_max
-    is_full = len(voters) >= voters_max
-    # Whether a standby gets the vote of a lost server, rather than one more.
-    replaces = is_full or len(voters) % 2 == 1
-    lost = [voter for voter in voters if cluster.is_lost(voter)]
-    failed = [voter for voter in voters if cluster.has_failed(voter)]
+    is_full = len(voters) >= voters_max + bool(cluster.stopping_voters)
     if fit and len(voters) <= voters_max:
-        first = fit[0]
-        if lost and replaces:
-            why = f"demoting: it has failed, and {first.name} can take its vote"
-            yield _unless_needed(cluster, "demote", lost[0], why)
-        elif failed and replaces:
-            yield None, first.id, f"waiting: takes the vote of {failed[0].name} if that does not come back"
-        elif not is_full:
-            refusal = cluster.why_not_promote(first)
-            promotion = None if refusal else cluster.change("promote", first)
-            yield promotion, first.id, refusal or "promoting: healthy and stable"
+        yield from _candidate(cluster, fit[0], is_full=is_full)
     for standby in standbys:
         if not cluster.is_alive(standby):
             continue  # `_dead_servers` and `_departures` give its reason
         if is_full:
-            yield None, standby.id, f"standby: there are {len(voters)} voters (--max-voters {voters_max})"
+            yield None, standby.id, f"{ENOUGH_VOTERS.format(len(voters))} (--max-voters {voters_max})"
         else:
             yield None, standby.id, obstacles[standby.id] or "waiting: others are promoted or demoted first"
+
+
+def _candidate(cluster: Cluster, standby: ServerView, *, is_full: bool) -> Proposals:
+    """The next step to a vote for a standby that is fit."""
+    voters = cluster.voters
+    # Whether it gets the vote of a lost server, rather than one more.
+    replaces = is_full or len(voters) % 2 == 1
+    # A stopping voter cannot wait for a silent one to come back.
+    lost = [*filter(cluster.is_silent if cluster.stopping_voters else cluster.is_lost, voters)]
+    doubtful = [*filter(cluster.has_failed, voters)] if is_full else cluster.doubtful_voters(standby)
+    if lost and replaces:
+        why = f"demoting: it has failed, and {standby.name} can take its vote"
+        yield _unless_needed(cluster, "demote", lost[0], why)
+    elif not is_full and (refusal := cluster.why_not_promote(standby)):
+        yield None, standby.id, refusal
+    elif doubtful and replaces:
+        yield None, standby.id, f"waiting: takes the vote of {doubtful[0].name} if that does not come back"
+    elif not is_full:
+        yield cluster.change("promote", standby), standby.id, "promoting: healthy and stable"
 
 
 def _dead_servers(cluster: Cluster) -> Proposals:
@@ -420,6 +472,17 @@ def _why_keep(cluster: Cluster, server: ServerView) -> str:
     if voters <= 2:
         return f"dead: kept, one of {voters} voters is no minority"
     return cluster.why_needed(server)
+
+
+def _lost_votes(cluster: Cluster) -> Proposals:
+    """The demotions of voters that only make the majority larger.  A spare vote goes as soon as its server fails."""
+    voters = cluster.voters
+    if len(voters) <= cluster.policy.voters_min:
+        return
+    is_spare = cluster.policy.has_spare_vote(len(voters))
+    for voter in filter(cluster.is_silent, voters):
+        if cluster.is_lost(voter) or (is_spare and cluster.has_failed(voter)):
+            yield _unless_needed(cluster, "demote", voter, "demoting: it is down, and may vote again when it is back")
 
 
 def _unless_needed(cluster: Cluster, kind: str, server: ServerView, why: str) -> Proposal:

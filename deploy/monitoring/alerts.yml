@@ -60,6 +60,15 @@ groups:
           summary: "{{ $labels.job }} would not survive the failure of a voter"
           description: Add a server. `quorate raft peers` says why a standby has no vote.
 
+      - alert: QuorateNoFailureTolerance
+        expr: >-
+          min by (job) (quorate_raft_failure_tolerance and quorate_raft_quorum == 1 and quorate_raft_voters >= 3) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} would not survive the failure of one more voter"
+          description: Start or replace the voters that `quorate health` names, and restart no other until then.
+
       - alert: QuorateDiverged
         expr: quorate_raft_diverged == 1
         labels: {severity: critical}

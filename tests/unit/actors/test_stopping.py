@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+from actors.config import NodeConfig
 from actors.gateway.messages import Finish, OperatorRequest
+from actors.gossip.member import Member
+from actors.gossip.messages import MembersRequest, MembersView
 from actors.identity import Identity
-from actors.raft.messages import RaftStatusRequest, TransferLeadership
+from actors.raft.messages import RaftStatusRequest, RaftView, ServerView, TransferLeadership, ViewRequest
+from actors.reconciler.messages import StopNotice, WhoStops
 from actors.runtime.actor import Context, Sender, handles
 from actors.stopping import Stopping
 from tests.unit.runtime.stage import Player, Stage, linked
@@ -15,7 +19,6 @@ from transport.client.protocol import Response, encode_payload
 from transport.wire import Json
 
 ME, OTHER = "me:1", "other:1"
-ELECTION_S = 5.0
 
 
 class Raft(Player):
@@ -28,7 +31,13 @@ class Raft(Player):
 
     @handles(RaftStatusRequest)
     def _on_status(self, msg: RaftStatusRequest, sender: Sender) -> Json:
-        return Json({"role": self.role, "peers": [{"id": "me", "address": ME}, {"id": "other", "address": OTHER}]})
+        peers = [{"id": "me", "address": ME}, {"id": "other", "address": OTHER}]
+        return Json({"role": self.role, "leader_address": "", "peers": peers})
+
+    @handles(ViewRequest)
+    def _on_view(self, msg: ViewRequest, sender: Sender) -> RaftView:
+        servers = [ServerView(name, name, f"{name}:1", True, 1, 0.0) for name in ("me", "other")]
+        return RaftView("me", self.role == "leader", True, 1, 1, servers)
 
     @handles(TransferLeadership)
     async def _on_transfer(self, msg: TransferLeadership, sender: Sender) -> Json:
@@ -36,6 +45,18 @@ class Raft(Player):
         self.role = "follower"
         self.note("handed over")
         return Json({"ok": True, "reason": ""})
+
+
+class Members(Player):
+    """Gossip and reconciler: both servers are alive, and the other one stays."""
+
+    @handles(MembersRequest)
+    def _on_members(self, msg: MembersRequest, sender: Sender) -> MembersView:
+        return MembersView([Member(name, name, f"{name}:1", "alive", {}, 1, 1) for name in ("me", "other")], "me")
+
+    @handles(StopNotice, WhoStops)
+    def _on_stops(self, msg: object, sender: Sender) -> Json:
+        return Json(["me"])
 
 
 class Gateway(Player):
@@ -76,9 +97,10 @@ async def stop(*, takes_s: float) -> tuple[list[str], float]:
     async with Stage(address=ME) as me, Stage(address=OTHER) as other:
         linked({ME: me, OTHER: other})
         await me.play(("raft", lambda context: Raft(context, me, takes_s)), ("gateway", me.cast(Gateway)))
+        await me.play(("gossip", me.cast(Members)), ("reconciler", me.cast(Members)))
         await other.play(("gateway", other.cast(Gateway)))
         me.log.clear()
         other.log = me.log
         began = me.loop.time()
-        await Stopping(me.system, Identity("me", "me", ME, 1), ELECTION_S).run()
+        await Stopping(me.system, Identity("me", "me", ME, 1), NodeConfig("data", profile="wan")).run()
         return list(me.log), me.loop.time() - began

@@ -36,7 +36,7 @@ from actors.raft.messages import (
     TransferLeadership,
     WhoLeads,
 )
-from actors.reconciler.messages import ReconcilerStatusRequest, RemoveServer
+from actors.reconciler.messages import AdmissionRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import Actor, Context, Sender, handles
 from storage.envelope import RAW
 from storage.kv import KeyValueStore
@@ -203,6 +203,11 @@ class Reconciler(Actor):
     def on_status(self, msg: ReconcilerStatusRequest, sender: Sender) -> Json:
         """The last decisions."""
         return Json({"two": "voter"})
+
+    @handles(AdmissionRequest)
+    def on_admission(self, msg: AdmissionRequest, sender: Sender) -> Json:
+        """This server waits for no vote."""
+        return Json("")
 
     @handles(RemoveServer)
     def on_remove(self, msg: RemoveServer, sender: Sender) -> Json:

@@ -82,7 +82,7 @@ async def played(system: System, world: World) -> None:
         ("gossip", lambda context: Neighbour(context, world)),
         ("raft", lambda context: Neighbour(context, world)),
         ("events", lambda context: Neighbour(context, world)),
-        ("reconciler", lambda context: Reconciler(context, policy=policy(stable_s=0.5))),
+        ("reconciler", lambda context: Reconciler(context, server_id=LEADER, policy=policy(stable_s=0.5))),
     )
 
 
@@ -158,8 +158,9 @@ def full_cluster() -> Stage:
     """A configuration that holds no more, of which ``c`` has been lost, and one member beside it."""
     others = "".join(chr(ord("d") + number) for number in range(SERVERS_MAX - 3))
     stage = Stage("abc", others)
-    stage.become("failed", "c")
+    stage.silent.add("c")
     stage.members["Z"] = member("Z")
+    stage.plan()
     stage.wait(LATER_S)
     return stage
 

@@ -170,8 +170,8 @@ def test_f9_with_an_even_number_the_standby_comes_first() -> None:
     stage.wait(LATER_S)
 
     assert stage.step() == "promote e"
-    assert stage.settle() == []
-    assert stage.voting == "abcde"
+    assert stage.settle() == ["demote d"]
+    assert stage.voting == "abce"
 
 
 def test_f9_without_room_the_lost_voter_goes_first() -> None:
@@ -248,7 +248,7 @@ def test_f13_without_a_timeout_dead_servers_stay() -> None:
     stage.plan()
     stage.wait(1e7)
 
-    assert stage.settle() == []
+    assert stage.settle() == ["demote e"]
     assert stage.reasons["e"] == "failed: kept, it is expected back"
 
 
@@ -308,11 +308,11 @@ def test_f16_slow_reboots_keep_the_quorum_too() -> None:
 
 def test_f17_a_flap_before_the_clean_up_makes_no_entry() -> None:
     """F17: failed, and alive again in time, again and again."""
-    stage = stage_of("abcd")
+    stage = stage_of("abcde")
     for _ in range(5):
         stage.become("failed", "d")
         stage.settle()
-        stage.wait(DEAD_S - 1)
+        stage.wait(stage.policy.lost_s - 1)
         stage.settle()
         stage.become("alive", "d")
         stage.settle()

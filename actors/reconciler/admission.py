@@ -1,0 +1,43 @@
+"""When a server that has started may say that it is ready, as far as votes go.
+
+A platform ends the next server as soon as this one is ready.  So this one waits until it has its vote, or until the
+cluster needs none: the maximum of servers vote, and all of them answer.  From then on it stays admitted, since the
+failure of another server must not take this one out of its load balancer.
+"""
+
+from collections.abc import Mapping
+from math import inf
+
+from attrs import define
+
+from actors.raft.messages import RaftView
+from actors.reconciler.plan import ENOUGH_VOTERS, Policy, is_heard
+
+
+@define
+class Admission:
+    """The wait of one server, in one run."""
+
+    server_id: str
+    policy: Policy
+    why_wait: str = "no leader has said yet whether this server votes"
+    """Empty once the server is admitted."""
+    _first_look: float = inf
+
+    def look(self, now: float, view: RaftView, reasons: Mapping[str, str]) -> None:
+        """Take in the leader's view, and its reconciler's reasons by server id."""
+        if self.why_wait and view.is_leader and view.is_settled:
+            self._first_look = min(self._first_look, now)
+            self.why_wait = self._judge(now, view, reasons.get(self.server_id, "the leader has not added it"))
+
+    def _judge(self, now: float, view: RaftView, reason: str) -> str:
+        voters = [server for server in view.servers if server.voter]
+        if any(voter.id == self.server_id for voter in voters):
+            return ""
+        # The leader's --max-voters counts, and only its reason tells of that.
+        if not reason.startswith(ENOUGH_VOTERS.format(len(voters))):
+            return f"this server has no vote yet ({reason})"
+        # A voter that was killed just before this server started was heard a moment ago, too.
+        within_s = min(self.policy.heard_s, now - self._first_look)
+        silent = [voter.name for voter in voters if voter.id != view.local and not is_heard(voter, within_s)]
+        return f"this server may have to take the vote of {silent[0]}, which does not answer" if silent else ""

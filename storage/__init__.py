@@ -15,6 +15,7 @@ State machines:
 - state_machine.py, levels.py: the interface; which commands and formats a cluster uses
 - envelope.py, sessions.py: around any of them, so that each command of a session is applied once
 - kv.py, kv_protocol.py, kv_json.py, kv_snapshot.py, quota.py: the key-value store
+- nesting.py: the limit on how deeply its commands are nested
 - etcd_protocol.py, etcd_rules.py, etcd_kv.py, etcd_txn.py: etcd's requests to the same store
 - keyspace.py, keys.py: its state, with a record for each key; keys as bytes and as text
 - sorted_map.py, history.py, leases.py, chunk_stream.py: its keys, their past, their leases; the chunks of a snapshot

@@ -67,6 +67,7 @@ from storage.kv_protocol import (
 )
 from storage.kv_snapshot import read_snapshot, write_snapshot
 from storage.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
+from storage.nesting import DEPTH_MAX, may_be_too_deep
 from storage.state_machine import StateMachine, frozen_view
 from transport.decoding import UNDECODABLE
 
@@ -120,6 +121,8 @@ class KeyValueStore(StateMachine):
 
     def apply(self, command: bytes) -> bytes:
         """The result of a command, encoded."""
+        if len(command) > self._shallow_bytes and may_be_too_deep(command):
+            return _undecodable(f"it is malformed, or nested more than {DEPTH_MAX} levels deep")
         try:
             decoded = self._decode_command(command)
         except UNDECODABLE as error:
@@ -131,6 +134,8 @@ class KeyValueStore(StateMachine):
 
         Returns None, and applies none, if one is another command, has a lease, or might be refused.
         """
+        if max(map(len, commands), default=0) > self._shallow_bytes and any(map(may_be_too_deep, commands)):
+            return None
         try:
             puts = [*map(_decode_put, commands)]
         except UNDECODABLE:
@@ -157,6 +162,7 @@ class KeyValueStore(StateMachine):
         """Refuse commands of later levels, as servers do that do not know them."""
         self._decode_command = msgspec.msgpack.Decoder(commands_at(level)).decode
         self._keys.has_versions = level >= 2
+        self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
         self._ended_keys_max = ENDED_KEYS_MAX if level >= 2 else maxsize
         self._answer_bytes_max = TXN_ANSWER_BYTES_MAX if level >= 2 else maxsize
 

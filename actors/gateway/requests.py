@@ -94,6 +94,8 @@ _BYTES_PER_COMMAND: Final = 16
 _Result = tuple[int, str, bytes]  # key, code, result
 
 _decode_commands = msgspec.msgpack.Decoder(list[bytes]).decode
+_SESSION_HEAD = encode_payload(SessionCommands(b"", 1, 1, []))[0]
+"""The byte that says how many fields follow."""
 _decode_session = msgspec.msgpack.Decoder(SessionCommands).decode
 _decode_query = msgspec.msgpack.Decoder(tuple[bytes | list[bytes], str]).decode
 _decode_nonce = msgspec.msgpack.Decoder(bytes).decode
@@ -319,7 +321,10 @@ def _parse_raw(payload: bytes) -> _Parsed:
 
 
 def _parse_session(payload: bytes) -> _Parsed:
-    return Kind.SESSION, [SESSION + payload], _decode_session(payload).commands, ""
+    batch = _decode_session(payload)
+    # Unknown fields stay out of the log: they may be nested too deeply for another server (storage/nesting.py).
+    known = payload if payload[0] == _SESSION_HEAD else encode_payload(batch)
+    return Kind.SESSION, [SESSION + known], batch.commands, ""
 
 
 def _parse_open(payload: bytes) -> _Parsed:

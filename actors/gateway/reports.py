@@ -230,7 +230,7 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
         # No check: a balancer that took all servers out would keep away the reads and deletes too.
         "alarms": [raft["store_full"]] if raft and raft.get("store_full") else [],
         # Faults that an operator should see, but that fail no probe and change no exit code.
-        "warnings": [*raft.get("warnings", ()), *_tolerance_warnings(raft, view)] if raft else [],
+        "warnings": server.system.loop_warnings() + [*raft.get("warnings", ()), *_tolerance_warnings(raft, view)] if raft else [],
     }
 
 
@@ -334,6 +334,7 @@ def _raft_checks(raft: Raft | None) -> list[Json]:
         _quorum_check(raft),
         _check("disk", not raft["storage_error"], str(raft["storage_error"] or "raft.db takes writes")),
         _check("history", not raft["divergence"], str(raft["divergence"] or "no leader contradicts what is committed")),
+        *([_check("apply", ok=False, detail=raft["apply_error"])] if raft.get("apply_error") else []),
     ]
 
 

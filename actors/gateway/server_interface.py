@@ -36,6 +36,9 @@ class Actors(Protocol):
         Raises LookupError or ValueError if there is no such incarnation.
         """
 
+    def loop_warnings(self) -> list[str]:
+        """A line if the event loop was blocked lately."""
+
     def loop_lag_s(self) -> float:
         """How late the event loop runs, in seconds."""
 

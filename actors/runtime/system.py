@@ -748,6 +748,7 @@ class System:
         self.handler_watch = HandlerWatch(clock, slow_s=self.limits.slow_handler_s, period_s=self.limits.watch_period_s)
         self.handler_watch.start()
         self.loop_lag = LoopLag(self.loop, period_s=self.limits.lag_period_s)
+        self.handler_watch.overdue_s = self.loop_lag.overdue_s
         self._server_id = server_id
         self._address = address
         self._wall_clock = wall_clock
@@ -980,6 +981,10 @@ class System:
             log.log(level, "dead letter: %s from %s to %s: %s (%d)", letter.kind, letter.sender, letter.to, why, count)
 
     # --- views, as plain data ---
+
+    def loop_warnings(self) -> list[str]:
+        """A line if the event loop was blocked lately."""
+        return self.handler_watch.warnings()
 
     def loop_lag_s(self) -> float:
         """The worst lag of the event loop within the last two seconds."""

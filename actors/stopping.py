@@ -3,7 +3,7 @@
 1. It hands over its leadership and its vote, and leaves if it is meant to (reconciler/handover.py).  A leader stays
    until the others know the new one: the outcome of a write that was forwarded to a stopped server is unknown.
 2. HTTP and etcd's API take no new connections, and close each open one with its next answer.
-3. The gateway answers all open requests.
+3. The gateway answers all open requests.  A program's own state is then saved in a snapshot.
 4. If another server has stopped meanwhile and made this one the leader, it transfers leadership again.
 """
 
@@ -13,11 +13,12 @@ import asyncio
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+from actors.app import STORE
 from actors.gateway.messages import Finish, OperatorRequest
 from actors.gossip.member import Status
 from actors.gossip.messages import MembersRequest, MembersView
 from actors.leaving import LeaveError, Leaving
-from actors.raft.messages import RaftStatusRequest, RaftView, TransferLeadership, ViewRequest
+from actors.raft.messages import RaftStatusRequest, TakeSnapshot, RaftView, TransferLeadership, ViewRequest
 from actors.reconciler.handover import Handover, Step
 from actors.reconciler.messages import StopNotice, WhoStops
 from actors.reconciler.plan import Policy
@@ -36,6 +37,7 @@ LIMIT_S: Final = 9.0
 """For all steps together: most systems kill a process ten seconds after they have told it to end."""
 ANSWERS_S: Final = 3.0
 """The part of it that is kept for answers, however long the transfer takes."""
+LAST_HANDOVER_S: Final = 1.0
 ASK_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.01
 STEP_S: Final = 0.05
@@ -62,6 +64,8 @@ class Stopping:
         await self._try("giving up its place", self._resign(), end - ANSWERS_S)
         await self._try("the handover", self._hand_over(), end - ANSWERS_S)
         await self._try("answering clients", self._answer(), end)
+        if self._identity.app != STORE:
+            await self._try("the snapshot", self._snapshot(), end - LAST_HANDOVER_S)
         await self._try("the last handover", self._hand_over(), end)
 
     async def _try(self, what: str, step: Coroutine[Any, Any, None], until: float) -> None:
@@ -108,6 +112,15 @@ class Stopping:
                 raft = self._system.ref("raft", leader, owner="node")
                 view = await raft.ask(ViewRequest(), timeout_s=self._patience_s)
         return handover.next(asyncio.get_running_loop().time(), members, stopping, view)
+
+    async def _snapshot(self) -> None:
+        """Save the state, so that a new version of the program does not apply the old commands by its new rules."""
+        applied = (await self._ask("raft", RaftStatusRequest())).value["applied_index"]
+        while True:
+            # The first answer may be about a snapshot that had begun earlier.
+            made = (await self._ask("raft", TakeSnapshot(only_if_used=True), LIMIT_S)).value
+            if not made["ok"] or made["index"] >= applied:
+                return
 
     async def _hand_over(self) -> None:
         """Transfer leadership, if this server still leads and is not alone, and wait until the others know."""

@@ -380,8 +380,12 @@ class RaftActor(Actor):
         return None
 
     @handles(TakeSnapshot)
-    def _on_take_snapshot(self, msg: TakeSnapshot, sender: Sender) -> None:
+    def _on_take_snapshot(self, msg: TakeSnapshot, sender: Sender) -> Json | None:
+        machine = self._applier.machine
+        if msg.only_if_used and isinstance(machine, SessionMachine) and not machine.is_used:
+            return Json({"ok": False, "index": 0, "reason": "no command was applied"})
         self._snapshots.make_for(sender)
+        return None
 
     # --- the turn -------------------------------------------------------------------------------------------------
 

@@ -312,6 +312,9 @@ class TransferLeadership(Struct, frozen=True):
 class TakeSnapshot(Struct, frozen=True, forbid_unknown_fields=True):
     """Ask for a snapshot now; answered with ``Json`` once it is on disk."""
 
+    only_if_used: bool = False
+    """Make none of a state machine that is still as it was made."""
+
 
 @message("raft.backup")
 class BackupRequest(Struct, frozen=True, forbid_unknown_fields=True):

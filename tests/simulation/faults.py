@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from attrs import evolve
 
 from actors.gossip.member import Status
+from storage.sessions import SessionMachine
 from tests.simulation.guarded import GuardedProcess
 from tests.simulation.process import Process
 from tests.simulation.schedule import Fault, Strike
@@ -70,6 +71,22 @@ class Faults:
 
     def _restart_raft(self, process: Process, strike: Strike) -> None:
         process.restart_raft(strike.pick_span(0.0, 0.02, 0.3))
+
+    def _exhaust_memory(self, process: Process, strike: Strike) -> None:
+        """The store's next command, or step of time, fails before or after it has changed the state."""
+        machine = process.server.applier.machine if isinstance(process, GuardedProcess) else None
+        if not isinstance(machine, SessionMachine):
+            self._restart_raft(process, strike)
+            return
+        store, name = machine.inner, _pick(("apply", "apply", "advance"), strike.how)
+
+        def fail(argument: object) -> None:
+            delattr(store, name)
+            if strike.span < 0.5:
+                getattr(store, name)(argument)
+            raise MemoryError
+
+        setattr(store, name, fail)
 
     def _fill_disk(self, process: Process, strike: Strike) -> bool:
         if not isinstance(process, GuardedProcess):
@@ -215,6 +232,7 @@ _STRIKES: Final[dict[Fault, Callable[[Faults, Process, Strike], bool | None]]] =
     Fault.CRASH_ALL: Faults._crash_all,
     Fault.PAUSE: Faults._pause,
     Fault.RESTART_RAFT: Faults._restart_raft,
+    Fault.OUT_OF_MEMORY: Faults._exhaust_memory,
     Fault.FULL_DISK: Faults._fill_disk,
     Fault.BROKEN_SYNC: Faults._break_sync,
     Fault.CUT: Faults._cut,

@@ -17,6 +17,7 @@ from actors.gateway.requests import PROPOSE, READ
 from actors.raft.journal import RETRY_S, Disk
 from actors.raft.messages import Configure, LeaderChanged, Propose, Read, Results, SnapshotChunk
 from actors.raft.status import raft_status
+from actors.raft.replays import StateLostError
 from actors.raft.turn import answer_local
 from actors.runtime.actor import Sender
 from storage.kv_protocol import get, put
@@ -143,7 +144,7 @@ class GuardedProcess(Process):
         if self.is_up:
             self.glance(NOBODY)
             self._turn()
-            if self._rng.random() < 0.5:
+            if self.server.is_running and self._rng.random() < 0.5:
                 self.server.conduct.tick(self.local_now())
             self.wake()
 
@@ -161,7 +162,16 @@ class GuardedProcess(Process):
         server, simulation = self.server, self.simulation
         now = simulation.clock.now
         self._mind_disk()
-        for peer, message in server.turn(now, simulation.weather.entries_max):
+        try:
+            sent = server.turn(now, simulation.weather.entries_max)
+        except StateLostError as error:
+            if not isinstance(error.__cause__, MemoryError):
+                raise
+            simulation.count("state dropped")
+            server.judge.turned(server)
+            self.restart_raft(0.0)
+            return
+        for peer, message in sent:
             simulation.post(self.id, peer, message)
         self._answer()
         self._gateway.applied(server.applier.applied)

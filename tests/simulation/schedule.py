@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from enum import StrEnum
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from tests.simulation.weather import Weather
 
@@ -21,6 +21,7 @@ class Fault(StrEnum):
     CRASH_ALL = "crash of all servers"
     PAUSE = "pause"
     RESTART_RAFT = "restart of the raft actor"
+    OUT_OF_MEMORY = "no memory to apply an entry"
     FULL_DISK = "full disk"
     BROKEN_SYNC = "failing sync"
     CUT = "one-way cut"
@@ -86,5 +87,8 @@ def schedule(rng: random.Random, weather: Weather) -> list[Strike]:
     while at_s < weather.storm_s:
         (fault,) = rng.choices(kinds, weights)
         strikes.append(Strike(at_s, fault, rng.random() < 0.4, rng.random(), rng.random(), rng.random(), rng.random()))
+        if fault is Fault.RESTART_RAFT and strikes[-1].other < 0.5:
+            # This ends in a restart too, but in the midst of an entry.
+            strikes[-1] = evolve(strikes[-1], fault=Fault.OUT_OF_MEMORY)
         at_s += rng.expovariate(1.0 / weather.fault_every_s)
     return strikes

@@ -32,6 +32,7 @@ KINDS = (
     "crash: writes lost",
     "crash: torn write",
     "sync failed",
+    "state dropped",
     "refused connection heard of",
     "message: lost",
     "message: late",

@@ -222,6 +222,7 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
     """
     healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft)]
     ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
+    of_raft = [*raft.get("warnings", ()), *_tolerance_warnings(raft, view)] if raft else []
     return {
         "node": server.identity.name,
         "healthy": all(check["ok"] for check in healthy),
@@ -230,7 +231,7 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
         # No check: a balancer that took all servers out would keep away the reads and deletes too.
         "alarms": [raft["store_full"]] if raft and raft.get("store_full") else [],
         # Faults that an operator should see, but that fail no probe and change no exit code.
-        "warnings": server.system.loop_warnings() + [*raft.get("warnings", ()), *_tolerance_warnings(raft, view)] if raft else [],
+        "warnings": [*server.system.loop_warnings(), *of_raft],
     }
 
 

@@ -13,13 +13,12 @@ from math import inf
 from typing import Final
 
 from storage.state_machine import depends_on_machine
-from transport.text import text_of
+from transport.logs import told
 
 FIRST_PAUSE_S: Final = 1.0
 PAUSE_MAX_S: Final = 60.0
 WARNS_S: Final = 600.0
 """How long `health` mentions a replay."""
-_CAUSE_CHARS_MAX: Final = 200
 
 Place = tuple[int, int]
 """The index of an entry, and the position of a command in it."""
@@ -29,7 +28,7 @@ class StateLostError(Exception):
     """An entry may be applied in part. `position` is that of the command, or None if another step has failed."""
 
     def __init__(self, index: int, position: int | None, cause: BaseException) -> None:
-        super().__init__(f"entry {index} failed with {text_of(cause)[:_CAUSE_CHARS_MAX]}")
+        super().__init__(f"entry {index} failed with {told(cause)}")
         self.index = index
         self.bug = None if position is None or depends_on_machine(cause) else ((index, position), type(cause))
         """Where and how a command has failed, unless the machine is to blame."""

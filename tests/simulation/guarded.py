@@ -16,8 +16,8 @@ from actors.gateway.messages import Forward, Forwarded
 from actors.gateway.requests import PROPOSE, READ
 from actors.raft.journal import RETRY_S, Disk
 from actors.raft.messages import Configure, LeaderChanged, Propose, Read, Results, SnapshotChunk
-from actors.raft.status import raft_status
 from actors.raft.replays import StateLostError
+from actors.raft.status import raft_status
 from actors.raft.turn import answer_local
 from actors.runtime.actor import Sender
 from storage.kv_protocol import get, put

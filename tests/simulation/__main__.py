@@ -12,7 +12,8 @@ One seed decides everything that goes wrong. In a storm, the default scenario:
 - Operators add, move, promote, demote and remove servers, and hand leadership over.
 - Clients lose answers and connections. Holders of a lock stand still for longer than their lease.
 
-With `--scenario deposing`, leaders are replaced without their knowledge while clients read from them.
+With `--scenario deposing`, leaders are replaced without their knowledge while clients read from them. With
+`--scenario platform`, servers are replaced, added and taken away by probe and signal alone, and writes must go on.
 
 A judge looks after every step:
 

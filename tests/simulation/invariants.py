@@ -56,7 +56,7 @@ class Invariant(StrEnum):
     QUORUM = "the reconciler endangers no quorum"
     """If a majority of the voters lives, it does after the change too."""
     TOLERANCE = "no promotion lowers the tolerance"
-    """The cluster survives as many failures after a promotion as before it."""
+    """No dead server is promoted, and no living one makes the majority larger while a voter is dead."""
     AVAILABILITY = "writes go on"
     """While a platform replaces and scales servers, a majority of the voters runs and no pause is long."""
     READINESS = "servers become ready"

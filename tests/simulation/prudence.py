@@ -1,6 +1,6 @@
 """What the reconciler may not do: take out a server that lives, or bring the cluster nearer to losing its majority.
 
-What lives here: the two rules, held against what is true at the moment of a decision, which no server can know. What
+What lives here: the rules, held against what is true at the moment of a decision, which no server can know. What
 does not: the plan (actors/reconciler/plan.py). Whatever has happened to a server lately is a cause: gossip and the
 leader may not have found out yet that it is gone, or that it is back.
 """
@@ -69,6 +69,20 @@ class Prudence:
         means_to_stay = simulation.gossip.statuses[process.id] is Status.ALIVE
         is_cut = any(process.id in link for link in simulation.network.cuts)
         return process.is_up and means_to_stay and not is_cut
+
+
+class ExactPrudence(Prudence):
+    """Also judges promotions.  It needs a good network, where no late message makes a dead server look alive."""
+
+    def decides(self, leader: Process, change: Configure, servers: tuple[Server, ...]) -> None:
+        """A dead server gets no vote, and the majority does not grow while a voter is dead."""
+        super().decides(leader, change, servers)
+        if change.kind != "promote":
+            return
+        voters = [server.id for server in servers if server.voter]
+        needed = [change.id, *voters] if len(voters) % 2 == 1 else [change.id]
+        if dead := [id_ for id_ in needed if self._is_missed(id_)]:
+            violated(Invariant.TOLERANCE, f"{leader.id} is to promote {change.id} beside {voters}; dead: {dead}")
 
 
 def _voters_after(change: Configure, before: list[str]) -> list[str]:

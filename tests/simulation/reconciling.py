@@ -5,12 +5,15 @@ It does what the actor does (actors/reconciler/actor.py), whose passes are asks 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
 from actors.raft.messages import Configure, LeaderChanged
 from actors.raft.status import raft_view
 from actors.reconciler.actor import NEXT_PASS_S, PASS_EVERY_S, WAITING_PASS_S
+from actors.reconciler.handover import StopNotices
+from actors.reconciler.messages import StopNotice
 from actors.reconciler.plan import Planner
 
 if TYPE_CHECKING:
@@ -25,6 +28,8 @@ class Reconciling:
         self._planner = Planner(process.simulation.weather.policy)
         self._is_ready = False
         self._passes = 0
+        self.notices = StopNotices()
+        self.reasons: Mapping[str, str] = {}
 
     def leader_changed(self, news: LeaderChanged) -> None:
         """Raft says who leads."""
@@ -33,6 +38,13 @@ class Reconciling:
             self._planner = Planner(self._process.simulation.weather.policy)
         if self._is_ready:
             self.wake()
+        else:
+            self.reasons = {}
+
+    def hear(self, notice: StopNotice) -> None:
+        """A server says that it stops."""
+        self.notices.add(self._process.local_now(), notice)
+        self.wake()
 
     def wake(self) -> None:
         """Look, soon."""
@@ -49,10 +61,13 @@ class Reconciling:
         view = raft_view(process.server.core)
         if not view.is_leader:
             return
-        decision = self._planner.plan(process.local_now(), simulation.gossip.seen_by(process.id), view)
+        now, members = process.local_now(), simulation.gossip.seen_by(process.id)
+        decision = self._planner.plan(now, members, view, self.notices.stopping(now, members))
+        self.reasons = decision.reasons
         if decision.change is None:
             self._look_in(WAITING_PASS_S if decision.look_again else PASS_EVERY_S)
         else:
+            simulation.trace.note(simulation.clock.now, f"{process.id} decides: {decision.change.id} {decision.why}")
             simulation.prudence.decides(process, decision.change, process.server.configuration.servers)
             delay_s = simulation.rng.choice((0.0, 0.0, 0.02))
             process.later(delay_s, partial(self._change, decision.change, look_again=decision.look_again))

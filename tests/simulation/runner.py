@@ -17,12 +17,13 @@ from functools import partial
 from attrs import field, frozen
 
 from tests.simulation.deposing import DeposingRun
+from tests.simulation.orchestrator import PlatformRun
 from tests.simulation.simulation import Simulation
 from tests.simulation.trace import SILENT, Trace
 
 SEEDS_PER_TASK = 4
 STORM = "storm"
-SCENARIOS: dict[str, type[Simulation]] = {STORM: Simulation, "deposing": DeposingRun}
+SCENARIOS: dict[str, type[Simulation]] = {STORM: Simulation, "deposing": DeposingRun, "platform": PlatformRun}
 
 
 @frozen

@@ -20,7 +20,9 @@ SEED = 51
 """Of a run with a decision when nothing has happened to a server for long."""
 
 
-def _takes_somebody_out(_: Planner, now: float, members: Iterable[Member], view: RaftView) -> Decision:
+def _takes_somebody_out(
+    _: Planner, now: float, members: Iterable[Member], view: RaftView, stopping: object
+) -> Decision:
     """Whoever is listed last, though it lives."""
     others = [server for server in view.servers if server.id != view.local]
     change = None

@@ -1,0 +1,72 @@
+"""The rules by which votes follow servers that come and go, switched off.
+
+They count to row 14 (a server goes) and row 15 (standbys).
+"""
+
+from unittest.mock import patch
+
+from attrs import evolve
+
+from actors.raft.messages import ServerView
+from actors.reconciler import admission, plan
+from actors.reconciler.admission import Admission
+from actors.reconciler.handover import Handover, StopNotices
+from actors.reconciler.plan import Cluster, Proposals
+from tests.simulation.mutations.table import Patch, Table
+
+MUTATIONS = Table()
+
+
+@MUTATIONS.row(14, scenario="platform")
+def a_stopping_voter_ends_at_once() -> Patch:
+    """a stopping voter does not wait for a standby to take its vote"""
+    return patch.object(Handover, "_may_lose_vote", return_value=False)
+
+
+@MUTATIONS.row(14, scenario="platform")
+def stop_notices_are_ignored() -> Patch:
+    """a leader counts on servers that have said that they stop"""
+    return patch.object(StopNotices, "stopping", return_value=set())
+
+
+@MUTATIONS.row(14, scenario="platform")
+def nobody_leaves_on_stop() -> Patch:
+    """--leave-on-stop does nothing"""
+    original = Handover.next
+    return patch.object(Handover, "next", lambda self, *seen: original(evolve(self, leaves=False), *seen))
+
+
+@MUTATIONS.row(14, scenario="platform")
+def lost_voters_keep_their_votes() -> Patch:
+    """a dead voter loses its vote only to a standby"""
+    original = plan._demotions
+
+    def demotions(cluster: Cluster, voters: list[ServerView]) -> Proposals:
+        silent = {voter.id for voter in voters if cluster.is_silent(voter)}
+        return [(change, id_, why) for change, id_, why in original(cluster, voters) if id_ not in silent]
+
+    return patch.object(plan, "_demotions", demotions)
+
+
+@MUTATIONS.row(15, scenario="platform")
+def a_standby_is_ready_without_its_vote() -> Patch:
+    """a new server is ready as soon as it has caught up"""
+    return patch.object(Admission, "_judge", return_value="")
+
+
+@MUTATIONS.row(15, scenario="platform")
+def a_standby_is_ready_beside_a_dead_voter() -> Patch:
+    """a standby beyond --max-voters is ready whether the voters answer or not"""
+    return patch.object(admission, "is_heard", return_value=True)
+
+
+@MUTATIONS.row(15, scenario="platform")
+def only_voters_are_ready() -> Patch:
+    """a standby beyond --max-voters waits for a vote"""
+    return patch.object(admission, "ENOUGH_VOTERS", "no leader says this")
+
+
+@MUTATIONS.row(15, scenario="platform")
+def a_vote_is_added_beside_a_dead_voter() -> Patch:
+    """a standby gets a fourth vote while one of three voters does not answer"""
+    return patch.object(Cluster, "doubtful_voters", return_value=[])

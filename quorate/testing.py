@@ -7,6 +7,9 @@
 
 They start in about a second, and serve until the last test has ended.  There is one, unless a test asks for more:
 `@pytest.mark.parametrize("quorate_servers", [3], indirect=True)`.  Without pytest, use `with Servers(3) as servers`.
+
+For a state machine of your own, the parameter is its class, or `(3, Class)`; without pytest, `Servers(3, Class)`.
+`check_state_machine` finds mistakes in the class that would make servers differ.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack
 from pathlib import Path
@@ -26,6 +29,8 @@ from typing import Final, Self
 from actors.config import VOTERS_MAX_DEFAULT, NodeConfig
 from actors.node import Node
 from quorate.client import Client
+from quorate.machine_check import check_state_machine as check_state_machine
+from storage.state_machine import StateMachine
 
 LOOK_S: Final = 0.01
 READY_S: Final = 60.0
@@ -36,12 +41,16 @@ class Servers:
     """A cluster of `count` servers, on a thread of their own: `with Servers(3) as servers`.
 
     It begins when every server has its vote.  addresses: for a client.
+    machine: the class of your own state machine, in place of the key-value store.
     """
 
-    def __init__(self, count: int = 1) -> None:
+    def __init__(self, count: int = 1, machine: Callable[[], StateMachine] | None = None) -> None:
+        if callable(count):
+            raise TypeError("the number of servers comes first: write Servers(1, Class), or Servers(machine=Class)")
         if count < 1:
             raise ValueError(f"a cluster has at least 1 server, not {count!r}")
         self.addresses = _free_addresses(count)
+        self._machine = machine
         self._end: Future[None]
         self._thread: threading.Thread
 
@@ -73,7 +82,7 @@ class Servers:
             ready.set_exception(error)
 
     async def _serve(self, folder: Path, ready: Future[None]) -> None:
-        nodes = [Node(self._config(folder, address)) for address in self.addresses]
+        nodes = [Node(self._config(folder, address), self._machine) for address in self.addresses]
         try:
             await asyncio.gather(*(node.start() for node in nodes))
             async with asyncio.timeout(READY_S), Client(*self.addresses, timeout_s=READY_S) as client:
@@ -112,6 +121,8 @@ else:
 
     @pytest.fixture(scope="session")
     def quorate_servers(request: pytest.FixtureRequest) -> Iterator[Servers]:
-        """Servers that run until the last test has ended: one, or as many as its parameter says."""
-        with Servers(getattr(request, "param", 1)) as servers:
+        """Servers that run until the last test has ended.  Its parameter is their number, a class, or both."""
+        given = getattr(request, "param", 1)
+        arguments = given if isinstance(given, tuple) else (1, given) if callable(given) else (given,)
+        with Servers(*arguments) as servers:
             yield servers

@@ -1,0 +1,254 @@
+"""`check_state_machine`: finds mistakes in a program's state machine that would make servers differ.
+
+It applies the same commands several times. Each run changes one thing that may differ between servers, and must give
+the results and answers of the first. Hash seed and clock belong to a process, so those runs are in child processes.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable
+from datetime import date
+from hashlib import sha256
+from multiprocessing.spawn import import_main_path
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from types import FrameType
+from typing import Any, Final, TypeVar
+
+from attrs import evolve, frozen
+
+from storage.levels import LEVEL
+from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX, Levelled, StateMachine, Timed, snapshot_of
+
+T = TypeVar("T")
+Factory = Callable[[], StateMachine]
+Seen = dict[str, bytes]
+"""The results, answers and snapshots of a run, in order, by their description."""
+
+_SHIFT_S: Final = 400 * 86_400 + 3_661
+"""It changes every field of a date and a time."""
+_IN_CHILD: Final = "_QUORATE_MACHINE_CHECK"
+_SHOWN_BYTES: Final = 80
+
+
+def check_state_machine(
+    machine: Factory,
+    commands: Iterable[bytes],
+    queries: Iterable[bytes] = (),
+    *,
+    previous: Factory | None = None,
+    step_ms: int = 1_000,
+    hash_seeds: int = 4,
+    compare_snapshots: bool = True,
+) -> None:
+    """Raise AssertionError if servers that apply these commands could differ; it names the command and the cause.
+
+    queries: asked after each command.  Together they should show the whole state.
+    previous: the class as it is deployed.  Both must agree on the commands, and read each other's snapshots.
+    step_ms: how far the clock of a `Timed` class moves before each command.
+    hash_seeds: how many are tried, each in a process that imports the class.  0 starts none, and shifts no clock.
+    compare_snapshots: False if a snapshot has more than the state in it, such as the time in a gzip header.
+    """
+    if _IN_CHILD in os.environ:
+        raise RuntimeError('call check_state_machine in a test, or below `if __name__ == "__main__":`')
+    script = _Script(machine, list(commands), list(queries), step_ms, compare_snapshots)
+    if not script.commands or any(type(one) is not bytes for one in script.commands + script.queries):
+        raise TypeError("commands and queries are lists of bytes, with at least one command")
+    if machine() is machine():
+        raise AssertionError("the factory returns the same object twice: make a new, empty one in each call")
+    first = script.run()
+    _compare(first, script.run(), "in a second run", "use no clock, uuid4, random, or state outside of the instance")
+    _compare(first, script.run(reads=0), "without earlier reads", "read must change nothing")
+    _compare(first, script.run(reads=2), "when each query is asked twice", "read must change nothing")
+    # From here on equal states may give other bytes, as a set does that was filled in another order.
+    loose = evolve(script, has_snapshots=False)
+    _compare(first, loose.run(), "without earlier snapshots", "snapshot must change nothing")
+    _compare(first, loose.run(through=[machine]), "after a restore", "snapshot and restore must keep the whole state")
+    _compare(first, loose.read_late(machine), "from a snapshot that is read late", "with frozen_view, return a copy")
+    if previous is not None:
+        advice = "old commands must keep their meaning, and new ones wait until every server knows them"
+        _compare(first, evolve(loose, machine=previous).run(), "with the previous class", advice)
+        advice = "each class must read the snapshots of the other while servers are upgraded"
+        for through in ([previous], [previous, machine]):
+            _compare(first, loose.run(through=through), "after a restore by the other class", advice)
+        _compare(first, loose.read_late(previous), "when the previous class reads a new snapshot", advice)
+        _compare(first, evolve(loose, machine=previous).read_late(machine), "from a previous snapshot", advice)
+    if hash_seeds:
+        child, later = _run_apart(script, seed=1), _run_apart(script, seed=1, shift_s=_SHIFT_S)
+        _compare(child, later, "in another process at another time", "use quorate.Timed, and no clock or process id")
+        for seed in range(2, hash_seeds + 1):
+            _compare(child, _run_apart(loose, seed), "with another hash seed", "sort sets, and do not use hash()")
+
+
+@frozen
+class _Script:
+    """The commands and queries of a check, and the ways to run them."""
+
+    machine: Factory
+    commands: list[bytes]
+    queries: list[bytes]
+    step_ms: int
+    has_snapshots: bool
+
+    def run(self, *, reads: int = 1, through: Iterable[Factory] = ()) -> Seen:
+        """reads: how often each query is asked between commands.  through: classes that restore the state then."""
+        machine = _new(self.machine)
+        seen: Seen = {}
+        for count in range(len(self.commands) + 1):
+            if count:
+                seen[f"the result of {self._name(count)}"] = self._apply(machine, count)
+            for factory in through:
+                machine = self._restore(factory, self._snapshot(machine, count), count)
+            for _ in range(reads or count == len(self.commands)):
+                seen |= self._answers(machine, count)
+            if self.has_snapshots:
+                digest = sha256(b"".join(self._chunks(self._snapshot(machine, count), count))).hexdigest()
+                seen[f"the hash of the snapshot after {self._name(count)}"] = digest[:16].encode()
+        return seen
+
+    def read_late(self, reader: Factory) -> Seen:
+        """The answers of `reader` from snapshots whose chunks were taken after the next command."""
+        machine = _new(self.machine)
+        seen: Seen = {}
+        for count in range(len(self.commands)):
+            view = self._snapshot(machine, count)
+            self._apply(machine, count + 1)
+            seen |= self._answers(self._restore(reader, view, count), count)
+        return seen
+
+    def _name(self, count: int) -> str:
+        return f"command {count} ({_shown(self.commands[count - 1])})" if count else "the start"
+
+    def _apply(self, machine: StateMachine, count: int) -> bytes:
+        if isinstance(machine, Timed):
+            machine.time_ms = count * self.step_ms
+            _call(f"advance before {self._name(count)}", machine.advance, machine.time_ms)
+        return _ask(self._name(count), machine.apply, self.commands[count - 1])
+
+    def _answers(self, machine: StateMachine, count: int) -> Seen:
+        seen: Seen = {}
+        for number, query in enumerate(self.queries, 1):
+            what = f"query {number} ({_shown(query)}) after {self._name(count)}"
+            seen[f"the answer to {what}"] = _ask(what, machine.read, query)
+        if isinstance(machine, Timed):
+            seen[f"next_end_ms after {self._name(count)}"] = str(machine.next_end_ms).encode()
+        return seen
+
+    def _snapshot(self, machine: StateMachine, count: int) -> Iterable[bytes]:
+        return _call(f"snapshot after {self._name(count)}", snapshot_of, machine)
+
+    def _chunks(self, view: Iterable[bytes], count: int) -> list[bytes]:
+        what = f"snapshot after {self._name(count)}"
+        chunks: list[bytes] = _call(what, list, view)
+        if any(type(chunk) is not bytes or len(chunk) > SNAPSHOT_CHUNK_BYTES_MAX for chunk in chunks):
+            raise AssertionError(f"{what} must give chunks of bytes, of at most {SNAPSHOT_CHUNK_BYTES_MAX} each")
+        return chunks
+
+    def _restore(self, factory: Factory, view: Iterable[bytes], count: int) -> StateMachine:
+        machine = _new(factory)
+        # An iterator, as in a server: it has no length, and can be read once.
+        _call(f"restore after {self._name(count)}", machine.restore, iter(self._chunks(view, count)))
+        if isinstance(machine, Timed):
+            machine.time_ms = count * self.step_ms
+        return machine
+
+
+def _new(factory: Factory) -> StateMachine:
+    machine = factory()
+    if isinstance(machine, Levelled):
+        machine.at_cluster_level(LEVEL)
+    return machine
+
+
+def _call(what: str, method: Callable[[Any], T], argument: object) -> T:
+    try:
+        return method(argument)
+    except (Exception, SystemExit) as error:
+        raise AssertionError(f"{what}: {getattr(method, '__qualname__', 'it')} raised {error!r}") from error
+
+
+def _ask(what: str, method: Callable[[bytes], object], argument: bytes) -> bytes:
+    answer = _call(what, method, argument)
+    if type(answer) is not bytes:
+        raise AssertionError(f"{what} was answered with {type(answer).__name__}, not with bytes")
+    return answer
+
+
+def _compare(expected: Seen, seen: Seen, when: str, advice: str) -> None:
+    for what, value in seen.items():
+        if value != expected.get(what, value):
+            start = max(0, len(os.path.commonprefix([value, expected[what]])) - _SHOWN_BYTES // 2)  # noqa: RUF071
+            before, now = _shown(expected[what], start), _shown(value, start)
+            raise AssertionError(f"{what} is {before}, but {now} {when}: {advice}")
+
+
+def _shown(value: bytes, start: int = 0) -> str:
+    end = start + _SHOWN_BYTES
+    return f"{'...' if start else ''}{value[start:end]!r}{'...' if len(value) > end else ''}"
+
+
+# --- in another process -----------------------------------------------------------------------------------------------
+
+
+def _run_apart(script: _Script, seed: int, shift_s: int = 0) -> Seen:
+    advice = "define the class at the top of a module that can be imported, or give hash_seeds=0"
+    try:
+        pickled = pickle.dumps(script)
+    except (pickle.PicklingError, AttributeError, TypeError) as error:
+        raise TypeError(f"another process cannot make this state machine ({error}): {advice}") from None
+    main = getattr(sys.modules["__main__"], "__file__", "") if b"__main__" in pickle.dumps(script.machine) else ""
+    environment = {"PYTHONHASHSEED": str(seed), "PYTHONPATH": os.pathsep.join(map(str, sys.path)), _IN_CHILD: "1"}
+    with TemporaryDirectory(prefix="quorate-") as folder:
+        # Not through stdout: the class may print.
+        file = Path(folder, "run")
+        file.write_bytes(pickled)
+        line = [sys.executable, "-c", f"from {__name__} import _child; _child()", str(file), main, str(shift_s)]
+        child = subprocess.run(line, env=os.environ | environment, capture_output=True, check=False)
+        if child.returncode:
+            why = child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+            raise TypeError(f"another process cannot run this state machine ({why}): {advice}")
+        seen: Seen | str = pickle.loads(file.read_bytes())  # noqa: S301 - from our child, in a private folder
+    if isinstance(seen, str):
+        raise AssertionError(seen)
+    return seen
+
+
+def _child() -> None:
+    file, main, shift_s = sys.argv[1:]
+    # Before the class is imported: its module may say `from time import time`.
+    _shift_clocks(int(shift_s))
+    if main:
+        import_main_path(main)
+    script: _Script = pickle.loads(Path(file).read_bytes())  # noqa: S301 - from our parent
+    modules = {base.__module__ for base in type(script.machine()).__mro__}
+    dates: list[str] = []
+
+    def note_dates(frame: FrameType, event: str, function: Any) -> None:
+        """The clock of `datetime` cannot be shifted, so its use in the class's own module counts as the mistake."""
+        if event == "c_call" and function.__name__ in ("now", "utcnow", "today"):
+            owner = function.__self__
+            if isinstance(owner, type) and issubclass(owner, date) and frame.f_globals.get("__name__") in modules:
+                where = f"{frame.f_code.co_qualname}, line {frame.f_lineno},"
+                dates.append(f"{where} reads the clock with {function.__qualname__}: use quorate.Timed")
+
+    sys.setprofile(note_dates)
+    try:
+        seen: Seen | str = script.run()
+    except AssertionError as error:
+        seen = f"in another process, {error}"
+    Path(file).write_bytes(pickle.dumps(dates[0] if dates else seen))
+
+
+def _shift_clocks(shift_s: int) -> None:
+    clocks = vars(time)
+    for name in ("time", "monotonic", "perf_counter"):
+        clocks[name] = lambda real=clocks[name]: real() + shift_s
+        clocks[f"{name}_ns"] = lambda real=clocks[f"{name}_ns"]: real() + shift_s * 10**9
+    for name in ("gmtime", "localtime", "ctime"):
+        clocks[name] = lambda at=None, real=clocks[name]: real(time.time() if at is None else at)
+    clocks["strftime"] = lambda form, at=None, real=time.strftime: real(form, at or time.localtime())

@@ -143,6 +143,9 @@ class LogTap(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Keep a line.  It may come from another thread than the loop's."""
+        # Python prints warnings and errors only while it finds no handler, and it has found this one.
+        if logging.lastResort and record.levelno >= logging.lastResort.level and self._stands_in(record):
+            logging.lastResort.handle(record)
         entry = entry_of(record)
         entry["message"] = entry["message"][:MESSAGE_CHARS_MAX]
         if "traceback" in entry:
@@ -152,6 +155,15 @@ class LogTap(logging.Handler):
             # The loop of a server that stops may be closed.
             with suppress(RuntimeError):
                 loop.call_soon_threadsafe(self._keep, record.levelno, entry)
+
+    def _stands_in(self, record: logging.LogRecord) -> bool:
+        """Whether only taps get this record, and this is the first of them: a process may have several servers."""
+        handlers: list[logging.Handler] = []
+        logger: logging.Logger | None = logging.getLogger(record.name)
+        while logger is not None:
+            handlers += logger.handlers
+            logger = logger.parent if logger.propagate else None
+        return handlers[:1] == [self] and all(isinstance(handler, LogTap) for handler in handlers)
 
     def _keep(self, number: int, entry: dict[str, Any]) -> None:
         for level, feed in self._feeds.items():

@@ -202,3 +202,20 @@ def test_a_reloaded_level_outlasts_a_monitor(stderr: Stderr, level: int, lines: 
     log(logging.INFO, "after")
 
     assert (stderr.lines, logging.getLogger(NAME).level) == (lines, level)
+
+
+async def test_a_program_without_logging_sees_errors_once(capsys: pytest.CaptureFixture[str]) -> None:
+    """Also with two servers in the process. Once it has a handler of its own, that one decides."""
+    logger = logging.getLogger("unconfigured")
+    logger.propagate = False  # pytest has handlers at the root
+    logger.setLevel(logging.INFO)
+    taps = [LogTap(run, logger.name) for run in "ab"]
+    for tap in taps:
+        tap.open()
+    logger.info("usual")
+    logger.getChild("raft").error("broken")
+    logger.addHandler(logging.NullHandler())
+    logger.error("silenced")
+    for tap in taps:
+        tap.close()
+    assert capsys.readouterr().err == "broken\n"

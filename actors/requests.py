@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from actors.runtime.actor import ActorDied, MailboxFull, Timeout
 from transport import tracing
 from transport.client.errors import OutcomeUnknown, Overloaded, error_of
-from transport.client.protocol import IN_DOUBT, Code, Request, Response, decode_payload, encode_payload
+from transport.client.protocol import IN_DOUBT, Code, ForStore, Request, Response, decode_payload, encode_payload
 
 if TYPE_CHECKING:
     from actors.runtime.actor import Ref
@@ -34,7 +34,10 @@ class Requests:
         gateway = self._gateway()
         self._sent += 1
         limit_s = REQUEST_TIMEOUT_S if timeout_s is None else timeout_s
-        request = Request(self._sent, op, encode_payload(payload), int(limit_s * 1000), self._parents())
+        for_store = False
+        if isinstance(payload, list) and type(payload[0]) is ForStore:
+            for_store, payload = True, [bytes(payload[0]), *payload[1:]]
+        request = Request(self._sent, op, encode_payload(payload), int(limit_s * 1000), self._parents(), "", for_store)
         # The gateway answers within the limit.  The grace is for one that is being restarted.
         try:
             response: Response = await gateway.ask(request, timeout_s=limit_s + GATEWAY_GRACE_S)

@@ -13,7 +13,7 @@ The actors that join a cluster are imported with this module.  The others are im
 
 from __future__ import annotations
 
-from functools import partial
+from functools import cached_property, partial
 from time import monotonic
 from typing import TYPE_CHECKING
 
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
     from actors.gateway.rate_limit import RateLimit
     from actors.gateway.server_interface import Server
+    from actors.gateway.store_guard import StoreGuard
     from actors.gossip.actor import Process
     from actors.keyring.keyring import Keyring
     from actors.raft.replays import Replays
@@ -69,7 +70,7 @@ def import_etcd() -> ModuleType:
     return etcd
 
 
-@define(kw_only=True)
+@define(kw_only=True, slots=False)
 class Wiring:
     """What the actors of one run are made with.
 
@@ -198,7 +199,14 @@ class Wiring:
     def _gateway(self, context: Context) -> Actor:
         from actors.gateway.actor import Gateway
 
-        return Gateway(context, server=self.server, keyring=self.keyring, rate=self.rate)
+        return Gateway(context, server=self.server, keyring=self.keyring, rate=self.rate, guard=self._guard)
+
+    @cached_property
+    def _guard(self) -> StoreGuard | None:
+        """Made once, before Raft starts: a program may take the last object of its factory for the one in use."""
+        from actors.gateway.store_guard import guard_for
+
+        return guard_for(self.machine()) if self.machine else None
 
     def _http(self, context: Context, *, address: str) -> Actor:
         from actors.gateway.http.actor import HttpActor

@@ -31,6 +31,7 @@ from storage.keys import key_bytes
 from storage.kv_protocol import TXN_OPS_MAX, Compare, Delete, Put, encode
 from storage.leases import TTL_MAX_MS
 from transport.client.errors import NotFound, Refused
+from transport.client.protocol import ForStore
 from transport.limits import COMMAND_BYTES_MAX
 from transport.text import counted
 
@@ -101,7 +102,7 @@ async def _restore(remote: Remote, wanted: BinaryIO, present: BinaryIO | None, *
         remote.audit("restore", "begun", **details)  # this process may not live to report the end
         stack.enter_context(remote.audited("restore", **details))
         with suppress(Refused):  # by a key file for some prefixes
-            await client.propose(encode(RaiseRevision(_reader(wanted).head.revision)))
+            await client.propose(ForStore(encode(RaiseRevision(_reader(wanted).head.revision))))
         leased: defaultdict[int, list[Pair]] = defaultdict(list)
         deleted = 0
         if present is None:
@@ -202,7 +203,8 @@ async def _put_leased(client: Client, ttl_ms: int, batch: list[Pair]) -> None:
 async def _grant(client: Client, ttl_ms: int) -> int:
     if ttl_ms > TTL_MAX_MS:
         with suppress(EtcdError):  # only etcd's leases last so long, and level 1 has none
-            return int(result_of(await client.propose(encode(LeaseGrantRequest(TTL=ttl_ms // 1000)))).ID)
+            command = ForStore(encode(LeaseGrantRequest(TTL=ttl_ms // 1000)))
+            return int(result_of(await client.propose(command)).ID)
     return await client.kv.grant(min(ttl_ms, TTL_MAX_MS) / 1000)
 
 

@@ -49,7 +49,7 @@ from storage.kv_protocol import (
 )
 from storage.leases import TTL_MAX_MS, TTL_MIN_MS
 from transport.client.errors import BadRequest, ClientError, NotFound, RequestFailed, TooLarge
-from transport.client.protocol import Stale
+from transport.client.protocol import ForStore, Stale
 from transport.limits import COMMAND_BYTES_MAX
 from transport.text import counted, is_utf8, shortened
 
@@ -107,7 +107,7 @@ class KeyValue:
             if revision is not None and lease:
                 raise BadRequest("put takes a revision or a lease, not both: use txn")
         command = put(key, raw, lease) if revision is None else put_if(key, raw, revision)
-        return _result(await self._machine.propose(command, timeout_s=timeout_s), Changed).revision
+        return _result(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Changed).revision
 
     async def put_many(self, pairs: Mapping[str, bytes | str], *, timeout_s: float | None = None) -> int:
         """Set 1 to 128 keys at once, all or none of them; returns the revision that they share.
@@ -146,7 +146,7 @@ class KeyValue:
         with suppress(TypeError, AttributeError):
             # For arguments of a wrong type the store has a better message.
             _refuse(txn_fault(command))
-        return _result(await self._machine.propose(encode(command), timeout_s=timeout_s), Answered)
+        return _result(await self._machine.propose(ForStore(encode(command)), timeout_s=timeout_s), Answered)
 
     async def get(self, key: str, *, revision: int = 0, timeout_s: float | None = None) -> Found | None:
         """A key with its value and revision, or None if it does not exist.
@@ -155,12 +155,12 @@ class KeyValue:
         """
         check_key(key)
         _check_numbers(revision=revision)
-        return _found(await self._machine.read(get(key, revision), timeout_s=timeout_s))
+        return _found(await self._machine.read(ForStore(get(key, revision)), timeout_s=timeout_s))
 
     async def get_stale(self, key: str, *, timeout_s: float | None = None) -> Stale[Found | None]:
         """As `get`, from one server's own copy.  It needs no leader, and may be old: `age_s` says how old."""
         check_key(key)
-        stale = await self._machine.read_stale(get(key), timeout_s=timeout_s)
+        stale = await self._machine.read_stale(ForStore(get(key)), timeout_s=timeout_s)
         return Stale(_found(stale.answer), stale.age_s)
 
     async def delete(self, key: str, *, timeout_s: float | None = None) -> bool:
@@ -200,7 +200,7 @@ class KeyValue:
 
         async def ask(start: str, limit: int, revision: int) -> Page:
             query = _listing(prefix, start, limit, revision)
-            return _result(await self._machine.read(query, timeout_s=timeout_s), Page)
+            return _result(await self._machine.read(ForStore(query), timeout_s=timeout_s), Page)
 
         return await _with_next_pages(await ask(start, limit, revision), limit, ask)
 
@@ -225,7 +225,7 @@ class KeyValue:
 
         async def ask(start: str, limit: int, revision: int) -> Page:
             query = list_down(prefix, start, limit, revision, until)
-            return _result(await self._machine.read(query, timeout_s=timeout_s), Page)
+            return _result(await self._machine.read(ForStore(query), timeout_s=timeout_s), Page)
 
         return await _with_next_pages(await ask(start, limit, revision), limit, ask)
 
@@ -238,11 +238,11 @@ class KeyValue:
         timeout_s: float | None = None,
     ) -> Stale[Page]:
         """As `list`, from one server's own copy.  It needs no leader, and may be old: `age_s` says how old."""
-        stale = await self._machine.read_stale(_listing(prefix, start, limit), timeout_s=timeout_s)
+        stale = await self._machine.read_stale(ForStore(_listing(prefix, start, limit)), timeout_s=timeout_s)
 
         async def ask(start: str, limit: int, revision: int) -> Page:
             query = _listing(prefix, start, limit, revision)
-            return _result((await self._machine.read_stale(query, timeout_s=timeout_s)).answer, Page)
+            return _result((await self._machine.read_stale(ForStore(query), timeout_s=timeout_s)).answer, Page)
 
         return Stale(await _with_next_pages(_result(stale.answer, Page), limit, ask), stale.age_s)
 
@@ -287,12 +287,12 @@ class KeyValue:
         if not TTL_MIN_MS <= ttl_s * 1000 <= TTL_MAX_MS:
             raise ValueError(f"ttl_s must be {TTL_MIN_MS // 1000} to {TTL_MAX_MS // 1000} seconds, not {ttl_s!r}")
         command = grant(round(ttl_s * 1000))
-        return _result(await self._machine.propose(command, timeout_s=timeout_s), Leased).lease
+        return _result(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Leased).lease
 
     async def renew(self, lease: int, *, timeout_s: float | None = None) -> None:
         """Let the time of a lease begin anew.  Raises NotFound if it has ended."""
         _check_numbers(lease=lease)
-        _result(await self._machine.propose(renew(lease), timeout_s=timeout_s), Leased)
+        _result(await self._machine.propose(ForStore(renew(lease)), timeout_s=timeout_s), Leased)
 
     async def revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
         """End a lease now, and remove its keys.  Raises NotFound if it has ended."""
@@ -302,10 +302,10 @@ class KeyValue:
     async def lease(self, lease: int, *, timeout_s: float | None = None) -> Leased:
         """How long a lease still lasts, and how many keys it has.  Raises NotFound if it has ended."""
         _check_numbers(lease=lease)
-        return _result(await self._machine.read(lease_of(lease), timeout_s=timeout_s), Leased)
+        return _result(await self._machine.read(ForStore(lease_of(lease)), timeout_s=timeout_s), Leased)
 
     async def _change(self, command: bytes, timeout_s: float | None) -> int:
-        return _result(await self._machine.propose(command, timeout_s=timeout_s), Changed).revision
+        return _result(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Changed).revision
 
 
 def _listing(prefix: str, start: str, limit: int, revision: int = 0) -> bytes:

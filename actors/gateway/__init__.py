@@ -5,6 +5,7 @@
 - watches.py, questions.py: questions that wait for a change
 - etcd_store.py: etcd's requests as commands and queries of the store
 - permissions.py: the operations and keys that a client's role allows
+- store_guard.py: refusing the store's requests where a program's own state machine runs
 - rate_limit.py, compactor.py: --rate-limit and --compact-after
 - leaderless.py: the reason why no leader can be reached
 - operations.py, server_interface.py: operators' requests, and what they need of the server

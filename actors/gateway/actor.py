@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from actors.gateway.metrics import Samples
     from actors.gateway.rate_limit import RateLimit
     from actors.gateway.server_interface import Server
+    from actors.gateway.store_guard import StoreGuard
 
 LONG_POLLS: Final = frozenset({"monitor", "event.watch", "query.follow"})
 """Operations that wait for news, and are asked again after each answer.  They are not logged: `monitor` would follow
@@ -76,11 +77,13 @@ class Gateway(Actor):
         limits: GatewayLimits | None = None,
         keyring: Keyring | None = None,
         rate: RateLimit | None = None,
+        guard: StoreGuard | None = None,
     ) -> None:
         """keyring: the keys whose holders may give rights to clients."""
         super().__init__(context)
         self._keyring = keyring or Keyring(None)
         self._server = server
+        self._guard = guard
         self._app = server.identity.app
         self._limits = limits or GatewayLimits()
         first_key = context.incarnation << _KEYS_PER_INCARNATION_BITS
@@ -116,6 +119,8 @@ class Gateway(Actor):
         if self._stopping.is_set():
             log_answer(self._change_of(msg, sender, role), NO_GATEWAY)
             self.context.reply(sender, Response(msg.id, NO_GATEWAY, b"", _STOPPING))
+        elif self._guard and self._guard.refuses(msg, is_http=sender.actor == "http"):
+            self.context.reply(sender, Response(msg.id, Code.REFUSED, b"", self._guard.why))
         elif msg.op in DATA:
             self._core.request(self.context.boot_now(), sender, msg)
         elif msg.op == WATCH:

@@ -122,8 +122,8 @@ def why_refused(role: Role, prefixes: Collection[str], request: Request, app: st
     return missing_right(role, prefixes, wanted, keys)
 
 
-def _keys_of(request: Request, app: str) -> list[str]:
-    """Keys and prefixes that a request is about.  Raises one of UNDECODABLE for a damaged request."""
+def parts_of(request: Request) -> tuple[list[bytes], list[bytes]]:
+    """The commands and the queries in a request.  Raises one of UNDECODABLE for a damaged request."""
     commands: list[bytes] = []
     queries: list[bytes] = []
     if request.op == "propose":
@@ -135,8 +135,14 @@ def _keys_of(request: Request, app: str) -> list[str]:
         queries = [asked] if isinstance(asked, bytes) else asked
     elif request.op == "watch":
         queries = [_decode_watch(request.payload)]
-    elif request.op in _ABOUT_EVERYTHING:
+    return commands, queries
+
+
+def _keys_of(request: Request, app: str) -> list[str]:
+    """Keys and prefixes that a request is about.  Raises one of UNDECODABLE for a damaged request."""
+    if request.op in _ABOUT_EVERYTHING:
         return [EVERY_KEY]
+    commands, queries = parts_of(request)
     if (commands or queries) and app != STORE:
         return [EVERY_KEY]
     found = [*map(decode_command, commands), *map(decode_watch if request.op == "watch" else decode_query, queries)]

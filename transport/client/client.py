@@ -39,6 +39,7 @@ from transport.client.protocol import (
     SESSION_ID_BYTES,
     SESSION_OPEN,
     STALE,
+    ForStore,
     Response,
     Stale,
     of_cluster,
@@ -269,7 +270,7 @@ class Client:
     def _make_call(self, op: str, body: Any, timeout_s: float | None, promise: Promise) -> Call:
         """A call for `_begin`.  Raises TypeError, ValueError or TooLarge for one that cannot be sent."""
         wait_s = self._timeout_s if timeout_s is None else _checked_s(timeout_s)
-        call = Call(op, checked_body(op, body), self._loop.time() + wait_s, promise)
+        call = Call(op, checked_body(op, body), self._loop.time() + wait_s, promise, type(body) is ForStore)
         if self._trace is not None:
             self._trace(call)
         return call

@@ -89,6 +89,7 @@ class Request(Struct, frozen=True, array_like=True):
     """A client's request. `payload` is MessagePack; its shape depends on `op`.
 
     traces: the W3C traceparent of each traced call in it.  user: who typed the command, by its own word.
+    for_store: whether its commands or queries are the key-value store's; None if the client does not say.
     """
 
     id: int
@@ -97,6 +98,13 @@ class Request(Struct, frozen=True, array_like=True):
     timeout_ms: int
     traces: tuple[str, ...] = ()
     user: str = ""
+    for_store: bool | None = None
+
+
+class ForStore(bytes):
+    """A command or query for the key-value store. Servers refuse it if their state machine has no store."""
+
+    __slots__ = ()
 
 
 @message(LIMITED_REQUEST, retry=False)

@@ -39,7 +39,7 @@ class QuorumReads:
         ends = min(call.deadline, now + PATIENCE_S)
         read = _Read(self, call, 1 + len(followers), ends + PAUSE_S)
         for address in (leader, *followers):
-            asked = Call(ATTESTED, call.body, ends, _AnswerPromise(read), traces=call.traces)
+            asked = Call(ATTESTED, call.body, ends, _AnswerPromise(read), call.for_store, traces=call.traces)
             if not self._calls.send_to(now, address, [asked]):
                 read.outstanding = 0  # the answers to what was sent are ignored
                 return False

@@ -57,6 +57,7 @@ from transport.client.protocol import (
     STALE,
     Code,
     Failure,
+    ForStore,
     Outcome,
     Request,
     Response,
@@ -210,6 +211,7 @@ class Call:
     body: Any
     deadline: float
     promise: Promise
+    for_store: bool = False
     session: ClientSession | None = None
     sequence: int = 0
     doubt: bool = False
@@ -247,7 +249,9 @@ def checked_body(op: str, body: Any) -> Any:
     for a body over the limit.
     """
     if op in _BATCHED:
-        if type(body) is not bytes:
+        if type(body) is ForStore:
+            body = body[:]  # plain bytes
+        elif type(body) is not bytes:
             raise TypeError(f"a command or query is bytes, not {type(body).__name__}")
         if len(body) > COMMAND_BYTES_MAX:
             check_command(body)
@@ -277,6 +281,8 @@ def _urgency(call: Call) -> tuple[bool, bool, int, float]:
 
 def _can_follow(before: Call, call: Call) -> bool:
     """Whether a call can share the request of the one before it in its queue."""
+    if before.for_store is not call.for_store:
+        return False
     if before.op != SESSION_COMMANDS:
         return before.op in _BATCHED
     if before.session is not call.session:
@@ -487,7 +493,7 @@ class Calls:
             timeout_s = min(timeout_s, WATCH_S)
             timeout_s = max(timeout_s - _WATCH_MARGIN_S, timeout_s / 2)
         traces = tracing.chosen(tuple(one for call in calls for one in call.traces)) if calls[0].traces else ()
-        request = Request(self._last_id, op, payload, max(1, round(timeout_s * 1000)), traces)
+        request = Request(self._last_id, op, payload, max(1, round(timeout_s * 1000)), traces, "", calls[0].for_store)
         if not self.send(address, encode_request(request, self.origin, self.grant)):
             return False
         self._sent[request.id] = _Sent(address, calls, len(payload), now, now + travel_s, ends, leads)

@@ -28,7 +28,7 @@ Task = Iterator[float]
 
 ASK_S: Final = 0.01
 """The longest that a question to another server takes."""
-_SOUND_RUNTIME: Final = SimpleNamespace(actors=list, loop_lag_s=float)
+_SOUND_RUNTIME: Final = SimpleNamespace(actors=list, loop_lag_s=float, loop_warnings=list)
 
 
 class Lifecycle:

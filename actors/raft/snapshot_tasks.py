@@ -130,12 +130,11 @@ class SnapshotMaker:
         self._askers: list[Sender] = []
         self.waits_for: int | None = None
         """The write that holds the snapshot."""
-        self._fault = ""
-        """Why the last snapshot has failed."""
+        self._is_failing = False
 
     def warnings(self) -> list[str]:
-        """A line for `health` from a failed snapshot until one succeeds."""
-        return [f"snapshots fail, so the log grows: {self._fault}"] if self._fault else []
+        """A line for `health` from a failed snapshot until one succeeds. Anybody may read it, so it quotes no error."""
+        return ["snapshots fail, so the Raft log grows: `raft snapshot` says why"] if self._is_failing else []
 
     def make_if_due(self) -> None:
         """Begin a snapshot when enough has been applied since the last one.
@@ -165,14 +164,14 @@ class SnapshotMaker:
 
     def written(self) -> None:
         """The snapshot is on disk: answer those who asked."""
-        self.waits_for, self._fault = None, ""
+        self.waits_for, self._is_failing = None, False
         snapshot = self._core.state.snapshot
         self._answer({"ok": True, "index": snapshot.index if snapshot else 0, "reason": ""})
 
     def give_up(self, index: int, reason: str) -> None:
         """Say that the snapshot has failed, and wait a while before the next."""
         self._not_before = self._context.now() + PAUSE_AFTER_FAILURE_S
-        self._fault = "" if reason == _OVERTAKEN else reason
+        self._is_failing = reason != _OVERTAKEN
         _log.warning("gave up a snapshot at %d: %s", index, reason)
         self._answer({"ok": False, "index": index, "reason": reason})
 

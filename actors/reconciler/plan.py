@@ -31,6 +31,8 @@ from actors.raft.messages import Configure, RaftView, ServerView
 
 STALE_S = 60.0
 """How long a server of the configuration may be unknown to gossip and silent before it is stale."""
+FAILED_STANDBYS_MAX = 8
+"""So many failed standbys are kept.  The leader has links to each, and an autoscaler leaves ever more of them."""
 LAG_ENTRIES_MAX = 250
 """A healthy server lacks at most so many committed entries."""
 FRESH_LEADER_FACTOR = 1.1
@@ -456,6 +458,10 @@ def _dead_servers(cluster: Cluster) -> Proposals:
         refusal = _why_keep(cluster, server)
         what = "gossip has not heard of it" if cluster.is_stale(server) else f"failed for {_span(dead_s)}"
         yield None if refusal else cluster.change("remove", server), server.id, refusal or f"removing: {what}"
+    lost = [server for server in others if not server.voter and cluster.has_failed(server, cluster.policy.lost_s)]
+    if len(lost) > FAILED_STANDBYS_MAX and dead_s != inf:
+        oldest = max(lost, key=lambda server: cluster.members[server.id].status_age_s)
+        yield cluster.change("remove", oldest), oldest.id, f"removing: it failed first of {len(lost)} standbys"
     for server in others:
         if cluster.has_failed(server):
             yield None, server.id, f"failed: {kept}, it is expected back"

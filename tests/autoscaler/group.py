@@ -1,0 +1,68 @@
+"""Servers as an autoscaler runs them: it starts a process, asks /ready, sends a signal, and knows nothing else."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
+from itertools import count
+from pathlib import Path
+from signal import SIGKILL, SIGTERM, Signals
+
+from tests.ports import free_ports
+from tests.support.server import LOOK_TIMEOUT_S, Server
+from tests.support.waiting import wait_until
+
+
+class Group:
+    """Each server gets a new name, a new address, an empty disk and `options`.  All end with `stack`."""
+
+    def __init__(self, folder: Path, stack: ExitStack, *options: str) -> None:
+        self.servers: list[Server] = []
+        """The running ones, oldest first."""
+        self.options = options
+        self._folder = folder
+        self._stack = stack
+        self._numbers = count()
+
+    def scale(self, size: int) -> None:
+        """Start the missing servers, or stop the oldest, all at once."""
+        self._start(size - len(self.servers))
+        self._stop(len(self.servers) - size, SIGTERM)
+
+    def replace_all(self, signal: Signals, *, starts_first: bool) -> None:
+        """Replace the servers one by one, without a pause."""
+        for _ in range(len(self.servers)):
+            if starts_first:
+                self._start(1)
+            self._stop(1, signal)
+            if not starts_first:
+                self._start(1)
+
+    def _start(self, number: int) -> None:
+        started = []
+        for _ in range(number):
+            peers = [f"--peer={server.address}" for server in self.servers]
+            server = self._make(f"s{next(self._numbers)}", *peers, *self.options)
+            self._stack.callback(server.clean_up)
+            server.start()
+            self.servers.append(server)
+            started.append(server)
+        wait_until(f"{started} are ready", lambda: all(map(_is_ready, started)))
+
+    def _stop(self, number: int, signal: Signals) -> None:
+        oldest, self.servers = self.servers[:number], self.servers[number:]
+        for server in oldest:
+            server.signal(signal)
+        for server in oldest:
+            code = server.wait_exit()
+            assert code == 0 or signal == SIGKILL, f"{server} ended with {code}"
+
+    def _make(self, name: str, *options: str) -> Server:
+        return Server(self._folder, name, free_ports(2), *options)
+
+
+def _is_ready(server: Server) -> bool:
+    assert server.is_running, f"{server} has ended by itself"
+    with closing(HTTPConnection(server.http, timeout=LOOK_TIMEOUT_S)) as connection:
+        connection.request("GET", "/ready")
+        return connection.getresponse().status == 200

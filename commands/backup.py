@@ -48,19 +48,26 @@ _ANY_TIME: Final = f"{'[0-9]' * 8}T{'[0-9]' * 6}Z"
     metavar="N",
     help="After a good backup into DIR, remove all but the N newest of this cluster.  [default: keep all]",
 )
+@click.option(
+    "--state",
+    is_flag=True,
+    help="For a subclass of KeyValueStore: write its whole snapshot, not only its keys.",
+)
 @remote_command()
-def backup(remote: Remote, file: str, every: float | None, keep: int | None) -> None:
+def backup(remote: Remote, file: str, every: float | None, keep: int | None, state: bool) -> None:
     """Write all keys and their values to FILE (- for stdout).
 
     They are as they were at one revision.  The file gets its name once it is on disk, and was read back and checked.
     With --every or --keep it is DIR/quorate-TIME-CLUSTER.backup, with the time in UTC.  --address can name several
     servers, with commas between, in case one is down.
+
+    Of a program's own state machine, it writes the snapshot at one index of the log.
     """
     if (every or keep) and (file == STDIO or os.path.isfile(file)):
         raise click.UsageError(f"--every and --keep need a folder, and {file} is none")
     if not (every or keep) and file != STDIO and os.path.isdir(file):
         raise click.UsageError(f"{file} is a directory: name a file, or give --keep or --every")
-    source, stopped = Source(remote), Event()
+    source, stopped = Source(remote, of_state=state or None), Event()
 
     def stop(number: int, _frame: object) -> None:
         stopped.set()  # Python drops the exception if it is raised in a finalizer
@@ -92,6 +99,8 @@ def _write(source: Source, name: str) -> BackupWriter:
             BackupReader(file, f"what was written to {name}").check()
     if not source.knows_leases:
         say("the servers did not say which keys have a lease: a restore makes such keys permanent", err=True)
+    if source.left_out:
+        say(f"the backup has only the keys of {source.left_out}: --state saves its whole snapshot", err=True)
     return written
 
 
@@ -150,12 +159,14 @@ def _name(when: str, cluster_id: str) -> str:
 
 def report_of(file: str, content: BackupReader | BackupWriter) -> dict[str, Any]:
     """What `backup` and `restore` print as JSON."""
-    sizes = {"keys": content.keys, "bytes": content.bytes}
+    sizes = {"keys": content.keys, "bytes": content.bytes} | ({"app": content.head.app} if content.head.app else {})
     return {"file": file, **sizes, "revision": content.head.revision, "cluster_id": content.head.cluster_id}
 
 
 def summary(report: dict[str, Any]) -> str:
     """The same for people."""
+    if "app" in report:
+        return f"the state of {report['app']}, {amount(report['bytes'])}, of index {report['revision']}"
     return f"{counted(report['keys'], 'key')}, {amount(report['bytes'])}, of revision {report['revision']}"
 
 

@@ -3,6 +3,8 @@
 One server keeps a frozen view for the backup (actors/raft/backups.py).  If that server fails, a file is begun anew
 at another one.  A pipe cannot be, and servers of earlier releases keep no views: then the keys are listed at the
 backup's revision, which works while the history reaches that far, and does not show leases.
+
+A program's own state is read from such a view too.  In a pipe it ends with its server.
 """
 
 from __future__ import annotations
@@ -10,16 +12,17 @@ from __future__ import annotations
 import secrets
 import time
 from contextlib import closing
-from typing import TYPE_CHECKING, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from msgspec import convert
 from msgspec.structs import replace
 
+from actors.app import STORE
 from commands.kv import answer_of
 from commands.options import Remote
 from commands.printing import is_terminal, overwrite, say
 from quorate.version import __version__
-from storage.backup_file import BackupError, BackupPage, BackupWriter, Head
+from storage.backup_file import BackupError, BackupPage, BackupWriter, Head, StatePage
 from storage.kv_protocol import Page, decode_result, list_keys
 from transport.address import parse_addresses
 from transport.client.errors import BadRequest, ClientError, NotFound, Refused, TurnedAway
@@ -45,7 +48,8 @@ class Progress:
         if now >= self._shown + self._period_s:
             self._shown = now
             rate = size / max(now - self._began, 1e-3)
-            overwrite(f"{self._verb}: {counted(keys, 'key')}, {amount(size)}, {amount(rate)}/s")
+            count = f"{counted(keys, 'key')}, " if keys else ""
+            overwrite(f"{self._verb}: {count}{amount(size)}, {amount(rate)}/s")
 
     def close(self) -> None:
         """End the line on a terminal."""
@@ -56,7 +60,11 @@ class Progress:
 class Source:
     """A cluster that backups are made of.  It remembers the servers that it has heard of."""
 
-    def __init__(self, remote: Remote) -> None:
+    def __init__(self, remote: Remote, *, of_state: bool | None = False) -> None:
+        """of_state: whether to read a program's snapshot instead of keys; None: if the cluster has no keys."""
+        self._of_state = of_state
+        self.left_out = ""
+        """The subclass of the store, if the latest backup has only its keys."""
         self.knows_leases = True
         """Whether the latest backup says which keys have a lease."""
         self._remote = remote
@@ -88,16 +96,28 @@ class Source:
     def cluster_id(self) -> str:
         """The cluster of the first server."""
         with replace(self._remote, address=self._given[0]).client() as client:
-            return self._meet(client)
+            return str(self._meet(client)["cluster_id"])
 
-    def _meet(self, client: SyncClient) -> str:
-        """Learn of the other servers from one; returns the id of their cluster."""
+    def _meet(self, client: SyncClient) -> Any:
+        """Learn of the other servers from one; returns its status."""
         others = [row["address"] for row in client.call("members") if row["status"] != "left"]
         self._addresses = [*dict.fromkeys(self._given + others)]
-        return str(client.call("status")["cluster_id"])
+        return client.call("status")
 
     def _copy(self, client: SyncClient, file: BinaryIO, progress: Progress) -> BackupWriter:
-        cluster_id, view = self._meet(client), secrets.randbits(63)
+        status, view = self._meet(client), secrets.randbits(63)
+        cluster_id, app = status["cluster_id"], status.get("app", STORE)
+        if self._writer is not None and self._writer.head.app:
+            raise BackupError("the server failed in the midst of the backup: run it again, or back up to a file")
+        if self._of_state and app == STORE:
+            raise BackupError("--state needs a program's own state machine, on a server of release 0.3 or later")
+        if self._of_state or (self._of_state is None and not status.get("has_keys", True)):
+            first = state_page(client, view, "")
+            head = Head(first.index, cluster_id, time.time(), __version__, app, first.time_ms)
+            self._writer = BackupWriter(file, head)
+            _copy_state(client, view, first, self._writer, progress)
+            return self._writer
+        self.left_out = "" if app == STORE else app
         if self._writer is None:
             self.knows_leases = True
             page = self._first_page(client, view)
@@ -127,6 +147,25 @@ class Source:
         if page.revision < acknowledged:
             raise NotFound("the server is behind its cluster: back up from another one")
         return page
+
+
+def state_page(client: SyncClient, view: int, start: str, of: str = "state") -> StatePage:
+    """A page of a program's state.  The first one is no older than any acknowledged write."""
+    # A read without queries tells the index, and does not call the program.
+    acknowledged = 0 if start else client.call("read", [[], "linearizable"])[1]
+    page = convert(client.call("backup", {"view": view, "start": start, "of": of}), StatePage)
+    if page.index < acknowledged:
+        raise NotFound("the server is behind its cluster: ask another one")
+    return page
+
+
+def _copy_state(client: SyncClient, view: int, page: StatePage, writer: BackupWriter, progress: Progress) -> None:
+    writer.add_chunks(page.chunks)
+    while page.next:
+        page = state_page(client, view, page.next)
+        writer.add_chunks(page.chunks)
+        progress.show(0, writer.bytes)
+    writer.end()
 
 
 def _viewed(client: SyncClient, view: int, start: str) -> BackupPage:

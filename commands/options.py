@@ -254,7 +254,7 @@ class Remote(Struct, frozen=True):
                 raise
             yield client
 
-    def ask(self, op: str, arguments: Mapping[str, Any] | None = None) -> Any:
+    def ask(self, op: str, arguments: Mapping[str, Any] | Struct | None = None) -> Any:
         """The answer to one operation."""
         with self.client() as client:
             return client.call(op, arguments)

@@ -24,6 +24,7 @@ from commands.backup import report_of, summary
 from commands.backup_source import Progress, Source
 from commands.option_types import INPUT_PATH, STDIO
 from commands.options import Remote, remote_command
+from commands.restore_state import restore_state
 from quorate.errors import Conflict, StoreFull
 from storage.backup_file import BackupError, BackupReader, Pair
 from storage.etcd_protocol import EtcdError, LeaseGrantRequest, RaiseRevision
@@ -62,11 +63,18 @@ def restore(remote: Remote, file: str, force: bool, replace: bool) -> None:
 
     FILE can be - for stdin.  It is checked before the first key is written.  Clients see the keys arrive in batches.
     If the command is interrupted, run it again and add --force.
+
+    The backup of a program's own state machine is restored all at once, or not at all.  If that state is not empty, it
+    takes --replace.
     """
     with _read(file) as wanted:
         try:
             checked = BackupReader(wanted, _shown(file))
             checked.check()
+            if checked.head.app:
+                restore_state(remote, wanted, checked, force=force, replace=replace)
+                remote.show(report_of(file, checked), lambda done: f"restored {summary(done)}", err=file == STDIO)
+                return
             with _copy_of_store(remote, checked.head.cluster_id, force=force) if replace else nullcontext() as present:
                 deleted = asyncio.run(_restore(remote, wanted, present, force=force))
         except OSError as error:

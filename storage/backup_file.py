@@ -10,6 +10,9 @@ It is written and read as a stream. commands/backup.py writes it, and commands/r
 
 The map has the keys with a lease. Earlier releases do not write it, and pass over it when they read.
 
+The backup of a program's own state machine begins with QUORATE BACKUP 2. Its head has the log's index as revision, and
+ends with the app's name and the log's time. In place of pairs it has ["chunks", [chunk of the snapshot, ...]].
+
 The CRC of a block goes on from that of the block before it, so a block cannot be missing, repeated or moved unnoticed.
 A file without its end, or with anything after it, is refused.
 """
@@ -18,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from struct import Struct
-from typing import BinaryIO, Final, TypeAlias
+from typing import BinaryIO, Final, TypeAlias, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -27,6 +30,7 @@ from transport.decoding import Decode, decoder
 from transport.errors import QuorateError
 
 MAGIC: Final = b"QUORATE BACKUP 1\n"
+STATE_MAGIC: Final = b"QUORATE BACKUP 2\n"
 BLOCK_BYTES_MAX: Final = 8 << 20
 """A block has a page of the store, which is at most 2 MiB; a longer one is damage."""
 
@@ -39,13 +43,16 @@ class BackupError(QuorateError):
     """A backup cannot be made, read or restored; the text is one line for people."""
 
 
-class Head(msgspec.Struct, tag="head", array_like=True, frozen=True):
+class Head(msgspec.Struct, tag="head", array_like=True, frozen=True, omit_defaults=True):
     """The beginning: which cluster's store this is, and at which revision."""
 
     revision: int
     cluster_id: str
     made_at: float
     release: str
+    app: str = ""
+    """The class whose state this is; "" for keys."""
+    time_ms: int = 0
 
 
 class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
@@ -64,6 +71,22 @@ class BackupPage(msgspec.Struct, frozen=True):
     next: str
 
 
+class Chunks(msgspec.Struct, tag="chunks", array_like=True, frozen=True):
+    """Some chunks of a program's snapshot."""
+
+    chunks: list[bytes]
+
+
+class StatePage(msgspec.Struct, frozen=True):
+    """A server's answer with the chunks for one block, as of an index and a time of the log. next: "" at the end."""
+
+    index: int
+    time_ms: int
+    chunks: list[bytes] = []
+    next: str = ""
+    is_empty: bool = False
+
+
 class End(msgspec.Struct, tag="end", array_like=True, frozen=True):
     """The end, with the size of everything before it."""
 
@@ -71,7 +94,8 @@ class End(msgspec.Struct, tag="end", array_like=True, frozen=True):
     bytes: int
 
 
-Block: TypeAlias = Head | Pairs | End
+Block: TypeAlias = Head | Pairs | Chunks | End
+B = TypeVar("B")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode: Decode[Block] = decoder(Block)
@@ -86,7 +110,7 @@ class BackupWriter:
         self.bytes = 0
         self._file = file
         self._crc = 0
-        file.write(MAGIC)
+        file.write(STATE_MAGIC if head.app else MAGIC)
         self._block(head)
 
     def add(self, pairs: list[Pair], ttls_ms: dict[str, int] | None = None) -> None:
@@ -94,6 +118,11 @@ class BackupWriter:
         self.keys += len(pairs)
         self.bytes += sum(len(key.encode()) + len(value) for key, value in pairs)
         self._block(Pairs(pairs, ttls_ms or {}))
+
+    def add_chunks(self, chunks: list[bytes]) -> None:
+        """Write some chunks of a program's state."""
+        self.bytes += sum(map(len, chunks))
+        self._block(Chunks(chunks))
 
     def end(self) -> None:
         """Write the end. The file is not synced yet."""
@@ -112,7 +141,7 @@ def _why_none(begin: bytes) -> str:
         return "it is empty"
     if begin.startswith(b"\x1f\x8b"):
         return "it is compressed; unpack it with gunzip first"
-    if begin.startswith((b"\xff\xfe", MAGIC.rstrip() + b"\r")):
+    if begin.startswith((b"\xff\xfe", MAGIC.rstrip() + b"\r", STATE_MAGIC.rstrip() + b"\r")):
         return "a program that expects text has changed it, such as > in PowerShell; copy it as binary data"
     return f"it does not begin with {MAGIC.decode().strip()!r}"
 
@@ -125,26 +154,41 @@ class BackupReader:
         self.bytes = 0
         self._file = file
         self._name = name
+        self.parts = 0
+        """How many blocks of chunks were read."""
         self.ttls_ms: dict[str, int] = {}
         """Of the leased keys among the latest pairs."""
         self._crc = 0
         magic = file.read(len(MAGIC))
-        if magic != MAGIC:
+        if magic not in (MAGIC, STATE_MAGIC):
             raise BackupError(f"{name} is no backup of this release: {_why_none(magic)}")
         head = self._block()
         if not isinstance(head, Head):
             raise self._damaged("it has no head")
+        if bool(head.app) != (magic == STATE_MAGIC):
+            raise self._damaged("its head is of another format")
         self.head: Head = head
 
     def pairs(self) -> Iterator[list[Pair]]:
         """All pairs, in the order of the keys. If this ends without an error, the backup is whole."""
-        while not isinstance(block := self._block(), End):
-            if isinstance(block, Head):
-                raise self._damaged("it has two heads")
+        for block in self._blocks(Pairs):
             self.keys += len(block.pairs)
             self.bytes += sum(len(key.encode()) + len(value) for key, value in block.pairs)
             self.ttls_ms = block.ttls_ms
             yield block.pairs
+
+    def chunks(self) -> Iterator[list[bytes]]:
+        """The same for the chunks of a program's state."""
+        for block in self._blocks(Chunks):
+            self.parts += 1
+            self.bytes += sum(map(len, block.chunks))
+            yield block.chunks
+
+    def _blocks(self, kind: type[B]) -> Iterator[B]:
+        while not isinstance(block := self._block(), End):
+            if not isinstance(block, kind):
+                raise self._damaged("it has two heads" if isinstance(block, Head) else "it mixes keys and chunks")
+            yield block
         if (block.keys, block.bytes) != (self.keys, self.bytes):
             raise self._damaged(f"it has {self.keys} keys, and {block.keys} were written")
         if self._file.read(1):
@@ -152,7 +196,7 @@ class BackupReader:
 
     def check(self) -> None:
         """Read it to its end."""
-        for _ in self.pairs():
+        for _ in self.chunks() if self.head.app else self.pairs():
             pass
 
     def _block(self) -> Block:
@@ -174,7 +218,8 @@ class BackupReader:
             # A pipe gives what it has.
             more = self._file.read(length - len(taken))
             if not more:
-                raise self._damaged(f"it ends in the middle, after {self.keys} keys: it was cut off")
+                read = f"{self.bytes} bytes" if self.parts else f"{self.keys} keys"
+                raise self._damaged(f"it ends in the middle, after {read}: it was cut off")
             taken += more
         return taken
 

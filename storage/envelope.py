@@ -32,6 +32,9 @@ MALFORMED: Final = b"\x04"
 MANY: Final = b"\x05"
 """Queries that are answered together, with one outcome each."""
 
+RESTORE: Final = b"\x10"
+"""A step of a restore (staging.py), from level 3 on. As a result: why it is refused, or nothing."""
+
 ENVELOPE_BYTES_MAX: Final = 64
 """How many bytes the envelope of a single command may add."""
 

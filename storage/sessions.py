@@ -339,7 +339,7 @@ class SessionMachine(StateMachine):
         acknowledged = [one.acknowledged for one in known]
         outcomes = {name: one.outcomes.copy() for name, one in self._sessions.items() if one.outcomes}
         records = ((name, below, outcomes.get(name, {})) for name, below in zip(names, acknowledged, strict=True))
-        chunks = map(_sound_chunk, snapshot_of(self._inner))
+        chunks = map(sound_chunk, snapshot_of(self._inner))
         return chain(write_sessions(self._last_number, self.time_ms, records), chunks)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
@@ -462,7 +462,7 @@ def _sound(answer: object) -> bytes:
     return answer
 
 
-def _sound_chunk(chunk: object) -> bytes:
+def sound_chunk(chunk: object) -> bytes:
     """A chunk of an application's snapshot. Raises TypeError, or ValueError if it is too large to be sent."""
     sound = _sound(chunk)
     if len(sound) > SNAPSHOT_CHUNK_BYTES_MAX:

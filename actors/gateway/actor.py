@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from actors.gateway.audit import CHANGES, details_of, log_answer
+from actors.gateway.audit import CHANGES, details_of, log_answer, only_stages
 from actors.gateway.leaderless import Leaderless
 from actors.gateway.messages import Continue, Finish, Forward, Forwarded, OperatorRequest, Tick
 from actors.gateway.metrics import gateway_samples
@@ -42,7 +42,7 @@ from actors.raft.messages import Follow, LeaderChanged, Read, Results, Stirred, 
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
 from transport import tracing
 from transport.audit import ANONYMOUS, DENIED, Change
-from transport.client.protocol import CHANGES_NOTHING, NO_GATEWAY, Code, LimitedRequest, Request, Response
+from transport.client.protocol import CHANGES_NOTHING, NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response
 from transport.logs import logger
 from transport.text import escaped
 from transport.wire import Json
@@ -99,6 +99,8 @@ class Gateway(Actor):
         self._operations = Operations(context, server, self._core, self._leaderless, self._samples)
         self._operations_running = 0
         self._raft = context.ref("raft")
+        self._commits: dict[tuple[Sender, int], Change | None] = {}
+        """Commits of restores whose audit line waits for their answer, by sender and request."""
         self._ticking = False
         self._continues = False
         """Whether a `Continue` is on its way, with which more requests are answered."""
@@ -122,6 +124,8 @@ class Gateway(Actor):
         elif self._guard and self._guard.refuses(msg, is_http=sender.actor == "http"):
             self.context.reply(sender, Response(msg.id, Code.REFUSED, b"", self._guard.why))
         elif msg.op in DATA:
+            if msg.op == RESTORE_STEP and not only_stages(msg.payload):
+                self._commits[sender, msg.id] = self._change_of(msg, sender, role)
             self._core.request(self.context.boot_now(), sender, msg)
         elif msg.op == WATCH:
             self._watches.request(self.context.boot_now(), sender, msg)
@@ -236,6 +240,8 @@ class Gateway(Actor):
         is_refused = False
         for effect in effects:
             if isinstance(effect, Answer):
+                if self._commits:
+                    log_answer(self._commits.pop((effect.sender, effect.response.id), None), effect.response.code)
                 if effect.response.code == NO_LEADER:
                     self._leaderless.answer(effect)
                 else:

@@ -6,6 +6,7 @@ from itertools import islice
 from typing import Final
 
 from actors.gateway.permissions import ROLES
+from storage.staging import Commit, decode_step
 from transport.audit import OK, REFUSED, UNKNOWN, VALUE_CHARS_MAX, Change
 from transport.client.protocol import Code, decode_payload
 from transport.wire import WireError
@@ -21,6 +22,14 @@ _OUTCOMES: Final[dict[str, str]] = {
     Code.TIMEOUT: UNKNOWN,
     Code.FAILED: UNKNOWN,
 }
+
+
+def only_stages(step: bytes) -> bool:
+    """Whether a step of a restore leaves the state alone.  There may be thousands, and they get no line."""
+    try:
+        return not isinstance(decode_step(step), Commit)
+    except ValueError:
+        return False
 
 
 def details_of(payload: bytes) -> dict[str, object]:

@@ -66,6 +66,7 @@ ROLES: Final[dict[str, Role]] = {
     "info": "write",  # it has the commands of event handlers, and they may have passwords in them
     "compact": "write",
     "restore": "write",
+    "restore.step": "operate",  # it passes by the rules in a program's `apply`
     "monitor": "operate",
     "tags": "operate",
     "join": "operate",
@@ -85,7 +86,7 @@ EVERY_KEY: Final = ""
 """The prefix of every key."""
 
 _ABOUT_EVERYTHING: Final = frozenset(
-    {"event.watch", "query.follow", "event.send", "query.send", "info", "backup", "compact"}
+    {"event.watch", "query.follow", "event.send", "query.send", "info", "backup", "compact", "restore.step"}
 )
 _RANKS: Final[tuple[Role, ...]] = ("read", "write", "operate")
 

@@ -28,13 +28,15 @@ from msgspec.structs import replace
 
 from actors.gateway.messages import Forward, Forwarded
 from actors.raft.messages import LeaderChanged, Propose, Read, Results
-from storage.envelope import ENVELOPE_BYTES_MAX, EXPIRED, OPEN, RAW, SESSION, is_long_read, wrap_queries
+from storage.envelope import ENVELOPE_BYTES_MAX, EXPIRED, OPEN, RAW, RESTORE, SESSION, is_long_read, wrap_queries
+from storage.staging import decode_step
 from transport.client.protocol import (
     ATTESTED,
     LINEARIZABLE,
     NONCE_BYTES,
     NOT_NOW,
     OVER_RATE,
+    RESTORE_STEP,
     SESSION_OPEN,
     SESSION_PROPOSE,
     STALE,
@@ -56,7 +58,7 @@ if TYPE_CHECKING:
 
 PROPOSE: Final = "propose"
 READ: Final = "read"
-DATA: Final = frozenset({PROPOSE, READ, SESSION_OPEN, SESSION_PROPOSE})
+DATA: Final = frozenset({PROPOSE, READ, SESSION_OPEN, SESSION_PROPOSE, RESTORE_STEP})
 """Operations on replicated data."""
 
 OK: Final = "ok"
@@ -159,6 +161,8 @@ class Kind(Enum):
     """Commands of a session, all in one envelope."""
     OPEN = auto()
     """A new session."""
+    RESTORE = auto()
+    """A step of a restore, which may be applied twice."""
     QUERY = auto()
     QUERIES = auto()
     """Several queries in one envelope."""
@@ -286,6 +290,9 @@ class ClientCall:
             return Response(self.id, OK, self._padded(content, *self.put_off) if self.put_off else content)
         if envelope == OPEN:
             return Response(self.id, OK, encode_payload(content))
+        if envelope == RESTORE:
+            why = f"{content.decode()}; nothing was restored"
+            return refusal(self.id, Code.REFUSED, why) if content else Response(self.id, OK, encode_payload(None))
         if envelope != EXPIRED:
             return refusal(self.id, Code.BAD_REQUEST, content.decode(errors="replace"))
         if self.may_be_applied:
@@ -334,6 +341,11 @@ def _parse_open(payload: bytes) -> _Parsed:
     return Kind.OPEN, [OPEN + nonce], [nonce], ""
 
 
+def _parse_restore(payload: bytes) -> _Parsed:
+    decode_step(payload)
+    return Kind.RESTORE, [RESTORE + payload], [payload], ""
+
+
 def _parse_read(payload: bytes) -> _Parsed:
     asked, consistency = _decode_query(payload)
     if consistency not in (LINEARIZABLE, STALE, ATTESTED):
@@ -348,6 +360,7 @@ def _parse_read(payload: bytes) -> _Parsed:
 _PARSERS: Final[dict[str, Callable[[bytes], _Parsed]]] = {
     PROPOSE: _parse_raw,
     READ: _parse_read,
+    RESTORE_STEP: _parse_restore,
     SESSION_OPEN: _parse_open,
     SESSION_PROPOSE: _parse_session,
 }

@@ -15,7 +15,7 @@ from actors.config import NodeConfig
 from actors.gossip.messages import FoundCluster, MemberChanged
 from actors.identity import Identity
 from actors.raft.applier import Applier, Query
-from actors.raft.backups import Views
+from actors.raft.backups import Preloader, Views
 from actors.raft.configuration import Configuration, Server
 from actors.raft.core import RaftCore
 from actors.raft.journal import RETRY_S, Disk
@@ -132,6 +132,7 @@ class RaftActor(Actor):
         """Whether the core is halted until an entry that keeps failing is tried again."""
         self._quota = Quota(config.quota)
         self._views = Views()
+        self._preloader = Preloader(context, self._go_on)
         self._restorer = SnapshotRestorer(context, machine, self._restored, self._go_on)
         self._disk = Disk(context.incarnation, context.ref("persistence").tell)
         self._gateway = context.ref("gateway")
@@ -348,10 +349,13 @@ class RaftActor(Actor):
         warnings = [*self._snapshots.warnings(), *self._replays.warnings(self.context.now())]
         status["warnings"] = [*status.get("warnings", ()), *warnings]
         status["apply_error"] = self._replays.fault(self._applier.applied)
-        return Json(status)
+        return Json(status | {"app": self._identity.app, "has_keys": keys is not None})
 
     @handles(BackupRequest)
     def _on_backup(self, msg: BackupRequest, sender: Sender) -> Json:
+        if msg.of != "keys":
+            is_unfit = self._core.state.why_no_reads or self._restorer.is_under_way
+            return Json(None if is_unfit else self._views.state_page(self.context.now(), msg, self._applier))
         keys = None if self._core.state.divergence.why else self._keyspace()
         return Json(self._views.page(self.context.now(), msg.view, msg.start, keys) if keys else None)
 
@@ -445,7 +449,7 @@ class RaftActor(Actor):
 
     def _apply(self) -> None:
         core = self._core
-        if self._restorer.is_under_way:
+        if self._restorer.is_under_way or self._preloader.is_under_way:
             return
         if core.restore is not None:
             restore = core.take_restore()
@@ -456,6 +460,8 @@ class RaftActor(Actor):
         entries = core.committed(APPLY_ENTRIES_PER_TURN)
         began = now = self.context.now()
         for entry in entries:
+            if self._preloader.begin_if_due(self._applier.machine):
+                break
             before = now
             if now < self._replays.retry_at and entry[1] == self._replays.index:
                 self._pause(now)

@@ -1,22 +1,34 @@
-"""The server's side of a backup: a frozen view of the store, read page by page.
+"""The server's side of a backup: a frozen view of the store or of a program's own state, read page by page.
 
 A view shares its memory with the store (storage/sorted_map.py), and stays the same however much is written meanwhile.
 """
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from typing import Final
 
-from storage.backup_file import BackupPage, Pair
+from actors.raft.applier import Applier
+from actors.raft.messages import BackupRequest
+from actors.runtime.actor import Context
+from storage.backup_file import BackupPage, Pair, StatePage
 from storage.keys import ALL_KEYS, key_bytes, key_text
 from storage.keyspace import Keyspace, value_of
 from storage.kv_protocol import LIST_BYTES_MAX
+from storage.restorable import RestorableMachine
+from storage.state_machine import StateMachine, fault_of
+from transport.logs import logger
 
 PAGE_KEYS: Final = 4_096
+PAGE_BYTES: Final = 512 << 10
+"""A page of chunks ends once it has passed this, so that it fits into one command of a restore."""
 VIEWS_MAX: Final = 4
 """Each may come to hold a whole old copy of the store.  One more replaces the view that was unread for longest."""
 UNREAD_S: Final = 60.0
 """A view that is not read for so long is dropped."""
+
+_log = logger("quorate.raft")
 
 
 class View:
@@ -44,20 +56,61 @@ class View:
         return BackupPage(self._revision, pairs, ttls_ms, "")
 
 
+class StateView:
+    """A program's own state as it is now, at this index of the log."""
+
+    def __init__(self, machine: RestorableMachine, index: int) -> None:
+        self._index, self._time_ms = index, machine.time_ms
+        self._chunks = iter(machine.backup())
+        self._next = ""
+
+    def page(self, start: str) -> StatePage | None:
+        """The next chunks; None if `start` asks for others, since a snapshot can be read only once."""
+        if start != self._next:
+            return None
+        chunks: list[bytes] = []
+        size = 0
+        for chunk in self._chunks:
+            chunks.append(chunk)
+            size += len(chunk)
+            if len(chunks) >= PAGE_KEYS or size >= PAGE_BYTES:
+                self._next = str(int(start or 0) + 1)
+                return StatePage(self._index, self._time_ms, chunks, self._next)
+        return StatePage(self._index, self._time_ms, chunks)
+
+
 class Views:
     """The views of the backups in progress."""
 
     def __init__(self) -> None:
-        self.open: dict[int, tuple[View, float]] = {}
+        self.open: dict[int, tuple[View | StateView, float]] = {}
         """By the backup's number, with the time of its last page; the oldest first."""
 
-    def page(self, now: float, number: int, start: str, keys: Keyspace) -> BackupPage | None:
+    def page(self, now: float, number: int, start: str, keys: Keyspace) -> BackupPage | StatePage | None:
         """A page of a backup, which begins with the keys as they are now; None if its view was dropped."""
+        return self._page(now, number, start, lambda: View(keys))
+
+    def state_page(self, now: float, asked: BackupRequest, applier: Applier) -> object:
+        """The same for a program's own state, or a refusal if its `snapshot` fails."""
+        machine = applier.machine
+        if not isinstance(machine, RestorableMachine):
+            return None
+        try:
+            if asked.of == "emptiness":
+                return StatePage(applier.applied, machine.time_ms, is_empty=machine.is_empty())
+            return self._page(now, asked.view, asked.start, lambda: StateView(machine, applier.applied))
+        except Exception as error:
+            _log.exception("the state machine cannot make a snapshot for a backup")
+            return {"ok": False, "reason": f"{machine.app}.snapshot fails: {fault_of(error)}"}
+
+    def _page(
+        self, now: float, number: int, start: str, begin: Callable[[], View | StateView]
+    ) -> BackupPage | StatePage | None:
         if start and number not in self.open:
             return None
-        view = self.open.pop(number)[0] if start else View(keys)
+        view = self.open.pop(number)[0] if start else begin()
         page = view.page(start)
-        if page.next:
+        if page is not None and page.next:
             self.open[number] = view, now
             self.expire(now)
         return page
@@ -66,3 +119,25 @@ class Views:
         """Drop the views that are too many, or were not read for long."""
         latest = [*self.open.items()][-VIEWS_MAX:]
         self.open = {number: (view, read_at) for number, (view, read_at) in latest if now < read_at + UNREAD_S}
+
+
+class Preloader:
+    """Loads an uploaded backup in a thread: in the event loop a large one would silence all servers at once."""
+
+    def __init__(self, context: Context, done: Callable[[], None]) -> None:
+        self._context = context
+        self._done = done
+        self.is_under_way = False
+        """Nothing may be applied meanwhile."""
+
+    def begin_if_due(self, machine: StateMachine) -> bool:
+        """Begin if all parts of a backup have arrived; returns whether it did."""
+        if type(machine) is RestorableMachine and (instance := machine.take_preload()) is not None:
+            self.is_under_way = True
+            self._context.spawn(self._load(machine, instance), name="backup")
+        return self.is_under_way
+
+    async def _load(self, machine: RestorableMachine, instance: StateMachine) -> None:
+        await asyncio.to_thread(machine.preload, instance)
+        self.is_under_way = False
+        self._done()

@@ -8,6 +8,8 @@ Messages that a write, a read, an election or an idle second needs are array-lik
 their bytes.
 """
 
+from typing import Literal
+
 from msgspec import Struct
 
 from storage.log_table import Entry
@@ -321,10 +323,12 @@ class BackupRequest(Struct, frozen=True, forbid_unknown_fields=True):
     """Ask for a page of a backup (backups.py).
 
     view: a random number for each backup. start: the ``next`` of the page before, "" to begin.
+    of: the store's keys, a program's own state, or only whether that is empty.
     """
 
     view: int
     start: str = ""
+    of: Literal["keys", "state", "emptiness"] = "keys"
 
 
 @message("raft.configure", urgent=True)

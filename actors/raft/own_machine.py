@@ -1,13 +1,15 @@
 """Guards around a program's own state machine: a command may end the process, and a factory may reuse its object."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
 from typing import Any, Final
 from weakref import finalize
 
+from storage.kv import KeyValueStore
+from storage.restorable import RestorableMachine
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine, Timed
 from transport.errors import QuorateError
@@ -78,11 +80,11 @@ class _Beginning:
     def __init__(self, machine: StateMachine) -> None:
         self.is_left = False
         """Whether the object may have changed since."""
-        self._chunks: list[bytes] | None = None
+        self.chunks: list[bytes] | None = None
         self._containers: dict[str, Any] = {}
         # A machine whose `snapshot` fails still works until it has to be emptied.
         with suppress(Exception):
-            self._chunks = list(machine.snapshot())
+            self.chunks = list(machine.snapshot())
         for name, value in getattr(machine, "__dict__", {}).items():
             if isinstance(value, list | dict | set):
                 with suppress(Exception):
@@ -94,11 +96,11 @@ class _Beginning:
 
     def go_back(self, machine: StateMachine) -> None:
         """Empty the object. Raises an exception if its methods cannot do that."""
-        if self._chunks is None:
+        if self.chunks is None:
             raise ValueError("its first snapshot has failed")
         attributes = getattr(machine, "__dict__", {})
         before = dict(attributes)
-        machine.restore(iter(self._chunks))
+        machine.restore(iter(self.chunks))
         # Many a `restore` gets the empty state wrong: b"".split(b",") has one item. Attributes that it leaves alone
         # are no state, and stay as the program has set them.
         for name, first in self._containers.items():
@@ -107,7 +109,7 @@ class _Beginning:
         if isinstance(machine, Timed):
             machine.time_ms = 0
         # The lengths, since equal states may give their parts in another order.
-        if sum(map(len, machine.snapshot())) > sum(map(len, self._chunks)):
+        if sum(map(len, machine.snapshot())) > sum(map(len, self.chunks)):
             raise ValueError("its restore does not replace the whole state")
         self.is_left = False
 
@@ -123,7 +125,7 @@ class OwnMachines:
 
     def __init__(self, factory: Callable[[], StateMachine]) -> None:
         self._factory = factory
-        first = factory()
+        self._first = first = factory()
         self.is_reused = factory() is first
         if self.is_reused and id(first) not in _beginnings:
             _beginnings[id(first)] = _Beginning(first)
@@ -134,12 +136,17 @@ class OwnMachines:
 
     def __call__(self) -> SessionMachine:
         """An empty state machine, with sessions around it. Raises ReusedMachineError."""
+        # The plain store must behave as on servers that were given no factory.
+        machine = SessionMachine(self.empty()) if type(self._first) is KeyValueStore else RestorableMachine(self)
+        if beginning := _beginnings.get(id(machine.inner)):
+            machine.on_use = beginning.leave
+        return machine
+
+    def empty(self) -> StateMachine:
+        """The same without sessions."""
         inner = self._factory()
-        machine = SessionMachine(inner)
         beginning = _beginnings.get(id(inner))
-        if beginning is None:
-            return machine
-        if beginning.is_left:
+        if beginning is not None and beginning.is_left:
             try:
                 beginning.go_back(inner)
             except Exception as error:
@@ -147,5 +154,8 @@ class OwnMachines:
                     f"the factory returns the same {type(inner).__name__} again, which cannot be emptied "
                     f"({text_of(error)}): restart the program, and let the factory make a new object each time"
                 ) from error
-        machine.on_use = beginning.leave
-        return machine
+        return inner
+
+    def empty_snapshot(self) -> Iterable[bytes]:
+        """The snapshot of an empty state machine."""
+        return (_beginnings[id(self._first)].chunks or ()) if self.is_reused else self._first.snapshot()

@@ -129,7 +129,11 @@ class LogClock:
         term = self._core.state.engine.term
         if term != self._term:
             self._term, self._base_ms, self._since = term, self._last_ms(), now
-        return self._base_ms + int((now - self._since) * 1000)
+        now_ms = self._base_ms + int((now - self._since) * 1000)
+        if now_ms < self._applier.time_ms:  # a restored backup has brought its time along
+            now_ms = self._applier.time_ms
+            self._base_ms, self._since = now_ms, now
+        return now_ms
 
     def _last_ms(self) -> int:
         """The time of the last entry that has one."""

@@ -151,6 +151,9 @@ SESSION_OPEN: Final = "session.open"
 SESSION_PROPOSE: Final = "session.propose"
 """Payload: SessionCommands. Answer: one outcome for each of them, in order."""
 
+RESTORE_STEP: Final = "restore.step"
+"""Payload: a step of storage/staging.py, which needs no session. Answer: nil."""
+
 NONCE_BYTES: Final = 8
 SESSION_ID_BYTES: Final = 16
 

@@ -39,7 +39,7 @@ def test_arguments_of_operations_keep_their_names() -> None:
 
     assert all(shape.__struct_config__.forbid_unknown_fields for shape, _ in table.values())
     assert {op: names for op, names in given.items() if names} == {
-        "backup": "view start=",
+        "backup": "view start= of=",
         "restore": "stage revision force= replace=",
         "compact": "stage revision force= replace=",
         "members": "why=",
@@ -48,6 +48,7 @@ def test_arguments_of_operations_keep_their_names() -> None:
         "monitor": "level= cursor= wait_s=",
         "join": "peers",
         "force_leave": "name prune=",
+        "raft.snapshot": "only_if_used=",
         "raft.transfer": "name=",
         "raft.remove": "name=",
         "actors.kill": "target",

@@ -54,7 +54,7 @@ def test_a_backup_cut_off_anywhere_is_refused() -> None:
         (gzip.compress(written()), "it is compressed; unpack it with gunzip first"),
         (written().replace(b"\n", b"\r\n"), "a program that expects text has changed it"),
         (written().decode("latin-1").encode("utf-16"), "a program that expects text has changed it"),
-        (b"QUORATE BACKUP 2\n" + written()[17:], "it does not begin with 'QUORATE BACKUP 1'"),
+        (b"QUORATE BACKUP 9\n" + written()[17:], "it does not begin with 'QUORATE BACKUP 1'"),
     ],
 )
 def test_what_became_of_a_backup(data: bytes, why: str) -> None:

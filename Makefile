@@ -14,6 +14,7 @@ PACKAGE_READY := $(VENV)/.package-ready
 ROUNDS ?= 20
 SECONDS ?= 60
 SEEDS ?= 0-1999
+PLATFORM_SEEDS ?= 0-99
 MINUTES ?= 30
 LATE ?= 1
 
@@ -61,8 +62,10 @@ test: $(READY)  ## Run all tests, on every processor
 unit: $(READY)  ## Run the unit tests alone
 	@$(RUN) -m pytest tests/unit
 
-simulate: $(READY) ## Thousands of simulated runs with every fault: SEEDS=0-1999
+simulate: $(READY) ## Thousands of simulated runs with every fault: SEEDS=0-1999 PLATFORM_SEEDS=0-99
 	@$(RUN) -m tests.simulation --seeds $(SEEDS)
+	@$(RUN) -m tests.simulation --scenario deposing --seeds 0-19
+	@$(RUN) -m tests.simulation --scenario platform --seeds $(PLATFORM_SEEDS)
 
 mutate: $(READY) ## Switch each part of the guard off in turn: all of them have to be found out (10 minutes)
 	@$(RUN) -m tests.simulation.mutate

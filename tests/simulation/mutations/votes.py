@@ -7,11 +7,10 @@ from unittest.mock import patch
 
 from attrs import evolve
 
-from actors.raft.messages import ServerView
 from actors.reconciler import admission, plan
 from actors.reconciler.admission import Admission
 from actors.reconciler.handover import Handover, StopNotices
-from actors.reconciler.plan import Cluster, Proposals
+from actors.reconciler.plan import Cluster
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()
@@ -29,7 +28,7 @@ def stop_notices_are_ignored() -> Patch:
     return patch.object(StopNotices, "stopping", return_value=set())
 
 
-@MUTATIONS.row(14, scenario="platform")
+@MUTATIONS.row(14, scenario="platform", seed=2)
 def nobody_leaves_on_stop() -> Patch:
     """--leave-on-stop does nothing"""
     original = Handover.next
@@ -38,23 +37,17 @@ def nobody_leaves_on_stop() -> Patch:
 
 @MUTATIONS.row(14, scenario="platform")
 def lost_voters_keep_their_votes() -> Patch:
-    """a dead voter loses its vote only to a standby"""
-    original = plan._demotions
-
-    def demotions(cluster: Cluster, voters: list[ServerView]) -> Proposals:
-        silent = {voter.id for voter in voters if cluster.is_silent(voter)}
-        return [(change, id_, why) for change, id_, why in original(cluster, voters) if id_ not in silent]
-
-    return patch.object(plan, "_demotions", demotions)
+    """a dead voter of an odd cluster loses its vote only to a standby"""
+    return patch.object(plan, "_lost_votes", return_value=[])
 
 
-@MUTATIONS.row(15, scenario="platform")
+@MUTATIONS.row(15, scenario="platform", seed=2)
 def a_standby_is_ready_without_its_vote() -> Patch:
     """a new server is ready as soon as it has caught up"""
     return patch.object(Admission, "_judge", return_value="")
 
 
-@MUTATIONS.row(15, scenario="platform")
+@MUTATIONS.row(15, scenario="platform", seed=2)
 def a_standby_is_ready_beside_a_dead_voter() -> Patch:
     """a standby beyond --max-voters is ready whether the voters answer or not"""
     return patch.object(admission, "is_heard", return_value=True)
@@ -66,7 +59,7 @@ def only_voters_are_ready() -> Patch:
     return patch.object(admission, "ENOUGH_VOTERS", "no leader says this")
 
 
-@MUTATIONS.row(15, scenario="platform")
+@MUTATIONS.row(15, scenario="platform", seed=2)
 def a_vote_is_added_beside_a_dead_voter() -> Patch:
     """a standby gets a fourth vote while one of three voters does not answer"""
     return patch.object(Cluster, "doubtful_voters", return_value=[])

@@ -16,6 +16,7 @@ Servers on this machine:
 
 Commands for a running server:
 
+- verify.py: `verify`
 - status.py: `status`, `health`, `info` and `rtt`
 - join_leave.py: `join`, `leave` and `force-leave`
 - members.py, tags.py, events.py, raft.py, actors.py, keys.py: members, events, Raft, actors and cluster keys

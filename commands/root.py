@@ -29,6 +29,7 @@ COMMANDS: Final = {
     "start": "start",
     "status": "status",
     "health": "status",
+    "verify": "verify",
     "members": "members",
     "rtt": "status",
     "tags": "tags",

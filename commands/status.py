@@ -39,6 +39,8 @@ def health(remote: Remote, ready: bool) -> None:
     if not report["ready" if ready else "healthy"]:
         failed = ", ".join(check["name"] for check in report["checks"] if not check["ok"])
         raise UnhealthyError(f"{report['node']} is unhealthy: {failed}")
+    if report.get("differences") and not ready:
+        raise UnhealthyError(f"{report['node']} is unhealthy: replicas")
 
 
 @click.command()

@@ -13,6 +13,7 @@ Files:
 State machines:
 
 - state_machine.py, levels.py: the interface; which commands and formats a cluster uses
+- digests.py: what replicas compare of results and state
 - envelope.py, sessions.py: around any of them, so that each command of a session is applied once
 - staging.py, restorable.py: a backup on its way through the log; replacing a program's own state by it
 - kv.py, kv_protocol.py, kv_json.py, kv_snapshot.py, quota.py: the key-value store

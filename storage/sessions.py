@@ -25,6 +25,7 @@ import msgspec
 from attrs import frozen
 
 from storage.chunk_stream import ChunkStream, chunks_of
+from storage.digests import compared_outcome, compared_state_of
 from storage.envelope import EXPIRED, MALFORMED, MANY, OPEN, RAW, SESSION, unwrap_queries
 from storage.errors import BadSnapshotError
 from storage.kv import PUT_RESULT_BYTES, KeyValueStore
@@ -334,13 +335,26 @@ class SessionMachine(StateMachine):
     @frozen_view
     def snapshot(self) -> Iterable[bytes]:
         """The sessions as of now, then the application's snapshot."""
+        return chain(self._written(self._records()), map(sound_chunk, snapshot_of(self._inner)))
+
+    @frozen_view
+    def compared_state(self) -> Iterable[bytes]:
+        """What replicas compare of the snapshot (digests.py)."""
+        records = (
+            (name, below, {sequence: compared_outcome(outcomes[sequence]) for sequence in sorted(outcomes)})
+            for name, below, outcomes in self._records()
+        )
+        return chain(self._written(records), compared_state_of(self._inner))
+
+    def _written(self, records: Iterable[Record]) -> Iterator[bytes]:
+        return write_sessions(self._last_number, self.time_ms, records)
+
+    def _records(self) -> Iterator[Record]:
         # The server stands still here. Of tens of thousands of sessions only a few have outcomes to copy.
         names, known = list(self._sessions), self._sessions.values()
         acknowledged = [one.acknowledged for one in known]
         outcomes = {name: one.outcomes.copy() for name, one in self._sessions.items() if one.outcomes}
-        records = ((name, below, outcomes.get(name, {})) for name, below in zip(names, acknowledged, strict=True))
-        chunks = map(sound_chunk, snapshot_of(self._inner))
-        return chain(write_sessions(self._last_number, self.time_ms, records), chunks)
+        return ((name, below, outcomes.get(name, {})) for name, below in zip(names, acknowledged, strict=True))
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         """Replace everything. Raises BadSnapshotError, with everything as before."""

@@ -26,6 +26,9 @@ class StateMachine(Protocol):
     It must be deterministic: the same commands in the same order give the same state and results on every server. So it
     uses no clock, no random numbers and no files. Commands, queries and results are bytes, in a format of your own.
 
+    Servers compare their results and snapshots. If equal states can give different snapshots, add a method
+    `compared_state()`: it is like `snapshot`, but its bytes are only compared.
+
     No two threads call it at once.
     """
 
@@ -64,11 +67,16 @@ def frozen_view(snapshot: Method) -> Method:
     return snapshot
 
 
+def is_frozen_view(method: object) -> bool:
+    """Whether a method has the decorator `frozen_view`."""
+    return bool(getattr(method, _FROZEN_VIEW, False))
+
+
 def snapshot_of(machine: StateMachine) -> Iterable[bytes]:
     """The state as of now, even if commands are applied before its chunks are taken."""
     snapshot = machine.snapshot
     chunks = snapshot()
-    return chunks if getattr(snapshot, _FROZEN_VIEW, False) else tuple(chunks)
+    return chunks if is_frozen_view(snapshot) else tuple(chunks)
 
 
 def fault_of(error: Exception) -> str:

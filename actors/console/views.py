@@ -117,6 +117,8 @@ def status_view(status: Row) -> str:
             ("log", f"commit {status['commit_index']}, applied {status['applied_index']}"),
             *([("store", _store(status))] if "store_bytes" in status else ()),
             *([("ALARM", status["store_full"])] if status.get("store_full") else ()),
+            *([("quarantine", status["quarantine"])] if status.get("quarantine") else ()),
+            *(("replicas", line) for line in status.get("differences", ())),
             *([("diverged", f"YES: {status['divergence']}")] if status.get("divergence") else ()),
             ("http", f"https://{http}" if http and tls else http or "off"),
             *([("tls", tls["fault"] or f"the certificate expires at {tls['expires']}")] if tls else ()),
@@ -168,11 +170,17 @@ def _turned_away(refusal: Row) -> str:
 
 def health_view(health: Row) -> str:
     """The verdict, and the checks with their results."""
-    head = f"{health['node']} is {'healthy' if health['healthy'] else 'UNHEALTHY'}"
+    head = f"{health['node']} is {'healthy' if health['healthy'] and not health.get('differences') else 'UNHEALTHY'}"
     lines = [f"[{'+' if check['ok'] else '-'}]{check['name']}: {check['detail']}" for check in health["checks"]]
+    lines += [f"[-]replicas: {line}" for line in health.get("differences", ())]
     lines += [f"[!]alarm: {alarm}" for alarm in health.get("alarms", ())]
     lines += [f"[!]warning: {warning}" for warning in health.get("warnings", ())]
     return "\n".join([head, *lines])
+
+
+def verify_view(report: Row) -> str:
+    """Each server's digest of the state."""
+    return f"compared at entry {report['index']}\n" + columns(("NAME", "RESULT", "DIGEST"), report["servers"])
 
 
 def list_view(rows: Sequence[Row]) -> str:

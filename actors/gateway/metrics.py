@@ -61,6 +61,10 @@ DEFINITIONS: Final = (
     Metric(
         "raft_diverged", "gauge", "1 while what is committed here is not its leader's history: it answers no reads."
     ),
+    Metric("replicas_compared_index", "gauge", "The last entry at which the replicas' states were found equal."),
+    Metric("replicas_differ", "gauge", "1 while replicas differ and no refill will end it."),
+    Metric("replica_quarantined", "gauge", "1 while this server's store is not served, since it differs."),
+    Metric("replica_evidence", "gauge", "Copies of stores that differed, in this server's data directory."),
     Metric("raft_peer_lag", "gauge", "Committed entries that a server has not acknowledged; the leader knows.", _PEER),
     Metric("raft_peer_heard_seconds", "gauge", "Since the leader last heard of a server.", _PEER),
     Metric("gossip_members", "gauge", "Members by status.", {"status": ", ".join(STATUSES)}),
@@ -126,6 +130,10 @@ def raft_samples(raft: Json) -> Samples:
         "raft_role": [([role], int(raft["role"] == role)) for role in ROLES],
         "raft_leader_known": _one(int(bool(raft["leader_id"]))),
         "raft_quorum": _one(int(raft["quorum"])),
+        "replicas_compared_index": _one(raft["compared_index"]),
+        "replicas_differ": _one(int(bool(raft["differences"]))),
+        "replica_quarantined": _one(int(bool(raft["quarantine"]))),
+        "replica_evidence": _one(len(raft["evidence"])),
         "raft_diverged": _one(int(bool(raft["divergence"]))),
         "raft_voters": _one(len(raft["voters"])),
         "raft_standbys": _one(len(raft["standbys"])),

@@ -49,6 +49,7 @@ from actors.gossip.messages import (
 from actors.keyring.messages import KeysList, KeysStep
 from actors.leaving import LeaveError
 from actors.persistence import PersistenceStatusRequest
+from actors.raft.differences import Verify
 from actors.raft.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
 from actors.reconciler.messages import AdmissionRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
@@ -77,7 +78,7 @@ HOP_MARGIN_S: Final = 0.2
 ASKED_AT_ONCE: Final = 16
 """How many servers are asked for their release at a time."""
 
-LEADER_ONLY: Final = frozenset({"raft.transfer", "raft.remove"})
+LEADER_ONLY: Final = frozenset({"raft.transfer", "raft.remove", "verify"})
 LEADER_BEST: Final = frozenset({"raft.peers"})
 """Operations any server can answer, and the leader better: only it knows how far the others are."""
 
@@ -192,6 +193,7 @@ class Operations:
             "raft.transfer": (TransferArguments, self._raft_transfer),
             "raft.remove": (RemoveServer, partial(self._ask, "reconciler")),
             "raft.snapshot": (TakeSnapshot, partial(self._ask, "raft")),
+            "verify": (Verify, partial(self._ask, "raft")),
             "backup": (BackupRequest, self._backup),
             "actors.list": (NoArguments, _report(server.system.actors)),
             "actors.tree": (NoArguments, _report(server.system.tree)),

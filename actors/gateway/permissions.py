@@ -75,6 +75,7 @@ ROLES: Final[dict[str, Role]] = {
     "raft.transfer": "operate",
     "raft.remove": "operate",
     "raft.snapshot": "operate",
+    "verify": "operate",  # it has every server read its whole state
     "actors.kill": "operate",
     "keys.step": "operate",
     "fault.cut": "operate",

@@ -230,6 +230,8 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
         "checks": [*healthy, *ready],
         # No check: a balancer that took all servers out would keep away the reads and deletes too.
         "alarms": [raft["store_full"]] if raft and raft.get("store_full") else [],
+        # These fail the command `health`, but no probe: a restart would not end them.
+        "differences": [*raft.get("differences", ())] if raft else [],
         # Faults that an operator should see, but that fail no probe and change no exit code.
         "warnings": [*server.system.loop_warnings(), *of_raft],
     }
@@ -335,6 +337,7 @@ def _raft_checks(raft: Raft | None) -> list[Json]:
         _quorum_check(raft),
         _check("disk", not raft["storage_error"], str(raft["storage_error"] or "raft.db takes writes")),
         _check("history", not raft["divergence"], str(raft["divergence"] or "no leader contradicts what is committed")),
+        *([_check("replica", ok=False, detail=raft["quarantine"])] if raft.get("quarantine") else ()),
         *([_check("apply", ok=False, detail=raft["apply_error"])] if raft.get("apply_error") else []),
     ]
 

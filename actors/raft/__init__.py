@@ -10,6 +10,7 @@
 - reads.py: linearizable reads by ReadIndex
 - configuration.py, membership_changes.py: which servers take part, and changing it
 - snapshots.py: snapshots between servers; snapshot_tasks.py: making, restoring and sending them beside the turns
+- comparison.py, differences.py: comparing replicas; its messages, and which servers differ
 - recovery.py: when a majority is lost for good
 - state.py, messages.py, status.py: what the parts share, what servers say, what people see
 - backups.py: frozen views of the store

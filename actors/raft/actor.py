@@ -16,8 +16,10 @@ from actors.gossip.messages import FoundCluster, MemberChanged
 from actors.identity import Identity
 from actors.raft.applier import Applier, Query
 from actors.raft.backups import Preloader, Views
+from actors.raft.comparison import Comparison
 from actors.raft.configuration import Configuration, Server
 from actors.raft.core import RaftCore
+from actors.raft.differences import Compare, CompareWanted, Digests, RefillWanted, Verdict, Verify
 from actors.raft.journal import RETRY_S, Disk
 from actors.raft.messages import (
     Append,
@@ -67,6 +69,7 @@ from storage.levels import LEVEL
 from storage.log_table import Entry
 from storage.quota import Quota, without_additions
 from storage.raft_messages import (
+    QuarantineStore,
     RaftLoad,
     RaftLoaded,
     RaftWritten,
@@ -109,6 +112,15 @@ class RaftActor(Actor):
     replays: what has failed in earlier incarnations. mark: only for a program's own state machine.
     """
 
+    # Made by on_start, of what raft.db holds.
+    _core: RaftCore
+    _snapshots: SnapshotMaker
+    _chunks: ChunkSender
+    _turn: Turn
+    _comparison: Comparison
+    _log_clock: LogClock
+    _proposals: Proposals
+
     def __init__(
         self,
         context: Context,
@@ -136,12 +148,8 @@ class RaftActor(Actor):
         self._restorer = SnapshotRestorer(context, machine, self._restored, self._go_on)
         self._disk = Disk(context.incarnation, context.ref("persistence").tell)
         self._gateway = context.ref("gateway")
-        self._core: RaftCore
-        self._snapshots: SnapshotMaker
-        self._chunks: ChunkSender
-        self._turn: Turn
-        self._log_clock: LogClock
-        self._proposals: Proposals
+        self._evidence: list[str] = []
+        """The folders with the files of stores that differed, as of the start."""
         self._peers: dict[str, Ref] = {}
         """The raft actors of other servers, by server id, where they were heard of last."""
         self._names: dict[str, str] = {}
@@ -185,6 +193,15 @@ class RaftActor(Actor):
         )
         self._snapshots = SnapshotMaker(self.context, self._core, self._applier, self._timing)
         self._chunks = ChunkSender(self.context, self._core, self._send)
+        self._evidence = loaded.evidence
+        self._comparison = Comparison(
+            self._core,
+            self._applier,
+            heals=self._mark is None,
+            now=self.context.now,
+            send=lambda peer, message: self._send([(peer, message)]),
+            make_snapshot=self._snapshots.make,
+        )
         self._log_clock = LogClock(self._core, self._applier)
         repeats = Repeats(self._core, self._applier)
         self._proposals = Proposals(self._core, self._applier, self._log_clock, repeats, self.context.now)
@@ -252,6 +269,11 @@ class RaftActor(Actor):
         self._is_writing = self._is_writing or isinstance(msg, _OF_A_WRITE)
         self._core.receive(self.context.now(), server, msg)
 
+    @handles(Compare, Digests, Verdict, CompareWanted, RefillWanted)
+    def _on_comparison(self, msg: Any, sender: Sender) -> None:
+        self._comparison.receive(sender.server, msg)
+        self._mind_comparison()
+
     # --- from the actors of this server ---------------------------------------------------------------------------
 
     @handles(Propose)
@@ -301,6 +323,8 @@ class RaftActor(Actor):
         self._armed_for = inf
         self._sleeps.look()
         self._core.tick(self.context.now())
+        self._comparison.tick()
+        self._mind_comparison()
         if self._views.open:
             self._views.expire(self.context.now())
 
@@ -348,6 +372,10 @@ class RaftActor(Actor):
         status = raft_status(self._core, self._applier, self._disk) | (self._quota.report(keys) if keys else {})
         warnings = [*self._snapshots.warnings(), *self._replays.warnings(self.context.now())]
         status["warnings"] = [*status.get("warnings", ()), *warnings]
+        evidence = [*filter(os.path.exists, self._evidence)]
+        status |= self._comparison.status() | {"evidence": evidence}
+        status["warnings"] += [f"a store that differed is kept in {one}: remove it once examined" for one in evidence]
+        status["warnings"] += [] if self._comparison.needs_operator else self._comparison.lines()
         status["apply_error"] = self._replays.fault(self._applier.applied)
         return Json(status | {"app": self._identity.app, "has_keys": keys is not None})
 
@@ -356,7 +384,7 @@ class RaftActor(Actor):
         if msg.of != "keys":
             is_unfit = self._core.state.why_no_reads or self._restorer.is_under_way
             return Json(None if is_unfit else self._views.state_page(self.context.now(), msg, self._applier))
-        keys = None if self._core.state.divergence.why else self._keyspace()
+        keys = None if self._core.state.why_no_reads else self._keyspace()
         return Json(self._views.page(self.context.now(), msg.view, msg.start, keys) if keys else None)
 
     def _keyspace(self) -> Keyspace | None:
@@ -383,6 +411,11 @@ class RaftActor(Actor):
         self._handing_over.append(sender)
         return None
 
+    @handles(Verify)
+    def _on_verify(self, msg: Verify, sender: Sender) -> None:
+        self._comparison.verify(lambda report: self.context.reply(sender, Json(report)))
+        self._mind_comparison()
+
     @handles(TakeSnapshot)
     def _on_take_snapshot(self, msg: TakeSnapshot, sender: Sender) -> Json | None:
         machine = self._applier.machine
@@ -392,6 +425,13 @@ class RaftActor(Actor):
         return None
 
     # --- the turn -------------------------------------------------------------------------------------------------
+
+    def _mind_comparison(self) -> None:
+        """Have a tick come for the next step of a digest, and a quarantine put on disk."""
+        if self._comparison.digester.due_at < self._armed_for:
+            self._arm(self._comparison.digester.due_at)
+        if self._core.state.quarantine.is_evidence_due:
+            self.context.ref("persistence").tell(QuarantineStore(self._core.state.quarantine.why))
 
     def _mind_disk(self) -> None:
         """Have the core stop while the disk refuses writes: a server that cannot keep entries must not lead."""
@@ -455,6 +495,7 @@ class RaftActor(Actor):
             restore = core.take_restore()
             if restore is not None:
                 self._applier.holds_reads = self._is_machine_reused
+                self._comparison.digester.drop()
                 self._restorer.begin(restore)
             return
         entries = core.committed(APPLY_ENTRIES_PER_TURN)
@@ -474,6 +515,9 @@ class RaftActor(Actor):
                     "elect a new leader; let a command do less",
                     (now - before) * 1000,
                 )
+            if entry[1] == self._comparison.digester.index:
+                self._comparison.digester.reached()
+                self._mind_comparison()
             if now - began >= APPLY_TURN_S:
                 break
         core.applied(self._applier.applied)
@@ -511,6 +555,7 @@ class RaftActor(Actor):
     def _restored(self, machine: StateMachine, index: int) -> None:
         self._applier.replace(machine, index, self._core.state.configurations.at(index).level)
         self._core.state.freshness.applied(index)
+        self._comparison.restored()
         self._check_quota()
         self._go_on()
 
@@ -537,7 +582,7 @@ class RaftActor(Actor):
             self._is_turn_for_reads_due = True
             self.context.after(0.0, Continue())
         followed_from = self._followed_from
-        if followed_from is not None and (applier.applied > followed_from or core.state.divergence.why):
+        if followed_from is not None and (applier.applied > followed_from or core.state.why_no_reads):
             self._followed_from = None
             self._gateway.tell(Stirred(applier.applied))
         if self._handing_over and not core.handover.is_under_way:

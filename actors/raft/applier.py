@@ -20,10 +20,12 @@ import heapq
 from collections import deque
 from collections.abc import Collection, Sequence
 from typing import NoReturn
+from zlib import crc32
 
 from actors.raft.configuration import Configuration
 from actors.raft.entries import CONFIGURATION, ForeignEntryError, configuration_of, decode_commands, time_of
 from actors.raft.replays import Place, StateLostError
+from storage.digests import ResultChecksums, compared_result
 from storage.envelope import is_long_read
 from storage.kv_protocol import asks_much
 from storage.log_table import Entry
@@ -140,14 +142,16 @@ class Applier:
     def apply(self, entries: Sequence[Entry]) -> None:
         """Apply committed entries, in order. Raises StateLostError."""
         for data, index, term in entries:
-            position = None
+            position, checksum = None, 0
             try:
                 keys = self._claim(index, term) if self._pending else ()
                 for position, command in enumerate(self._begin(data, index)):
                     code, result = self._apply_one(command, index, position)
+                    checksum = crc32(compared_result(result) if code == "ok" else b"failed", checksum)
                     if position < len(keys):
                         self.answers.append((keys[position], code, result))
                 position = None
+                self.checksums.add(checksum)
                 if self._timed is not None:
                     self.next_end_ms = self._timed.next_end_ms
             except BaseException as error:
@@ -222,6 +226,7 @@ class Applier:
 
     def _use(self, machine: StateMachine) -> None:
         self._machine = machine
+        self.checksums = ResultChecksums()
         self._timed = machine if isinstance(machine, Timed) else None
         self._remembering = machine if isinstance(machine, Remembering) else None
         self._weighing = machine if isinstance(machine, Weighing) else None

@@ -154,7 +154,11 @@ class SnapshotMaker:
                 return
             if size + entries * ENTRY_OVERHEAD_BYTES < (last.size if last else 0) // 2:
                 return
-        if now >= self._not_before:
+        self.make()
+
+    def make(self) -> None:
+        """Begin a snapshot, unless one is in the making or has just failed."""
+        if self._context.now() >= self._not_before:
             self._begin()
 
     def make_for(self, asker: Sender) -> None:
@@ -177,6 +181,9 @@ class SnapshotMaker:
 
     def _begin(self) -> None:
         if self._is_under_way:
+            return
+        if why := self._core.state.quarantine.why:
+            self._answer({"ok": False, "index": self._applier.applied, "reason": why})
             return
         last = self._core.state.snapshot
         if last is not None and self._applier.applied <= last.index:

@@ -198,8 +198,8 @@ class SnapshotReceiver:
     def on_chunk(self, leader: str, chunk: SnapshotChunk) -> SnapshotSave | None:
         """Take a chunk and answer it; returns the snapshot once it is whole and installed."""
         state = self._state
-        if state.quarantine.holds_store and state.quarantine.refill_from is None:
-            return None  # the evidence is not kept yet
+        if state.quarantine.is_evidence_due:
+            return None
         if chunk.index <= state.engine.commit and not state.quarantine.wants(chunk.index):
             # All that it holds is committed here: our log equals the leader's up to its index.
             self._answer(leader, chunk, installed=True)

@@ -61,9 +61,9 @@ class Quarantine:
     """A leader's snapshot is installed, but not restored yet."""
 
     @property
-    def holds_store(self) -> bool:
-        """Whether the store that differs is still the one in force."""
-        return bool(self.why) and not self.is_refilled
+    def is_evidence_due(self) -> bool:
+        """Whether the driver has yet to mark the store and keep its files."""
+        return bool(self.why) and self.refill_from is None and not self.is_refilled
 
     def wants(self, index: int) -> bool:
         """Whether a snapshot at this index refills the store."""

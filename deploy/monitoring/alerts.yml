@@ -76,6 +76,27 @@ groups:
           summary: "{{ $labels.instance }} has writes that its cluster has lost"
           description: An older copy of a data directory was put back. See docs/recovery.md.
 
+      - alert: QuorateReplicasDiffer
+        expr: max by (job) (quorate_replicas_differ) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The replicas of {{ $labels.job }} differ"
+          description: No refill will end it. `quorate verify` names the servers. See docs/recovery.md.
+
+      - alert: QuorateStoreInQuarantine
+        expr: quorate_replica_quarantined == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The store of {{ $labels.instance }} differs from the majority's"
+          description: It serves nothing until a leader has refilled it. See docs/recovery.md.
+
+      - alert: QuorateStoreDiffered
+        expr: quorate_replica_evidence > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has kept a store that differed"
+          description: Test the machine's memory, then remove the evidence. See docs/recovery.md.
+
       - alert: QuorateFrequentElections
         expr: max by (job) (changes(quorate_raft_term[15m])) > 5
         labels: {severity: warning}

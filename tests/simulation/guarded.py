@@ -22,6 +22,7 @@ from actors.raft.turn import answer_local
 from actors.runtime.actor import Sender
 from storage.kv_protocol import get, put
 from storage.raft_messages import RaftLoad, RaftLoaded, RaftWritten, SnapshotRead, SnapshotSave
+from tests.simulation.comparing import Comparing
 from tests.simulation.gateway import SimGateway
 from tests.simulation.persistence import ChunkRead, SimPersistence
 from tests.simulation.process import Process
@@ -136,6 +137,7 @@ class GuardedProcess(Process):
         self.server.start(self.simulation.clock.now, self._rng.getrandbits(32), loaded, load.incarnation)
         self._disk = Disk(load.incarnation, self._persistence.tell)
         self.server.submit = self._disk.write
+        Comparing(self)
         self._snapshot_due = 0
         self.wake()
 

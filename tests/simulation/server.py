@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from actors.config import RaftTiming
 from actors.raft.applier import Answer, Applier, Query
+from actors.raft.comparison import Comparison
 from actors.raft.configuration import Configuration
 from actors.raft.core import RaftCore
 from actors.raft.entries import time_of
@@ -109,6 +110,8 @@ class SimServer:
     """By token: what waits for its index."""
     floors: dict[int, int] = field(factory=dict)
     """By key of a linearizable query: what was known when it arrived."""
+    comparison: Comparison | None = None
+    """Set by a driver that compares replicas (comparing.py)."""
     is_restoring: bool = False
     holds_snapshots: bool = True
     """Whether its disk may hold snapshots that are not sent any more."""
@@ -241,6 +244,8 @@ class SimServer:
         """Begin a snapshot of what is applied, unless there is nothing new."""
         state, index = self.core.state, self.applier.applied
         last = state.snapshot
+        if state.quarantine.why:
+            return None
         if self.is_restoring or index != self.core.applied_index or (last is not None and last.index >= index):
             return None
         term, configuration = state.journal.term_at(index), state.configurations.at(index).encode()
@@ -278,6 +283,8 @@ class SimServer:
         self.judge.ledger.restored(self.id, snapshot, _checksum(chunks))
         self.applier.replace(machine, snapshot.index, Configuration.decode(snapshot.configuration).level)
         self.core.state.freshness.applied(snapshot.index)
+        if self.comparison is not None:
+            self.comparison.restored()
         self.is_restoring = False
 
     # --- the turn -------------------------------------------------------------------------------------------------
@@ -352,6 +359,8 @@ class SimServer:
             heard = len(self.applier.answers)
             self.applier.apply((entry,))
             core.applied(self.applier.applied)
+            if self.comparison is not None and entry[1] == self.comparison.digester.index:
+                self.comparison.digester.reached()
             ledger.applied(self.id, entry, tuple(self.effects))
             self.effects.clear()
             if len(self.applier.answers) > heard:

@@ -38,6 +38,8 @@ class Cluster:
         self.servers: list[Server] = []
         self._ports = PortBlock()
         folder.mkdir(parents=True, exist_ok=True)
+        self.may_differ = False
+        """Whether the test makes replicas differ on purpose."""
 
     def port(self, index: int) -> int:
         """The port of server `index`; the nine after it are its own too."""
@@ -144,7 +146,13 @@ class Cluster:
         for server, other in zip(chosen[1:], rest, strict=True):
             different = {key for key in first.keys() | other.keys() if first.get(key) != other.get(key)}
             assert not different, f"{chosen[0]} and {server} differ in {len(different)} keys: {sorted(different)[:5]}"
+        self.check_no_alarm()
         return first
+
+    def check_no_alarm(self) -> None:
+        """No server has ever found that replicas differ: a refill would hide it from every other check."""
+        alarms = [line for one in self.servers for line in one.log_text().splitlines() if "replicas differ in" in line]
+        assert self.may_differ or not alarms, alarms[0]
 
     # --- faults -----------------------------------------------------------------------------------------------------
 

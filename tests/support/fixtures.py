@@ -24,6 +24,7 @@ def made(folder: Path, key: Path | None = None) -> Iterator[Cluster]:
     _alive.append(cluster)
     try:
         yield cluster
+        cluster.check_no_alarm()
     finally:
         cluster.close()
         _alive.remove(cluster)

@@ -336,6 +336,7 @@ CHANGES_NOTHING = frozenset(
         "session.open",
         "status",
         "releases",
+        "verify",
         "health",
         "members",
         "rtt",

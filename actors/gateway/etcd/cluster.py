@@ -27,6 +27,7 @@ _ALARMS: Final = {
     "storage_error": m.AlarmType.NOSPACE,
     "store_full": m.AlarmType.NOSPACE,
     "divergence": m.AlarmType.CORRUPT,
+    "quarantine": m.AlarmType.CORRUPT,
 }
 """By the field of `status` that raises it."""
 
@@ -72,7 +73,7 @@ class Cluster:
         )
 
     async def alarm(self, request: m.AlarmRequest, _caller: Caller) -> m.AlarmResponse:
-        """List this server's alarms: NOSPACE for a full disk or store, CORRUPT for a diverged log."""
+        """List this server's alarms: NOSPACE for a full disk or store, CORRUPT for a diverged log or store."""
         status = await self._backend.ask("status", {})
         raised = {kind for name, kind in _ALARMS.items() if status[name] and request.alarm in (m.AlarmType.NONE, kind)}
         if request.action is m.AlarmAction.ACTIVATE or (request.action is m.AlarmAction.DEACTIVATE and raised):

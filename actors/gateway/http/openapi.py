@@ -166,6 +166,7 @@ SCHEMAS: Final[Json] = {
             **_all(_BOOLEAN, "healthy", "ready"),
             "checks": _list(_object({"name": _STRING, "ok": _BOOLEAN, "detail": _STRING})),
             "alarms": _list(_STRING),
+            "differences": _list(_STRING),
             "warnings": _list(_STRING),
         }
     ),

@@ -72,6 +72,10 @@ class Raft(Actor):
             "standbys": [],
             "quorum": bool(leader),
             "storage_error": "",
+            "compared_index": 0,
+            "differences": [],
+            "quarantine": "",
+            "evidence": [],
             "divergence": self.server.divergence,
             "peers": [
                 {

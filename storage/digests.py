@@ -1,0 +1,97 @@
+"""What replicas compare: a checksum of each entry's results, and a digest of the whole state.
+
+Both leave out the texts of errors, which depend on the versions of Python and msgspec.
+"""
+
+from array import array
+from collections.abc import Iterable
+from hashlib import sha256
+from struct import pack
+from typing import Final
+
+from storage.envelope import MALFORMED, RAW, SESSION
+from storage.kv_protocol import Failed, encode
+from storage.state_machine import StateMachine, is_frozen_view
+from transport.client.protocol import Failure, decode_outcomes, encode_outcomes
+from transport.decoding import decoder
+
+CHECKSUM_BYTES: Final = 4
+RESULTS_MAX: Final = 16_384
+"""The results of so many of the latest entries can be compared."""
+STEP_BYTES: Final = 64 << 10
+"""A step of a digest ends with the chunk that reaches this."""
+
+_FAILED: Final = b"\xa6failed"
+"""The tag of the store's `Failed` in MessagePack."""
+_RAISED: Final = b"the state machine raised"
+_decode_failed = decoder(Failed)
+
+
+def compared_result(result: bytes) -> bytes:
+    """A result in its envelope, without the texts of errors."""
+    kind = result[:1]
+    if kind == MALFORMED:
+        return kind
+    if result.find(_FAILED) < 0 and result.find(_RAISED) < 0:
+        return result
+    if kind == SESSION:
+        outcomes = decode_outcomes(result[1:])
+        return kind + encode_outcomes([one if isinstance(one, int) else compared_outcome(one) for one in outcomes])
+    return kind + _without_message(result[1:]) if kind == RAW else result
+
+
+def compared_outcome(outcome: bytes | Failure) -> bytes | Failure:
+    """The outcome of a session's command, without the text of an error."""
+    return _without_message(outcome) if isinstance(outcome, bytes) else Failure("")
+
+
+def _without_message(result: bytes) -> bytes:
+    if not result.startswith(_FAILED, 1):
+        return result
+    try:
+        failed = _decode_failed(result)
+    except ValueError:
+        return result  # a program's own result that only begins like the store's
+    return encode(Failed(failed.code, "", failed.revision))
+
+
+def compared_state_of(machine: StateMachine) -> Iterable[bytes]:
+    """The bytes to compare as of now: the machine's `compared_state` if it has that method, else its snapshot."""
+    method = getattr(machine, "compared_state", machine.snapshot)
+    return method() if is_frozen_view(method) else tuple(method())
+
+
+class ResultChecksums:
+    """A checksum for each of the latest entries that a state machine has applied."""
+
+    def __init__(self) -> None:
+        self._checksums = array("I")
+
+    def add(self, checksum: int) -> None:
+        """Add that of the next entry."""
+        self._checksums.append(checksum)
+        if len(self._checksums) > 2 * RESULTS_MAX:
+            del self._checksums[:RESULTS_MAX]
+
+    def last(self, count: int) -> bytes:
+        """Those of the last `count` entries, or of as many as are known."""
+        checksums = self._checksums[-min(count, RESULTS_MAX) :] if count > 0 else ()
+        return pack(f">{len(checksums)}I", *checksums)
+
+
+class StateDigest:
+    """The digest of a state as of now, made in steps while commands are applied."""
+
+    def __init__(self, machine: StateMachine) -> None:
+        self._chunks = iter(compared_state_of(machine))
+        self._hash = sha256()
+
+    def step(self) -> bytes | None:
+        """Read on; returns the digest at the end of the state."""
+        size = 0
+        for chunk in self._chunks:
+            self._hash.update(chunk)
+            size += max(len(chunk), STEP_BYTES // 256)
+            if size >= STEP_BYTES:
+                return None
+        return self._hash.digest()[:16]

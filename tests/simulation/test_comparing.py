@@ -1,0 +1,158 @@
+"""A store that differs is found and refilled; without a majority nothing is touched."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+from unittest import mock
+
+import pytest
+from attrs import evolve
+
+from actors.raft import comparison
+from actors.raft.messages import Read, TimeoutNow
+from actors.raft.turn import answer_local
+from storage.envelope import RAW
+from storage.keyspace import first_head
+from storage.kv_protocol import get
+from tests.simulation.agreement import why_not_agreed, why_not_the_same
+from tests.simulation.comparing import Comparing
+from tests.simulation.guarded import GuardedProcess
+from tests.simulation.simulation import Simulation
+from tests.simulation.test_slow_links import CALM
+from tests.simulation.weather import Weather
+from transport.client.protocol import LINEARIZABLE, STALE
+
+DAMAGE: dict[str, Callable[[Any], object]] = {
+    "key": lambda machine: machine.inner.keyspace.records.put(b"ghost", first_head(1) + b"boo"),
+    "lease": lambda machine: machine.inner.keyspace.leases.grant(3_600_000, 0),
+    "session": lambda machine: setattr(machine, "_last_number", 99),
+}
+
+
+@pytest.fixture
+def simulation(monkeypatch: pytest.MonkeyPatch) -> Iterator[Simulation]:
+    """Three servers and a client, whose states have been found equal."""
+    monkeypatch.setattr(Comparing, "expects_differences", True)
+    monkeypatch.setattr(Simulation, "HAS_EXTRAS", False)
+    with mock.patch.object(Weather, "of", return_value=evolve(CALM, clients=1)):
+        made = Simulation(1)
+    made.network.heal()
+    with made.virtual_world():
+        for process in made.processes.values():
+            process.start()
+        made.clients[0].start()
+        until(made, lambda: made.counts["client: write"] and all(said(one)["compared_index"] for one in ranked(made)))
+        yield made
+
+
+def until(simulation: Simulation, holds: Callable[[], object]) -> None:
+    """Run until something holds."""
+    deadline = simulation.clock.now + 20
+    while not holds():
+        assert simulation.clock.now < deadline
+        simulation.clock.run_until(simulation.clock.now + 0.01)
+
+
+def ranked(simulation: Simulation) -> list[GuardedProcess]:
+    """The processes, the leader first."""
+    processes = [one for one in simulation.processes.values() if isinstance(one, GuardedProcess)]
+    return sorted(processes, key=lambda one: not one.leads)
+
+
+def said(process: GuardedProcess) -> dict[str, Any]:
+    """What its status says of the replicas."""
+    assert process.server.comparison is not None
+    return process.server.comparison.status()
+
+
+def heals(simulation: Simulation, victim: GuardedProcess) -> None:
+    """The victim is refilled once, and all states are equal and known to be."""
+    index = ranked(simulation)[0].server.applied
+    until(simulation, lambda: not victim.server.disk.quarantine and said(victim)["compared_index"] > index)
+    simulation.is_stormy = False
+    until(simulation, lambda: not why_not_agreed(simulation.servers))
+    assert (why_not_the_same(simulation.servers), simulation.counts["store quarantined"]) == ("", 1)
+
+
+@pytest.mark.parametrize(("rank", "part"), [(0, "key"), (1, "lease"), (2, "session")])
+def test_a_damaged_store_is_refilled(simulation: Simulation, rank: int, part: str) -> None:
+    """Under writes, be it the leader's or a follower's."""
+    victim = ranked(simulation)[rank]
+    DAMAGE[part](victim.server.applier.machine)
+    until(simulation, lambda: victim.server.disk.quarantine)
+    heals(simulation, victim)
+
+
+def test_a_wrong_result_is_named_by_its_entry(simulation: Simulation) -> None:
+    """The state need not differ."""
+    victim = ranked(simulation)[1]
+    applier, entries = victim.server.applier, []
+    apply = applier.machine.apply
+
+    def wrong(command: bytes) -> bytes:
+        entries.append(applier.applied + 1)
+        apply(command)
+        return RAW
+
+    with mock.patch.object(applier.machine, "apply", wrong):
+        until(simulation, lambda: victim.server.disk.quarantine)
+    assert f"the results of entry {entries[0]}:" in victim.server.disk.quarantine
+    heals(simulation, victim)
+
+
+def test_a_server_in_quarantine_only_votes_and_acknowledges(simulation: Simulation) -> None:
+    """Also after a restart: with it the third server is elected and commits."""
+    leader, victim, third = ranked(simulation)
+    server = victim.server
+    DAMAGE["key"](server.applier.machine)
+    with mock.patch.object(comparison.Comparison, "_refill"):
+        until(simulation, lambda: server.disk.quarantine)
+        victim.crash(0, is_torn=False)
+        victim.start()
+        until(simulation, lambda: victim.is_up and server.believed_leader)
+        reads = Read([(1, RAW + get("ghost"), STALE), (2, RAW + get("ghost"), LINEARIZABLE)])
+        answer_local(reads, server.core, server.applier)
+        assert [code for _, code, _ in server.take_answers()] == ["diverged"] * 2
+        victim.receive(leader.id, TimeoutNow(server.term))
+        assert "refilled" not in leader.server.core.transfer(leader.local_now(), third.id)
+        until(simulation, lambda: third.leads)
+        leader.crash(0, is_torn=False)
+        commit = third.server.commit
+        until(simulation, lambda: third.server.commit > commit + 3)
+        third.crash(0, is_torn=False)
+        simulation.clock.run_until(simulation.clock.now + 3)
+        assert (server.core.election.campaigns, server.core.election._stage, server.applied) == (0, "none", 0)
+    leader.start()
+    third.start()
+    heals(simulation, victim)
+
+
+def test_without_a_majority_all_tell_and_none_is_touched(simulation: Simulation) -> None:
+    """Three servers have three states."""
+    processes = ranked(simulation)
+    DAMAGE["key"](processes[0].server.applier.machine)
+    DAMAGE["lease"](processes[1].server.applier.machine)
+    until(simulation, lambda: all(said(one)["differences"] for one in processes))
+    simulation.clock.run_until(simulation.clock.now + 2 * comparison.STATE_S)
+    assert "no majority agrees among name-s0, name-s1, name-s2" in said(processes[2])["differences"][0]
+    assert not simulation.counts["store quarantined"]
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
+def test_a_refill_in_a_storm_keeps_the_promises_of_raft(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A follower is put into quarantine among crashes, cuts and failing disks, and the judge looks on."""
+    weather = Weather.of
+    monkeypatch.setattr(Weather, "of", lambda rng: evolve(weather(rng), voters=5))
+    simulation = Simulation(seed)
+
+    def strike() -> None:
+        victim = ranked(simulation)[1]
+        if victim.is_up and len(victim.server.configuration.voters) >= 3 and victim.server.configuration.level >= 3:
+            victim.server.core.quarantine(victim.local_now(), "it differs")
+        if simulation.is_stormy:
+            simulation.clock.later(0.5, lambda: None if simulation.counts["store quarantined"] else strike())
+
+    simulation.clock.later(2.0, strike)
+    simulation.run()
+    assert simulation.counts["store quarantined"]

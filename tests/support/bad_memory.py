@@ -1,0 +1,24 @@
+"""`python -m tests.support.bad_memory`: the command line, for a server that stores one value wrongly."""
+
+from __future__ import annotations
+
+import sys
+from unittest import mock
+
+from cli import main
+from storage.keyspace import Keyspace
+
+FRAGILE = b"fragile"
+BAD_MEMORY = (sys.executable, "-mtests.support.bad_memory")
+"""For `Server.program`."""
+
+_put = Keyspace.put
+
+
+def _put_wrongly(keys: Keyspace, revision: int, key: bytes, value: bytes, lease: int = 0) -> None:
+    _put(keys, revision, key, b"broken" if value == FRAGILE else value, lease)
+
+
+if __name__ == "__main__":
+    with mock.patch.object(Keyspace, "put", _put_wrongly):
+        main()

@@ -1,0 +1,68 @@
+"""What may differ between sound replicas is in no digest; evidence does not fill the disk."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from unittest import mock
+
+from storage import history, kv
+from storage.digests import StateDigest, compared_result
+from storage.envelope import OPEN, RAW, SESSION
+from storage.kv_protocol import Failed, encode, put
+from storage.quarantine import begin_quarantine, evidence_in, keep_evidence, read_quarantine
+from storage.sessions import SessionMachine
+from transport.client.protocol import NONCE_BYTES, Failure, SessionCommands, encode_commands, encode_outcomes
+
+
+def store() -> SessionMachine:
+    """An empty store with sessions."""
+    machine = SessionMachine(kv.KeyValueStore())
+    machine.at_cluster_level(3)
+    return machine
+
+
+def finished(digest: StateDigest) -> bytes:
+    """The digest after all its steps."""
+    while not (value := digest.step()):
+        pass
+    return value
+
+
+def test_a_restored_store_equals_a_replayed_one_that_is_written_to_meanwhile() -> None:
+    """They know different parts of the history, and the digest takes several steps."""
+    replayed, restored = store(), store()
+    for number in reversed(range(600)):
+        replayed.apply(RAW + put(f"k{number}", bytes(1000)))
+    with mock.patch.object(history, "SNAPSHOT_CHANGES_MAX", 2):
+        restored.restore(replayed.snapshot())
+    digest = StateDigest(replayed)
+    assert digest.step() is None
+    replayed.apply(RAW + put("k99", b"later"))
+    assert finished(digest) == finished(StateDigest(restored)) != finished(StateDigest(replayed))
+
+
+def test_the_words_of_an_error_are_not_compared_but_its_code_is() -> None:
+    """Neither in a result nor in the session that remembers it."""
+    results, states = [], []
+    for failed in (Failed("bad_request", "old words"), Failed("bad_request", "new"), Failed("conflict", "new")):
+        machine = store()
+        session = machine.apply(OPEN + bytes(NONCE_BYTES))[1:]
+        with mock.patch.object(kv, "_undecodable", return_value=encode(failed)):
+            result = machine.apply(SESSION + encode_commands(SessionCommands(session, 1, 1, [b"?"])))
+        results.append(compared_result(result))
+        states.append(finished(StateDigest(machine)))
+    assert results[0] == results[1] != results[2]
+    assert states[0] == states[1] != states[2]
+    raised = (SESSION + encode_outcomes([Failure(f"the state machine raised at 0x{at}")]) for at in (1, 2))
+    assert len({*map(compared_result, raised)}) == 1
+
+
+def test_the_first_and_the_latest_evidence_is_kept(tmp_path: Path) -> None:
+    """A restart within one quarantine makes no second copy."""
+    for number in range(5):
+        begin_quarantine(tmp_path, str(number))
+        os.utime(tmp_path / "quarantine", (number, number))
+        keep_evidence(tmp_path)
+        keep_evidence(tmp_path)
+    assert [*map(read_quarantine, evidence_in(tmp_path))] == ["0", "3", "4"]

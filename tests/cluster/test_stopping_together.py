@@ -1,0 +1,75 @@
+"""Several real servers get SIGTERM together, with and without --leave-on-stop, and `health` says what is left."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from tests.support.cluster import Cluster
+from tests.support.server import Server
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.cluster
+
+
+def add(cluster: Cluster, count: int, *options: str) -> list[Server]:
+    """More servers, which are ready."""
+    servers = [cluster.add(*options) for _ in range(count)]
+    start(servers)
+    return servers
+
+
+def start(servers: list[Server]) -> None:
+    """Start all, and wait until they are ready."""
+    for server in servers:
+        server.start()
+    wait_until("all are ready", lambda: all(server.ask("health")["ready"] for server in servers))
+
+
+def stop(servers: list[Server], at_once: int = 5) -> None:
+    """End them by SIGTERM."""
+    with ThreadPoolExecutor(at_once) as pool:
+        assert set(pool.map(Server.stop, servers)) == {0}
+
+
+def test_health_warns_of_no_tolerance_and_fails_no_probe(cluster: Cluster) -> None:
+    """The warning names the voter that is down, and ends when the cluster is meant to be small."""
+    first, second, third = add(cluster, 3, "--leave-on-stop")
+    wait_until("there is no warning", lambda: not first.ask("health")["warnings"])
+    third.kill()
+    second.wait_member(third, "failed")
+
+    health = second.cli("health", "--ready")
+    assert health.code == 0
+    assert "[!]warning: the cluster would not survive the failure of one more voter: start or replace s2" in health.out
+
+    start([third])
+    stop([first, second])
+    assert third.status()["voters"] == ["s2"]
+    assert third.ask("health")["warnings"] == []
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("at_once", [1, 2, 5])
+@pytest.mark.parametrize("options", [(), ("--max-voters", "3"), ("--leave-on-stop",)], ids=" ".join)
+def test_a_cluster_comes_back_after_all_have_stopped(cluster: Cluster, options: tuple[str, ...], at_once: int) -> None:
+    """The server that stopped first, and knows least, starts first."""
+    servers = add(cluster, 5, *options)
+    assert servers[0].cli("kv", "put", "kept", "yes").code == 0
+    stop(servers, at_once)
+    start(servers)
+
+    assert servers[0].cli("kv", "get", "kept").out.strip() == "yes"
+    cluster.same_state()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("options", [(), ("--max-voters", "3"), ("--leave-on-stop",)], ids=" ".join)
+def test_three_new_servers_replace_all_old_ones_at_once(cluster: Cluster, options: tuple[str, ...]) -> None:
+    """The old ones are a majority of the voters, and one of them leads."""
+    old = add(cluster, 3, *options)
+    assert old[0].cli("kv", "put", "kept", "yes").code == 0
+    new = add(cluster, 3, *options)
+    stop(old)
+
+    assert new[0].cli("kv", "get", "kept").out.strip() == "yes"
+    wait_until("only the new ones vote", lambda: sorted(new[0].status()["voters"]) == ["s3", "s4", "s5"])

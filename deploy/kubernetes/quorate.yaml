@@ -10,6 +10,7 @@
 # Grow:     raise `replicas`, and nothing else.
 # Shrink:   lower it by one, run `quorate force-leave POD` in another pod, and delete the claim data-POD.
 #           Do not use `leave`: Kubernetes starts that server again.
+#           With QUORATE_LEAVE_ON_STOP set to "true" below, lower it by any number, and delete the claims.
 # Replace:  delete a pod and its claim, one server at a time.
 # TLS:      add the files to the Secret, and QUORATE_TLS_CERT and QUORATE_TLS_KEY below. The probes stay as they are.
 # Servers notice new tokens and certificates in the Secret by themselves.
@@ -58,8 +59,6 @@ spec:
   # Started in order, the first pod would wait for a quorum for ever. Updates still go one by one.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
-  # A server that has lost its vote gets it back after ten healthy seconds.
-  minReadySeconds: 15
   selector:
     matchLabels: {app.kubernetes.io/name: quorate}
   template:

@@ -88,6 +88,8 @@ function showVerdict(health, status) {
   } else if (ill.length) {
     const who = ill.map((member) => `${member.name} is ${member.status}`).join(", ");
     notice("warn", "Degraded", `${who}. ${spare(alive - needed)}`);
+  } else if (health.warnings?.length) {
+    notice("warn", "Warning", `${health.warnings.join("; ")}.`);
   } else {
     notice("ok", "Healthy", `${status?.leader ?? "A leader"} leads in term ${count(status?.term)}. ${spare(alive - needed)}`);
   }

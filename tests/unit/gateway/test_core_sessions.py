@@ -178,3 +178,12 @@ def test_many_small_commands_fit_an_entry_or_are_refused() -> None:
     again.lead()
     propose(again, payload=encode_commands(SessionCommands(ID, 1 << 62, 1 << 62, [bytes(1 << 20)])))
     assert again.code(1) == ""
+
+
+def test_unknown_fields_stay_out_of_the_log() -> None:
+    """Another server might fail to skip them."""
+    bench = Bench()
+    bench.lead()
+    propose(bench, payload=encode_payload([ID, 1, 1, [b"a", b"b"], [[["unknown"]]]]))
+
+    assert [command for _, command in bench.proposals()] == [SESSION + PAYLOAD]

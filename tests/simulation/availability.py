@@ -16,7 +16,7 @@ from transport.client.protocol import Request, Response, encode_payload
 if TYPE_CHECKING:
     from tests.simulation.simulation import Simulation
 
-PAUSE_MAX_S: Final = 2.0
+TIMEOUT_MS: Final = 2_000
 WRITE_EVERY_S: Final = 0.2
 WRITER: Final = Sender("", "", "", 0, routing_id=b"writer")
 
@@ -24,7 +24,8 @@ WRITER: Final = Sender("", "", "", 0, routing_id=b"writer")
 class Availability:
     """Writes at a steady pace, and judges the pauses between acknowledgements."""
 
-    def __init__(self, simulation: Simulation) -> None:
+    def __init__(self, simulation: Simulation, pause_max_s: float) -> None:
+        self._pause_max_s = pause_max_s
         self._simulation = simulation
         self._sent = 0
         self._sent_at = 0.0
@@ -44,11 +45,13 @@ class Availability:
         now = self._simulation.clock.now
         if self._acknowledged_at is None:
             return
-        if now - self._acknowledged_at > PAUSE_MAX_S:
-            violated(Invariant.AVAILABILITY, f"no write for {PAUSE_MAX_S:g} s; {describe_votes(self._simulation)}")
+        if now - self._acknowledged_at > self._pause_max_s:
+            violated(
+                Invariant.AVAILABILITY, f"no write for {self._pause_max_s:g} s; {describe_votes(self._simulation)}"
+            )
         if now - self._sent_at >= WRITE_EVERY_S:
             self._sent, self._sent_at = self._sent + 1, now
-            request = Request(self._sent, PROPOSE, encode_payload([_write(self._sent)]), round(PAUSE_MAX_S * 1000))
+            request = Request(self._sent, PROPOSE, encode_payload([_write(self._sent)]), TIMEOUT_MS)
             servers[self._sent % len(servers)].request(WRITER, request)
 
     def answered(self, response: Response) -> None:

@@ -31,6 +31,7 @@ from transport.client.protocol import Response
 
 STEPS: Final = 3
 SIZES: Final = (1, 2, 3, 3, 4, 5, 7)
+PAUSE_MAX_S: Final = 2.0
 PATIENCE_S: Final = 60.0
 """For one probe, or for the votes to settle."""
 LAN_SHARE: Final = 0.15
@@ -52,7 +53,12 @@ class PlatformRun(Simulation):
         """The servers that the platform wants to run, oldest first."""
         self._lives: dict[str, Lifecycle] = {}
         self.prudence = ExactPrudence(self)
-        self._availability = Availability(self)
+        hosts = self._stream("hosts")
+        self._signals_within_s = hosts.choice((0.02, 0.3, 1.0))
+        self._hosts_vanish = hosts.random() < 0.3
+        """A killed server's host goes with it, so no refused connection tells the others."""
+        unnoticed_s = self.weather.timing.election_max_s if self._hosts_vanish else 0.0
+        self._availability = Availability(self, PAUSE_MAX_S + unnoticed_s)
         if self._profile == "lan":
             self.gossip.config = LAN
 
@@ -208,18 +214,19 @@ class PlatformRun(Simulation):
 
     def _stop(self, processes: Sequence[GuardedProcess], *, kills: bool = False) -> None:
         """Send a signal to servers, and wait until they have ended."""
+        within_s = self._signals_within_s if len(processes) > 1 else 0.0
         for process in processes:
             self._group.remove(process)
             self._note(process, "gets SIGKILL" if kills else "gets SIGTERM")
-            end = partial(self._end, process)
+            end = partial(self._end, process, is_silent=kills and self._hosts_vanish)
             signal = end if kills else partial(self._lives[process.id].terminate, end, leaves=self._leaves_on_stop)
-            self.clock.later(self._choices.uniform(0.0, 0.02), signal)
+            self.clock.later(self._choices.uniform(0.0, within_s), signal)
         while any(process.is_alive for process in processes):
             self._pass(self._probe_every_s)
 
-    def _end(self, process: GuardedProcess) -> None:
+    def _end(self, process: GuardedProcess, *, is_silent: bool) -> None:
         self._note(process, "ends")
-        self.crash(process, 0, is_torn=False, refused_share=1.0)
+        self.crash(process, 0, is_torn=False, refused_share=0.0 if is_silent else 1.0)
 
     def _await(self, invariant: Invariant, why_not: Callable[[], str]) -> None:
         deadline = self.clock.now + PATIENCE_S

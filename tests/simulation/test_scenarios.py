@@ -1,0 +1,23 @@
+"""A few runs under a platform, and with deposed leaders.  `make simulate` runs many."""
+
+import pytest
+
+from tests.simulation.runner import run_seed
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_writes_go_on_while_a_platform_replaces_and_scales(seed: int) -> None:
+    """The platform looks only at readiness.  No write is lost, no pause is long, and the votes follow."""
+    outcome = run_seed(seed, scenario="platform")
+
+    assert outcome.held, f"{outcome.invariant}: {outcome.message}; {outcome.replay}"
+    assert outcome.counts["configuration: promote"]
+
+
+def test_a_deposed_leader_confirms_no_read() -> None:
+    """Clients ask it for attested reads while its successor takes writes."""
+    outcome = run_seed(0, scenario="deposing")
+
+    assert outcome.held, f"{outcome.invariant}: {outcome.message}; {outcome.replay}"
+    assert outcome.counts["leader deposed without its knowledge"]
+    assert outcome.counts["client: attested read confirmed"]

@@ -9,6 +9,7 @@ from pathlib import Path
 from signal import SIGKILL, SIGTERM, Signals
 
 from tests.ports import free_ports
+from tests.support.command import PROGRAM
 from tests.support.server import LOOK_TIMEOUT_S, Server
 from tests.support.waiting import wait_until
 
@@ -20,6 +21,7 @@ class Group:
         self.servers: list[Server] = []
         """The running ones, oldest first."""
         self.options = options
+        self.program = PROGRAM
         self._folder = folder
         self._stack = stack
         self._numbers = count()
@@ -58,7 +60,9 @@ class Group:
             assert code == 0 or signal == SIGKILL, f"{server} ended with {code}"
 
     def _make(self, name: str, *options: str) -> Server:
-        return Server(self._folder, name, free_ports(2), *options)
+        server = Server(self._folder, name, free_ports(2), *options)
+        server.program = self.program
+        return server
 
 
 def _is_ready(server: Server) -> bool:

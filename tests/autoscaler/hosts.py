@@ -32,7 +32,8 @@ class HostGroup(Group):
         http = f"{host.address}:{DEFAULT_PORT + 1}"
         server = Server(self._folder, name, DEFAULT_PORT, *options, "--insecure", "--http", http)
         server.address, server.http = f"{host.address}:{DEFAULT_PORT}", http
-        server.program = (*host.enter, *server.program)
+        # Fault hooks are for loopback only.
+        server.program = (*host.enter, "env", "--unset=QUORATE_FAULT_HOOKS", *self.program)
         return server
 
     def _stop(self, number: int, signal: Signals) -> None:

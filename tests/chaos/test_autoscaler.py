@@ -9,17 +9,20 @@ from signal import SIGKILL, SIGTERM, Signals
 
 import pytest
 
+from storage.levels import LEVEL
 from tests.autoscaler.group import Group
 from tests.autoscaler.writer import Writer
+from tests.support.command import PROGRAM
 
 pytestmark = pytest.mark.chaos
 
 
 @contextmanager
-def three_under_writes(folder: Path, *options: str) -> Iterator[Group]:
+def three_under_writes(folder: Path, *options: str, program: tuple[str, str] = PROGRAM) -> Iterator[Group]:
     """In the end they still take writes, and have lost none."""
     with ExitStack() as stack:
         group = Group(folder, stack, *options)
+        group.program = program
         group.scale(3)
         with Writer(group) as writer:
             writer.serves_again()
@@ -49,3 +52,18 @@ def test_a_group_grows_and_shrinks(tmp_path: Path) -> None:
     with three_under_writes(tmp_path, "--leave-on-stop") as group:
         for size in (7, 3, 1, 3):
             group.scale(size)
+
+
+@pytest.mark.long
+def test_an_upgrade_by_replacement(tmp_path: Path, previous: tuple[str, str]) -> None:
+    """The old servers hand over no vote.  The level rises once an operator has said that they will not be back."""
+    with three_under_writes(tmp_path, program=previous) as group:
+        replaced = list(group.servers)
+        replaced[0].wait_status("all three vote", lambda status: len(status["voters"]) == 3)
+        group.program = PROGRAM
+        group.replace_all(SIGTERM, starts_first=True)
+        server = group.servers[0]
+        for gone in replaced:
+            server.wait_member(gone, "failed")
+            assert server.cli("force-leave", gone.name).code == 0
+        server.wait_status("the level rises", lambda status: status["level"] == LEVEL)

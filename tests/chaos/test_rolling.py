@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from storage.kv_snapshot import read_snapshot
+from storage.levels import LEVEL
 from storage.raft_db import FILE_NAME, RaftDb
 from storage.sessions import read_sessions
 from tests.chaos.audience import Audience
@@ -140,6 +141,15 @@ def content(server: Server) -> dict[str, Any]:
     }
 
 
+def equal_without_alarm(cluster: Cluster) -> None:
+    """At this release's level `verify` finds the replicas equal, and no server has said otherwise before."""
+    for server in cluster.servers:
+        server.wait_status("the level rises", lambda status: status["level"] == LEVEL)
+    verified = cluster.leader().cli("verify")
+    assert verified.code == 0, verified
+    cluster.check_no_alarm()
+
+
 def test_a_cluster_is_replaced_server_by_server(cluster: Cluster, earlier: Program, seed: int, tmp_path: Path) -> None:
     """An old server leads a new one, then the other way round; a lock is held from before to after."""
     start(cluster, earlier)
@@ -160,6 +170,7 @@ def test_a_cluster_is_replaced_server_by_server(cluster: Cluster, earlier: Progr
         server.start()
     cluster.agree()
     cluster.same_state()
+    equal_without_alarm(cluster)
 
 
 @pytest.mark.long
@@ -198,5 +209,23 @@ def test_a_fight_for_a_lock_goes_on(cluster: Cluster, earlier: Program, tmp_path
             rolling.lead(first)
         rolling.lead(third)
         history = fight.told()
+    judged(history, tmp_path)
+    same_content(cluster)
+
+
+@pytest.mark.long
+def test_the_level_rises_under_writes(cluster: Cluster, earlier: Program, seed: int, tmp_path: Path) -> None:
+    """Each server goes on from an old snapshot of another age, with a lease and sessions in it."""
+    start(cluster, earlier)
+    audience = Audience(cluster.servers, seed)
+    with holding(cluster.servers[0], earlier) as (key, note, token), audience:
+        with audience.recorder.operation("holder", "", WRITE, key, note) as operation:
+            operation.result = token
+        rolling = Rolling(cluster, audience.more)
+        for server in cluster.servers:
+            server.ask("raft.snapshot")
+            rolling.replace(server, PROGRAM)
+        equal_without_alarm(cluster)
+        history = audience.told()
     judged(history, tmp_path)
     same_content(cluster)

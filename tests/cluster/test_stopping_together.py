@@ -73,3 +73,14 @@ def test_three_new_servers_replace_all_old_ones_at_once(cluster: Cluster, option
 
     assert new[0].cli("kv", "get", "kept").out.strip() == "yes"
     wait_until("only the new ones vote", lambda: sorted(new[0].status()["voters"]) == ["s3", "s4", "s5"])
+
+
+@pytest.mark.long
+def test_servers_come_and_leave_under_the_previous_release(cluster: Cluster, previous: tuple[str, str]) -> None:
+    """Its leader knows no notice of a stop.  Two newcomers get votes, and the third is ready as a standby."""
+    today, cluster.program = cluster.program, previous
+    leader = cluster.form(3).leader()
+    cluster.program = today
+    stop(add(cluster, 3, "--leave-on-stop"))
+
+    assert sorted(peer["name"] for peer in leader.ask("raft.peers")) == ["s0", "s1", "s2"]

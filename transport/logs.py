@@ -15,7 +15,7 @@ import os
 import time
 from collections.abc import Callable, Hashable
 from pathlib import Path
-from traceback import extract_tb, format_tb
+from traceback import extract_tb, format_tb, walk_tb
 from typing import TYPE_CHECKING, Final
 
 from transport.errors import QuorateError
@@ -62,7 +62,7 @@ def trace_of(error: BaseException) -> str:
     chain = [error]
     while (earlier := _earlier(chain[-1])) is not None and earlier not in chain:
         chain.append(earlier)
-    parts = [f"Traceback (most recent call last):\n{''.join(format_tb(one.__traceback__))}{told(one)}" for one in chain]
+    parts = [f"Traceback (most recent call last):\n{_frames(one)}{told(one)}" for one in chain]
     within = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     parts = [*map(trace_of, within), *reversed(parts)]
     return "\n\nwhich led to:\n\n".join(parts)
@@ -171,6 +171,16 @@ class ForeignRules(Rules):
             first = record.getMessage().partition("\n")[0]
             record.msg, record.args = first.partition("(")[0] if _CALLBACK in first else first, ()
         return super().filter(record)
+
+
+def _frames(error: BaseException) -> str:
+    """The frames of a traceback. Without the source, a message that is a literal of the code stands in for its line."""
+    frames, trace = "".join(format_tb(error.__traceback__)), error.__traceback__
+    if trace is not None and error.args and type(text := error.args[0]) is str and not extract_tb(trace)[-1].line:
+        *_, (frame, _) = walk_tb(trace)
+        if any(text is literal for literal in frame.f_code.co_consts):
+            return f"{frames}    {type(error).__name__}({text!r})\n"
+    return frames
 
 
 def _earlier(error: BaseException) -> BaseException | None:

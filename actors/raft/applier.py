@@ -283,7 +283,8 @@ class Applier:
                 return "ok", self._machine.fail(command)
             return "ok", self._machine.apply(command)
         except CommandError as error:
-            _log.exception("a command of entry %d failed", index)
+            # Its cause: its own text is for the client, and may quote the command.
+            _log.error("a command of entry %d failed", index, exc_info=error.__cause__)
             return "failed", str(error).encode()
 
     def _resolve(self, keys: Sequence[int], code: str, why: bytes = b"") -> None:

@@ -110,3 +110,12 @@ async def test_other_libraries_lines_are_held_to_it_at_the_handler(written: Writ
     assert "Task exception was never retrieved" in written.text
     assert "ValueError (test_logs.py, line" in written.text
     assert SECRET not in written.text
+
+
+@pytest.mark.parametrize(("code", "is_shown"), [("raise KeyError('hunter2')", True), ("raise KeyError(data)", False)])
+def test_code_without_source_shows_its_own_words_and_no_data(code: str, is_shown: bool) -> None:
+    """A frozen program, or one run by `python -c`, has no lines for its traceback."""
+    names = {"data": "hunter2"}
+    with pytest.raises(KeyError) as raised:
+        exec(code, names)
+    assert ("hunter2" in trace_of(raised.value)) is is_shown

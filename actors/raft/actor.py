@@ -15,7 +15,7 @@ from actors.config import NodeConfig
 from actors.gossip.messages import FoundCluster, MemberChanged
 from actors.identity import Identity
 from actors.raft.applier import Applier, Query
-from actors.raft.backups import Preloader, Views
+from actors.raft.backups import Views
 from actors.raft.comparison import Comparison
 from actors.raft.configuration import Configuration, Server
 from actors.raft.core import RaftCore
@@ -59,7 +59,7 @@ from actors.raft.messages import (
 from actors.raft.own_machine import WAY_OUT, EntryMark, OwnMachines
 from actors.raft.proposals import Proposals, Repeats
 from actors.raft.replays import Replays, StateLostError
-from actors.raft.snapshot_tasks import ChunkSender, SnapshotMaker, SnapshotRestorer
+from actors.raft.snapshot_tasks import ChunkSender, Preloader, SnapshotMaker, SnapshotRestorer
 from actors.raft.status import raft_status, raft_view
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles

@@ -5,19 +5,17 @@ A view shares its memory with the store (storage/sorted_map.py), and stays the s
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import Final
 
 from actors.raft.applier import Applier
 from actors.raft.messages import BackupRequest
-from actors.runtime.actor import Context
 from storage.backup_file import BackupPage, Pair, StatePage
 from storage.keys import ALL_KEYS, key_bytes, key_text
 from storage.keyspace import Keyspace, value_of
 from storage.kv_protocol import LIST_BYTES_MAX
 from storage.restorable import RestorableMachine
-from storage.state_machine import StateMachine, fault_of
+from storage.state_machine import fault_of
 from transport.logs import logger
 
 PAGE_KEYS: Final = 4_096
@@ -119,25 +117,3 @@ class Views:
         """Drop the views that are too many, or were not read for long."""
         latest = [*self.open.items()][-VIEWS_MAX:]
         self.open = {number: (view, read_at) for number, (view, read_at) in latest if now < read_at + UNREAD_S}
-
-
-class Preloader:
-    """Loads an uploaded backup in a thread: in the event loop a large one would silence all servers at once."""
-
-    def __init__(self, context: Context, done: Callable[[], None]) -> None:
-        self._context = context
-        self._done = done
-        self.is_under_way = False
-        """Nothing may be applied meanwhile."""
-
-    def begin_if_due(self, machine: StateMachine) -> bool:
-        """Begin if all parts of a backup have arrived; returns whether it did."""
-        if type(machine) is RestorableMachine and (instance := machine.take_preload()) is not None:
-            self.is_under_way = True
-            self._context.spawn(self._load(machine, instance), name="backup")
-        return self.is_under_way
-
-    async def _load(self, machine: RestorableMachine, instance: StateMachine) -> None:
-        await asyncio.to_thread(machine.preload, instance)
-        self.is_under_way = False
-        self._done()

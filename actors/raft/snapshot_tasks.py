@@ -24,6 +24,7 @@ from storage.raft_messages import (
     SnapshotStage,
     SnapshotStaged,
 )
+from storage.restorable import RestorableMachine
 from storage.state_machine import StateMachine, fault_of, snapshot_of
 from transport.logs import logger
 from transport.wire import Json
@@ -113,6 +114,28 @@ class SnapshotRestorer:
     async def _read(self, wanted: SnapshotRead) -> bytes | None:
         piece: SnapshotPiece = await self._context.ref("persistence").ask(wanted, timeout_s=READ_TIMEOUT_S)
         return piece.data
+
+
+class Preloader:
+    """Loads an uploaded backup in a thread: in the event loop a large one would silence all servers at once."""
+
+    def __init__(self, context: Context, done: Callable[[], None]) -> None:
+        self._context = context
+        self._done = done
+        self.is_under_way = False
+        """Nothing may be applied meanwhile."""
+
+    def begin_if_due(self, machine: StateMachine) -> bool:
+        """Begin if all parts of a backup have arrived; returns whether it did."""
+        if type(machine) is RestorableMachine and (instance := machine.take_preload()) is not None:
+            self.is_under_way = True
+            self._context.spawn(self._load(machine, instance), name="backup")
+        return self.is_under_way
+
+    async def _load(self, machine: RestorableMachine, instance: StateMachine) -> None:
+        await asyncio.to_thread(machine.preload, instance)
+        self.is_under_way = False
+        self._done()
 
 
 class SnapshotMaker:

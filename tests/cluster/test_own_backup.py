@@ -5,6 +5,7 @@ import pytest
 from commands.options import Remote
 from commands.restore_state import restore_state
 from storage.backup_file import BackupReader, BackupWriter, Head
+from tests.support.command import run
 from tests.support.guests import APP
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -98,3 +99,21 @@ def test_deadlines_go_on_from_the_time_of_the_backup(cluster, tmp_path):
     assert server.cli("restore", write(tmp_path / "backup", seats, "Reservations", then)).code == 0
     with server.client() as client:
         wait_until("one seat is free", lambda: client.read(b"") == b"late")
+
+
+@pytest.mark.long
+def test_a_reader_backs_up_and_only_an_operator_restores(cluster, tmp_path):
+    """A rate limit slows the restore down, and does not end it."""
+    key = tmp_path / "cluster.key"
+    run("keys", "generate", str(key))
+    cluster.key = key
+    server, file = start(cluster, app=(*APP, "--rate-limit", "5")), write(tmp_path / "backup", [b"ann"] * 15)
+
+    def run_as(role, *arguments):
+        run("keys", "generate", str(tmp_path / role), "--client-of", str(key), "--role", role)
+        return run(*arguments, "--address", server.address, "--key-file", str(tmp_path / role))
+
+    assert "may write, not operate" in run_as("write", "restore", file).error
+    server.wait_log("action=restore.step outcome=denied")
+    assert run_as("operate", "restore", file).code == 0
+    assert "the state of Guests, 45" in run_as("read", "backup", "--keep", "1", str(tmp_path / "kept")).out

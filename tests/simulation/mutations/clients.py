@@ -38,7 +38,7 @@ def answers_are_keyed_by_index_alone() -> Patch:
     return patch.object(Applier, "_claim", claim)
 
 
-@MUTATIONS.row(20, seed=44)
+@MUTATIONS.row(20, scenario="deposing")
 def a_read_is_not_confirmed() -> Patch:
     """a leader answers reads without asking whether it still leads"""
 

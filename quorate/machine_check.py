@@ -22,6 +22,7 @@ from typing import Any, Final, TypeVar
 
 from attrs import evolve, frozen
 
+from storage.digests import compared_state_of
 from storage.levels import LEVEL
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX, Levelled, StateMachine, Timed, snapshot_of
 
@@ -107,7 +108,8 @@ class _Script:
             for _ in range(reads or count == len(self.commands)):
                 seen |= self._answers(machine, count)
             if self.has_snapshots:
-                digest = sha256(b"".join(self._chunks(self._snapshot(machine, count), count))).hexdigest()
+                compared = _call(f"snapshot after {self._name(count)}", compared_state_of, machine)
+                digest = sha256(b"".join(self._chunks(compared, count))).hexdigest()
                 seen[f"the hash of the snapshot after {self._name(count)}"] = digest[:16].encode()
         return seen
 

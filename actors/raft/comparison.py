@@ -45,6 +45,8 @@ IDLE_STATE_S: Final = 600.0
 STATE_SHARE: Final = 0.005
 STEP_SHARE: Final = 0.25
 """The share of the time that a digest takes while it is being made."""
+REST_AFTER_STALL_S: Final = 24 * 3600.0
+"""A program's snapshot that holds the server up for long can cause an election, so it is asked for seldom."""
 PATIENCE_S: Final = 5.0
 """A leader waits so long for the others, and twice as long as its own answer took."""
 
@@ -54,9 +56,16 @@ _log = logger("quorate.raft")
 
 
 class Digester:
-    """Works out this server's answer to the latest Compare, and calls ``answer`` with it."""
+    """Works out this server's answer to the latest Compare, and calls ``answer`` with it.
 
-    def __init__(self, applier: Applier, now: Callable[[], float], answer: Callable[[Digests], None]) -> None:
+    stall_s: a state machine that twice in a row takes so long to freeze its state is left alone for a day.
+    """
+
+    def __init__(
+        self, applier: Applier, now: Callable[[], float], answer: Callable[[Digests], None], stall_s: float
+    ) -> None:
+        self._stall_s = stall_s
+        self._stalls = 0
         self._applier = applier
         self._now = now
         self._answer = answer
@@ -104,7 +113,12 @@ class Digester:
             self._answer(self._digests)
 
     def _freeze(self) -> None:
+        began = self._now()
         self._state = StateDigest(self._applier.machine)
+        self._stalls = self._stalls + 1 if self._now() - began >= self._stall_s else 0
+        if self._stalls > 1:
+            self.rested_at += REST_AFTER_STALL_S
+            _log.warning("the state is compared only once a day, since its snapshot stalls the server: see frozen_view")
 
     def _read_on(self) -> None:
         if self._state is not None and (digest := self._state.step()):
@@ -118,7 +132,8 @@ class Digester:
             if not self._fault:
                 _log.warning("this server's state cannot be compared: %s", fault_of(error))
             self._state, self._fault = None, fault_of(error)
-        took_s = self._now() - began
+        # The limit is for a process that was paused meanwhile.
+        took_s = min(self._now() - began, PATIENCE_S)
         self.rested_at += took_s / STATE_SHARE
         self.due_at = began + min(took_s / STEP_SHARE, ROUND_S)
 
@@ -182,7 +197,7 @@ class Comparison:
         self._is_compared = False
         """Whether this server has heard the verdict on the last comparison of the state."""
         self._next_request_at = -inf
-        self.digester = Digester(applier, now, self._answer)
+        self.digester = Digester(applier, now, self._answer, inf if heals else core.state.timing.election_min_s / 2)
         self.differences: dict[str, Difference] = {}
         self.agreed_index = 0
 

@@ -10,6 +10,8 @@ import pytest
 from attrs import evolve
 
 from actors.raft import comparison
+from actors.raft.applier import Applier
+from actors.raft.differences import Compare
 from actors.raft.messages import Read, TimeoutNow
 from actors.raft.turn import answer_local
 from storage.envelope import RAW
@@ -115,7 +117,7 @@ def test_a_server_in_quarantine_only_votes_and_acknowledges(simulation: Simulati
         answer_local(reads, server.core, server.applier)
         assert [code for _, code, _ in server.take_answers()] == ["diverged"] * 2
         victim.receive(leader.id, TimeoutNow(server.term))
-        assert "refilled" not in leader.server.core.transfer(leader.local_now(), third.id)
+        leader.transfer(third.id)
         until(simulation, lambda: third.leads)
         leader.crash(0, is_torn=False)
         commit = third.server.commit
@@ -137,6 +139,37 @@ def test_without_a_majority_all_tell_and_none_is_touched(simulation: Simulation)
     simulation.clock.run_until(simulation.clock.now + 2 * comparison.STATE_S)
     assert "no majority agrees among name-s0, name-s1, name-s2" in said(processes[2])["differences"][0]
     assert not simulation.counts["store quarantined"]
+
+
+def test_a_programs_own_state_is_reported_until_it_agrees_again(simulation: Simulation) -> None:
+    """The majority is against the leader, and it leads on."""
+    processes = ranked(simulation)
+    for process in processes:
+        assert process.server.comparison is not None
+        process.server.comparison._heals = False
+    machine: Any = processes[0].server.applier.machine
+    DAMAGE["key"](machine)
+    until(simulation, lambda: all(said(one)["differences"] for one in processes))
+    assert said(processes[1])["differences"][0].endswith(f"the majority is against name-{processes[0].id}")
+    machine.inner.keyspace.records.delete(b"ghost")
+    until(simulation, lambda: not any(said(one)["differences"] for one in processes))
+    assert (processes[0].leads, simulation.counts["store quarantined"]) == (True, 0)
+
+
+def test_a_costly_state_is_compared_seldom() -> None:
+    """The rest grows with the cost, and is a day once a snapshot has stalled the server twice."""
+    stalls: list[float] = []
+
+    def snapshot() -> list[bytes]:
+        stalls.append(0.5)
+        return []
+
+    machine = mock.Mock(spec=["snapshot"], snapshot=snapshot)
+    digester = comparison.Digester(Applier(machine), lambda: sum(stalls), lambda _: None, stall_s=0.25)
+    digester.begin(Compare(1, 1, 0, 0, with_state=True))
+    assert digester.rested_at == 100
+    digester.begin(Compare(1, 2, 0, 0, with_state=True))
+    assert digester.rested_at > 24 * 3600
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])

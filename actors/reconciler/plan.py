@@ -378,10 +378,9 @@ def _votes(cluster: Cluster) -> Proposals:
 
     1. A spare vote is taken at once from a voter that is stopping.
     2. If too many vote, one is demoted, one that is not up before others.
-    3. If a voter is lost and a standby is fit to vote, the lost one is demoted first when the number of voters is odd,
-       or the maximum.  An odd cluster tolerates as many failures without it; with one voter more, and one of them dead,
-       it would need one more answer for each commit.  With an even number the standby is added, which makes it odd.
-    4. While a voter of an odd cluster is in doubt but is not lost yet, the standby waits: it may have to replace it.
+    3. If a voter is lost and a standby is fit to vote, the lost one is demoted first: a dead voter only makes the
+       majority larger.  An even number of voters up to `--min-voters` gets the standby in addition, which makes it odd.
+    4. While a voter is in doubt but is not lost yet, a standby that may have to replace it waits.
     5. Otherwise a standby that is fit gets a vote, up to the maximum.  While a voter is stopping, one more may vote,
        which makes that voter's vote a spare one.
 
@@ -428,7 +427,7 @@ def _candidate(cluster: Cluster, standby: ServerView, *, is_full: bool) -> Propo
     """The next step to a vote for a standby that is fit."""
     voters = cluster.voters
     # Whether it gets the vote of a lost server, rather than one more.
-    replaces = is_full or len(voters) % 2 == 1
+    replaces = is_full or len(voters) % 2 == 1 or cluster.policy.has_spare_vote(len(voters))
     # A stopping voter cannot wait for a silent one to come back.
     lost = [*filter(cluster.is_silent if cluster.stopping_voters else cluster.is_lost, voters)]
     doubtful = [*filter(cluster.has_failed, voters)] if is_full else cluster.doubtful_voters(standby)

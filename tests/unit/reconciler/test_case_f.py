@@ -163,8 +163,8 @@ def test_f9_with_an_odd_number_the_lost_voter_goes_first() -> None:
 
 
 def test_f9_with_an_even_number_the_standby_comes_first() -> None:
-    """F9: a fifth voter makes four and one dead one odd (promote-first-with-even-voters)."""
-    stage = stage_of("abcd", "e")
+    """F9: where no vote is spare, a fifth voter makes the number odd (promote-first-with-even-voters)."""
+    stage = stage_of("abcd", "e", voters_min=4)
     stage.become("failed", "d")
     stage.plan()
     stage.wait(LATER_S)

@@ -42,6 +42,17 @@ def test_the_fourth_vote_goes_as_soon_as_its_server_fails() -> None:
     assert stage.settle() == ["demote d"]
 
 
+@pytest.mark.parametrize("status", ["alive", "suspect"])
+def test_no_fifth_vote_is_given_beside_a_silent_voter(status: str) -> None:
+    """The newcomer would be ready, the platform would remove the next host, and two of five voters would be dead."""
+    stage = Stage("abcd", "e")
+    stage.become(status, "d")
+    stage.silent.add("d")
+    assert stage.settle() == []
+    stage.become("failed", "d")
+    assert stage.settle() == ["demote d", "promote e"]
+
+
 def test_a_voter_that_answers_again_keeps_its_vote() -> None:
     """It may be ready before gossip knows that it is back."""
     stage = Stage("abcde")

@@ -22,7 +22,7 @@ class Group:
         """The running ones, oldest first."""
         self.options = options
         self.program = PROGRAM
-        self._folder = folder
+        self.folder = folder
         self._stack = stack
         self._numbers = count()
 
@@ -60,7 +60,7 @@ class Group:
             assert code == 0 or signal == SIGKILL, f"{server} ended with {code}"
 
     def _make(self, name: str, *options: str) -> Server:
-        server = Server(self._folder, name, free_ports(2), *options)
+        server = Server(self.folder, name, free_ports(2), *options)
         server.program = self.program
         return server
 

@@ -30,7 +30,7 @@ class HostGroup(Group):
     def _make(self, name: str, *options: str) -> Server:
         host = self._hosts.add(name)
         http = f"{host.address}:{DEFAULT_PORT + 1}"
-        server = Server(self._folder, name, DEFAULT_PORT, *options, "--insecure", "--http", http)
+        server = Server(self.folder, name, DEFAULT_PORT, *options, "--insecure", "--http", http)
         server.address, server.http = f"{host.address}:{DEFAULT_PORT}", http
         # Fault hooks are for loopback only.
         server.program = (*host.enter, "env", "--unset=QUORATE_FAULT_HOOKS", *self.program)

@@ -20,10 +20,11 @@ from storage.sorted_map import SortedMap
 # --- records ----------------------------------------------------------------------------------------------------------
 #
 # The store keeps one bytes object for a key, which the garbage collector never looks at.
-# This record is a head and the value. The head has one of three forms, told apart by its first byte:
+# This record is a head and the value. The head has one of four forms, told apart by its first byte:
 #
 #     first    8 bytes   revision: the key has version 1, so it was created at this revision
 #     short   13 bytes   0x80, revision, create_revision, version: without a lease, and while each fits into 32 bits
+#     wide    21 bytes   0x82, the same with revisions of 64 bits, as after a restore; from level 3 on
 #     full    33 bytes   0x81, revision, create_revision, version, lease
 #
 # Level 1 (levels.py) writes only the first form. So its data needs no rewrite, and all servers agree on the versions.
@@ -33,30 +34,37 @@ REVISION_MAX: Final = (1 << 62) - 1
 _FIRST: Final = Struct(">Q")
 _SHORT: Final = Struct("<BIII")
 _FULL: Final = Struct("<BQQQq")
+_WIDE: Final = Struct("<BQQI")
 _IS_SHORT: Final = 0x80
 _IS_FULL: Final = 0x81
-_HEAD_BYTES: Final = (_FIRST.size,) * _IS_SHORT + (_SHORT.size, _FULL.size)
+_IS_WIDE: Final = 0x82
+_SHORT_MAX: Final = (1 << 32) - 1
+_HEAD_BYTES: Final = (_FIRST.size,) * _IS_SHORT + (_SHORT.size, _FULL.size, _WIDE.size)
 """By a record's first byte, as the next."""
-_READ_REVISION: Final = (_FIRST.unpack_from,) * _IS_SHORT + (Struct("<xI").unpack_from, Struct("<xQ").unpack_from)
+_READ_REVISION: Final = tuple(Struct(form).unpack_from for form in (">Q",) * _IS_SHORT + ("<xI", "<xQ", "<xQ"))
 
 first_head = _FIRST.pack
 """The head of a new key without a lease, made of its revision."""
 
 
-def next_record(before: bytes | None, revision: int, value: bytes, lease: int = 0) -> bytes:
-    """A key's record after a put."""
+def next_record(before: bytes | None, revision: int, value: bytes, lease: int = 0, *, wide: bool = False) -> bytes:
+    """A key's record after a put. wide: whether that form may be used."""
     if before is None:
         if not lease:
             return first_head(revision) + value
         created, version = revision, 0
     elif before[0] == _IS_SHORT:
         _, _, created, version = _SHORT.unpack_from(before)
+    elif before[0] == _IS_WIDE:
+        _, _, created, version = _WIDE.unpack_from(before)
     elif before[0] == _IS_FULL:
         _, _, created, version, _ = _FULL.unpack_from(before)
     else:
         created, version = _FIRST.unpack_from(before)[0], 1
     if not lease:
         try:
+            if wide and revision > _SHORT_MAX:
+                return _WIDE.pack(_IS_WIDE, revision, created, version + 1) + value
             return _SHORT.pack(_IS_SHORT, revision, created, version + 1) + value
         except error:
             pass  # a number has more than 32 bits
@@ -64,10 +72,11 @@ def next_record(before: bytes | None, revision: int, value: bytes, lease: int = 
 
 
 def put_records(
-    records: SortedMap, revisions: Sequence[int], keys: Sequence[bytes], values: Sequence[bytes]
+    records: SortedMap, revisions: Sequence[int], keys: Sequence[bytes], values: Sequence[bytes], *, wide: bool = False
 ) -> tuple[list[bytes | None], list[bytes]]:
     """Give each key its `next_record`, without a call in the usual cases. Returns the records before and after."""
-    pack, unpack, block_for = _SHORT.pack, _SHORT.unpack_from, records.block_for
+    mark, form = (_IS_WIDE, _WIDE) if wide and revisions[0] > _SHORT_MAX else (_IS_SHORT, _SHORT)
+    pack, unpack, block_for = form.pack, form.unpack_from, records.block_for
     olds, news = [], []
     block: dict[bytes, bytes] = {}
     for revision, key, value in zip(revisions, keys, values, strict=True):
@@ -75,14 +84,14 @@ def put_records(
         before = block.get(key) or (block := block_for(key)).get(key)
         if before is None:
             record = first_head(revision) + value
-        elif before[0] == _IS_SHORT:
+        elif before[0] == mark:
             _, _, created, version = unpack(before)
             try:
-                record = pack(_IS_SHORT, revision, created, version + 1) + value
+                record = pack(mark, revision, created, version + 1) + value
             except error:
-                record = next_record(before, revision, value)
+                record = next_record(before, revision, value, wide=wide)
         else:
-            record = next_record(before, revision, value)
+            record = next_record(before, revision, value, wide=wide)
         block[key] = record
         olds.append(before)
         news.append(record)
@@ -99,7 +108,7 @@ def record_of(kv: KeyValue) -> bytes:
 
 def is_whole(record: bytes) -> bool:
     """Whether these bytes have a whole head."""
-    return bool(record) and record[0] <= _IS_FULL and len(record) >= _HEAD_BYTES[record[0]]
+    return bool(record) and record[0] <= _IS_WIDE and len(record) >= _HEAD_BYTES[record[0]]
 
 
 def value_of(record: bytes) -> bytes:
@@ -125,12 +134,19 @@ def key_value(key: bytes, record: bytes, *, with_value: bool = True) -> KeyValue
         version = 1
     elif size == _SHORT.size:
         _, revision, created, version = _SHORT.unpack_from(record)
+    elif size == _WIDE.size:
+        _, revision, created, version = _WIDE.unpack_from(record)
     else:
         _, revision, created, version, lease = _FULL.unpack_from(record)
     return KeyValue(key, created, revision, version, record[size:] if with_value else b"", lease)
 
 
 # --- the keys ---------------------------------------------------------------------------------------------------------
+
+PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
+"""The years 2026 to 2199, in microseconds since 1970. All are well below 2**53, and so exact in JavaScript."""
+LOST_REVISIONS_MAX: Final = 1 << 32
+"""How far a lost history is taken to have gone on, if the clock cannot tell."""
 
 
 @define
@@ -146,6 +162,8 @@ class Keyspace:
     time_ms: int = 0
     has_versions: bool = False
     """Whether the cluster is at level 2 or above."""
+    has_wide_records: bool = False
+    """Whether it is at level 3 or above."""
     has_spelled_keys: bool = False
     """Whether a key of level 1 is not its text (keys.py). Snapshots of that level are in the order of the texts."""
     loaded_bytes: int = 0
@@ -166,7 +184,7 @@ class Keyspace:
         elif before is None and not lease:
             record = first_head(revision) + value
         else:
-            record = next_record(before, revision, value, lease)
+            record = next_record(before, revision, value, lease, wide=self.has_wide_records)
         block[key] = record
         self.revision = revision
         self.history.add(revision, key, before, record)
@@ -177,7 +195,7 @@ class Keyspace:
         """Set each key to the value at its place, without a lease. The revisions begin with the next one."""
         self.revision = revisions[-1]
         if self.has_versions:
-            olds, news = put_records(self.records, revisions, keys, values)
+            olds, news = put_records(self.records, revisions, keys, values, wide=self.has_wide_records)
         else:
             news = [first_head(revision) + value for revision, value in zip(revisions, values, strict=True)]
             olds = [*map(self.records.put, keys, news)]
@@ -206,6 +224,19 @@ class Keyspace:
                 self.remove(revision, kv.key)
         self.revision = self.compacted = revision
         self.loaded_bytes, self.history = self.size, History(revision)
+
+    def begin_history(self, wall_us: int, reached: int = 0) -> None:
+        """Go on above every revision of a lost history, with the past compacted and with other lease ids.
+
+        The new revision is the wall time in microseconds. No store makes a million revisions a second, so no history
+        that began earlier has got there. reached: the last revision that is known of the lost history.
+        """
+        revision = wall_us if wall_us in PLAUSIBLE_US else PLAUSIBLE_US.start
+        if revision <= reached:
+            revision = reached + LOST_REVISIONS_MAX
+        # One revision is left out, so that a watch from the next one is compacted too.
+        self.load(max(revision, self.revision + 2), ())
+        self.leases.seed_ids(str(wall_us))
 
     def lease(self, lease_id: int) -> Lease | None:
         """A lease that has not ended. `leases` also has ended ones whose keys are not all removed yet."""

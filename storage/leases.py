@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator
+from hashlib import blake2b
 from itertools import islice
 
 from attrs import define, field
@@ -19,8 +20,12 @@ TTL_MAX_MS = 24 * 3600 * 1000
 ENDED_KEYS_MAX = 4_096
 """How many keys of ended leases are removed at a time, in a cluster of level 2 (levels.py)."""
 
+_FIRST_IDS = range(1 << 44, (1 << 52) - (1 << 44))
+"""Where the ids of a history may begin: above those of earlier releases, which count from 1, and so far below 2**52
+that they stay exact in JavaScript after etcd's API has added 2**52."""
+
 LeaseRow = tuple[int, int, int, list[bytes]]
-"""(id, ttl_ms, the log's time at which it ends, its keys)."""
+"""(id, ttl_ms, the log's time at which it ends, its keys). The ttl_ms of a retired lease is negated."""
 
 
 @define
@@ -31,6 +36,8 @@ class Lease:
     ttl_ms: int
     ends_ms: int
     keys: dict[bytes, None] = field(factory=dict)
+    is_retired: bool = False
+    """Whether it is of a lost history, and cannot be renewed."""
 
 
 class Leases:
@@ -46,7 +53,7 @@ class Leases:
         self._ends: list[tuple[int, int]] = []
         """A heap of (when, id). Renewals leave ends in it that no longer hold."""
         for lease_id, ttl_ms, ends_ms, keys in rows:
-            self._add(Lease(lease_id, ttl_ms, ends_ms))
+            self._add(Lease(lease_id, abs(ttl_ms), ends_ms, is_retired=ttl_ms < 0))
             for key in keys:
                 self.attach(key, lease_id)
 
@@ -59,6 +66,11 @@ class Leases:
     def get(self, lease_id: int) -> Lease | None:
         """A lease that has not ended."""
         return self._leases.get(lease_id)
+
+    def seed_ids(self, seed: str) -> None:
+        """Count ids from a place that the seed and the last id choose, far from those of any other history."""
+        digest = blake2b(f"{self.last_id} {seed}".encode(), digest_size=16).digest()
+        self.last_id = _FIRST_IDS[int.from_bytes(digest) % (_FIRST_IDS.stop - _FIRST_IDS.start)]
 
     def new_id(self, base: int = 0) -> int:
         """An id above `base` that was never given here, and that no client has chosen for a present lease."""
@@ -79,6 +91,15 @@ class Leases:
             self._ends = [(one.ends_ms, one.id) for one in self._leases.values()]
             heapq.heapify(self._ends)
         self._find_next()
+
+    def retire(self, lease: Lease, now_ms: int) -> None:
+        """Let a lease of a lost history last for one more TTL, and refuse its renewal.
+
+        Its holder may rely on a renewal that was lost, so it must not end sooner. The holder may also rely on keys that
+        were lost, such as a lock's, and only a refused renewal tells it.
+        """
+        lease.is_retired = True
+        self.renew(lease, now_ms)
 
     def end(self, lease: Lease, now_ms: int) -> None:
         """End a lease now; its keys are still to be taken."""
@@ -118,7 +139,7 @@ class Leases:
 
     def rows(self) -> list[LeaseRow]:
         """All leases, for a snapshot."""
-        return [(one.id, one.ttl_ms, one.ends_ms, list(one.keys)) for one in self._leases.values()]
+        return [(one.id, -one.ttl_ms if one.is_retired else one.ttl_ms, one.ends_ms, list(one.keys)) for one in self]
 
     def _add(self, lease: Lease) -> Lease:
         self._leases[lease.id] = lease

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from transport.client.errors import (
         BadRequest,
         ClientError,
+        ClusterReplaced,
         Diverged,
         NoLeader,
         NotFound,
@@ -52,6 +53,7 @@ __all__ = [
     "Change",
     "Client",
     "ClientError",
+    "ClusterReplaced",
     "Compacted",
     "Compare",
     "Conflict",

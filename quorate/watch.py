@@ -17,7 +17,7 @@ from tenacity import AsyncRetrying, retry_if_exception
 from tenacity.wait import wait_random_exponential
 
 from storage.kv_protocol import Change, Changes, watch
-from transport.client.errors import NoLeader, OutcomeUnknown, Overloaded, TurnedAway, Unreachable
+from transport.client.errors import ClusterReplaced, NoLeader, OutcomeUnknown, Overloaded, TurnedAway, Unreachable
 from transport.client.requests import TIMEOUT_MAX_S, WATCH
 
 RETRY_FIRST_S: Final = 0.02
@@ -64,7 +64,7 @@ class Watch:
         """The updates, until the loop is left.
 
         Raises Compacted when it is so slow that the servers have dropped changes, and Unreachable when they refuse the
-        client's key.
+        client's key.  After a restore or a recovery it raises Compacted or ClusterReplaced.
         """
         while True:
             answer = await self._ask()
@@ -98,5 +98,5 @@ class Watch:
 
 
 def _is_passing(error: BaseException) -> bool:
-    """Whether another attempt may succeed.  A refused key does not get better."""
-    return isinstance(error, _PASSING) and not isinstance(error, TurnedAway)
+    """Whether another attempt may succeed.  A refused key or a replaced cluster does not get better."""
+    return isinstance(error, _PASSING) and not isinstance(error, TurnedAway | ClusterReplaced)

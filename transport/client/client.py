@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from pathlib import Path
 from threading import get_ident
 from types import TracebackType
@@ -26,6 +27,7 @@ from transport.client.connection import ClientLink, asks_for_keys
 from transport.client.dealer import FAILED_HANDSHAKES_MAX, key_trouble, make_context
 from transport.client.errors import (
     ClientError,
+    ClusterReplaced,
     NoLeader,
     OutcomeUnknown,
     Overloaded,
@@ -74,6 +76,8 @@ REFRESH_S: Final = 5.0
 """How often a client looks who is a member and who leads, if nothing happens."""
 REFRESH_PAUSE_S: Final = 0.2
 REFRESH_TIMEOUT_S: Final = 1.0
+REPLACED_S: Final = 2.0
+"""If only another cluster answers for so long, calls wait no longer for the client's own."""
 
 _back_off = wait_random_exponential(multiplier=0.02, max=0.5)
 _REACHABLE: Final = frozenset({"alive", "suspect", "leaving"})
@@ -132,6 +136,8 @@ class Client:
         self._is_paused = False
         """Whether sending goes on by itself after a pause."""
         self._key_check: asyncio.Task[None] | None = None
+        self._replaced_at = inf
+        """Since when only servers of another cluster are connected."""
         self._home = 0
         """The thread of its event loop, if that is a program's own."""
         self.is_open = False
@@ -397,9 +403,18 @@ class Client:
         if any(map(self._is_stalled, self._links)):
             self._look_around.set()
         self._check_key_soon()
+        self._check_cluster(now)
         self._pump_soon()
         if not self._calls.is_idle:
             self._tick_soon()
+
+    def _check_cluster(self, now: float) -> None:
+        """End all calls if another cluster has taken the place of this client's. A watch would wait for ever."""
+        said = [link.other_cluster for link in self._links.values() if link.is_up]
+        self._replaced_at = min(self._replaced_at, now) if said and all(said) else inf
+        if now >= self._replaced_at + REPLACED_S:
+            why = f"the cluster was replaced, as by a restore or a recovery ({said[0]})"
+            self._calls.end(ClusterReplaced(f"{why}: restart the program, or make a new client"))
 
     def _check_key_soon(self) -> None:
         """If no server lets this client in, find out whether one ever will."""

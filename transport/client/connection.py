@@ -22,7 +22,7 @@ from transport.client.dealer import (
     make_client_socket,
     read_news,
 )
-from transport.client.protocol import Response, decode_answer
+from transport.client.protocol import OF_OTHER_CLUSTER, Code, Response, decode_answer
 from transport.silence import Progress
 from transport.wire import WireError
 
@@ -93,6 +93,8 @@ class ClientLink:
         """How many handshakes in a row the other end has broken off since the client last checked its key."""
         self.asks_for_keys = False
         """Whether a server wanted a key at that check."""
+        self.other_cluster = ""
+        """What the server has said on this connection, if it is of another cluster than the client."""
         self.where = address
         self._key = key
         self._loop = loop
@@ -180,6 +182,8 @@ class ClientLink:
             except WireError as error:
                 self.trouble = f"{self.address} is no Quorate server of this release: {error}"
                 continue
+            if response.payload == OF_OTHER_CLUSTER and response.code == Code.NO_LEADER:
+                self.other_cluster = response.message
             self._on_answer(response)
             # Cheaper than a read in vain, which makes an exception.
             if self._closed or not zmq_poll(self._readable, 0):
@@ -225,6 +229,7 @@ class ClientLink:
     def _set_up(self, *, is_up: bool) -> None:
         if self.is_up != is_up:
             self.is_up = is_up
+            self.other_cluster = ""
             if is_up:
                 self._route.came_up()
                 self.refusals = 0

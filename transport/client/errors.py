@@ -41,6 +41,13 @@ class Diverged(NoLeader):
     """The server's log contradicts that of its cluster, so it answers no reads. Ask another server."""
 
 
+class ClusterReplaced(NoLeader):
+    """Only servers of another cluster answer, as after `recover` or a restore into a new cluster. Nothing was changed.
+
+    What this client has read or written may be lost. Make a new client, and read again.
+    """
+
+
 class OutcomeUnknown(ClientError):  # noqa: N818
     """The request was sent, and no answer came: it may have been carried out or not.
 

@@ -78,6 +78,9 @@ class Code(StrEnum):
 NO_GATEWAY = "no_gateway"
 """The server has no gateway, or one that is stopping. The request was certainly not carried out: ask another server."""
 
+OF_OTHER_CLUSTER: Final = b"\xc2"
+"""The payload that a client gives the refusal by a server of another cluster."""
+
 OVER_RATE: Final = b"\xc3"
 """The payload of "overloaded" if this client is over its rate limit, while the server has room."""
 LEASE_UPKEEP: Final = b"\x92\xa5renew", b"\x92\xa6revoke"
@@ -363,7 +366,7 @@ IN_DOUBT: Final = "; what was asked may or may not have been done"
 """The end of an error's text if the outcome is unknown."""
 
 _ERROR_REPLY = "reply.error"
-_UNREAD = {"MailboxFull": Code.OVERLOADED, OTHER_CLUSTER_ERROR: Code.NO_LEADER}
+_UNREAD = {"MailboxFull": Code.OVERLOADED}
 """Errors before anything was done: another server may do it."""
 
 
@@ -394,6 +397,8 @@ def decode_answer(frame: bytes) -> Response:
         # There is no gateway before it is first started, and after it was stopped for good.
         why = "the server is starting or stopping: ask another one; nothing was changed"
         return Response(-header.ask, NO_GATEWAY, b"", why)
+    if answer.type == OTHER_CLUSTER_ERROR:
+        return Response(-header.ask, Code.NO_LEADER, OF_OTHER_CLUSTER, answer.message)
     # The server's runtime answers in place of the gateway, which has not seen the request, or died over it.
     code = _UNREAD.get(answer.type, Code.OUTCOME_UNKNOWN)
     doubt = IN_DOUBT if code == Code.OUTCOME_UNKNOWN else ""

@@ -197,7 +197,7 @@ class EtcdKv:
 
     def _renew(self, request: etcd.LeaseKeepAliveRequest) -> etcd.Result:
         lease = self.keys.lease(request.ID)
-        if lease is None:
+        if lease is None or lease.is_retired:
             return etcd.LeaseKeepAliveResponse(self._header(), request.ID)
         self.keys.leases.renew(lease, self.keys.time_ms)
         return etcd.LeaseKeepAliveResponse(self._header(), lease.id, lease.ttl_ms // 1000)

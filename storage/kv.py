@@ -162,6 +162,7 @@ class KeyValueStore(StateMachine):
         """Refuse commands of later levels, as servers do that do not know them."""
         self._decode_command = msgspec.msgpack.Decoder(commands_at(level)).decode
         self._keys.has_versions = level >= 2
+        self._keys.has_wide_records = level >= 3
         self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
         self._ended_keys_max = ENDED_KEYS_MAX if level >= 2 else maxsize
         self._answer_bytes_max = TXN_ANSWER_BYTES_MAX if level >= 2 else maxsize
@@ -212,6 +213,7 @@ class KeyValueStore(StateMachine):
         """Replace everything. Raises BadSnapshotError."""
         keys = read_snapshot(chunks)
         keys.has_versions |= self._keys.has_versions
+        keys.has_wide_records = self._keys.has_wide_records
         self._keys = self._etcd.keys = keys
         self.time_ms = keys.time_ms
 
@@ -333,6 +335,8 @@ class KeyValueStore(StateMachine):
         lease = self._keys.lease(command.lease)
         if lease is None:
             return no_lease(command.lease)
+        if lease.is_retired:
+            return Failed("not_found", f"lease {lease.id} is from before a restore or a recovery: get a new one")
         self._keys.leases.renew(lease, self.time_ms)
         return self._leased(lease)
 

@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
 from quorate.errors import LeaseLost
-from transport.client.errors import ClientError, NotFound, TurnedAway
+from transport.client.errors import ClientError, ClusterReplaced, NotFound, TurnedAway
 from transport.clock import boot_time
 
 if TYPE_CHECKING:
@@ -120,7 +120,7 @@ class Lease:
             except NotFound:
                 self._lose("has ended")
                 return
-            except TurnedAway as error:
+            except (TurnedAway, ClusterReplaced) as error:
                 # At once, not when the time is over: the body can still clean up before others get the lock.
                 self._lose(f"cannot be renewed any more: {error}")
                 return

@@ -342,3 +342,30 @@ async def test_a_watch_ends_when_its_token_is_taken_back(guarded, tmp_path):
                 await asyncio.sleep(PERIOD_S)
         await KeyValue(guarded.node).put("a", "1")
         assert (await line(stream))["error"]["grpc_code"] == 16
+
+
+async def test_a_leader_that_proclaims_stays_the_holder_for_both_apis(api):
+    """Its token stays the revision that created its key."""
+    won = (await api("election/campaign", name=b"lock/jobs%3Adaily", lease=await api.lease()))["leader"]
+    async with Client(api.node.config.bind) as client:
+        waiter = asyncio.create_task(client.lock("jobs:daily").__aenter__())
+        await api.queue_is("lock/", 2)
+        await api("election/proclaim", leader=won, value=b"new")
+        holder = await client.holder("jobs:daily")
+        await api("election/resign", leader=won)
+        await (await waiter).__aexit__(None, None, None)
+    assert (holder.value, holder.revision) == (b"new", int(won["rev"]))
+
+
+@pytest.mark.parametrize("path", ["lock/lock", "election/campaign"])
+async def test_a_key_of_another_lease_wins_nothing(api, path):
+    """The contender waits for that key's end, and then gets a key of its own."""
+    theirs, ours = await api.lease(), await api.lease()
+    key = b"job/%x" % int(ours)
+    await api("kv/put", key=key, lease=theirs)
+    contender = asyncio.create_task(api(path, name=b"job", lease=ours))
+    assert not (await asyncio.wait([contender], timeout=0.3))[0]
+    await api("lease/revoke", ID=theirs)
+    await contender
+    (found,) = (await api("kv/range", key=key))["kvs"]
+    assert (found["lease"], found["version"]) == (ours, "1")

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from quorate import Client, LeaseLost, Lock, NotFound, Put
-from quorate.lock import SHORT
+from quorate.lock_queue import SHORT
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM, environment, run
 from tests.support.sleeper import Sleeper, takes_a_compiler

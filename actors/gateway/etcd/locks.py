@@ -39,7 +39,7 @@ class Locks:
         self._waiting = 0
 
     async def lock(self, request: m.LockRequest, caller: Caller) -> m.LockResponse:
-        """Wait for a lock.  The name lock/NAME is Quorate's own lock NAME."""
+        """Wait for a lock.  The name lock/NAME is Quorate's own lock NAME, with NAME percent-encoded."""
         header, won = await self._win(request.name, request.lease, None, caller)
         return m.LockResponse(header, won.key)
 
@@ -107,13 +107,7 @@ class Locks:
         """Join the queue, or find the lease's place in it, and wait to be first."""
         caller.check("write", _first(name))
         lease = lease or (await self._leases.grant(kv.LeaseGrantRequest(TTL_S), caller)).ID
-        key = b"%s/%x" % (name, lease)
-        put = kv.RequestOp(request_put=kv.PutRequest(key, value or b"", lease))
-        get = kv.RequestOp(kv.RangeRequest(key, keys_only=True))
-        joined = await self._store.call(
-            kv.TxnRequest([_created(key, 0)], [put, get], [get] if value is None else [put, get])
-        )
-        own = m.LeaderKey(name, key, _last_read(joined)[0].create_revision, lease)
+        own = await self._join(name, lease, value, caller)
         try:
             return await self._wait(own, caller), own
         except (asyncio.CancelledError, EtcdError):
@@ -122,13 +116,28 @@ class Locks:
                 await self._leave_queue(own)
             raise
 
+    async def _join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> m.LeaderKey:
+        """Create or find the lease's key.  One of that name with another lease, as after a restore, must go first."""
+        key = b"%s/%x" % (name, lease)
+        put = kv.RequestOp(request_put=kv.PutRequest(key, value or b"", lease))
+        get = kv.RequestOp(kv.RangeRequest(key, keys_only=True))
+        update = kv.RequestOp(request_txn=kv.TxnRequest([_leased(key, lease)], [put]))
+        join = kv.TxnRequest([_created(key, 0)], [put, get], [get] if value is None else [update, get])
+        while True:
+            joined = await self._store.call(join)
+            (found,) = _last_read(joined)
+            if found.lease == lease:
+                return m.LeaderKey(name, key, found.create_revision, lease)
+            await self._changes(key, b"", joined.header.revision)
+            caller.check("write", _first(name))
+
     async def _wait(self, own: m.LeaderKey, caller: Caller) -> kv.ResponseHeader:
         before = _first(own.name)
         before.sort_order, before.max_create_revision, before.keys_only = kv.SortOrder.DESCEND, own.rev - 1, True
         while True:
             caller.check("write", before)
             answer: kv.TxnResponse = await self._store.call(
-                kv.TxnRequest([_created(own.key, own.rev)], [kv.RequestOp(before)])
+                kv.TxnRequest([_created(own.key, own.rev), _leased(own.key, own.lease)], [kv.RequestOp(before)])
             )
             if not answer.succeeded:
                 raise EtcdError(*errors.SESSION_EXPIRED)
@@ -165,6 +174,10 @@ def _first(name: bytes) -> kv.RangeRequest:
 
 def _created(key: bytes, revision: int) -> kv.Compare:
     return kv.Compare(target=kv.CompareTarget.CREATE, key=key, create_revision=revision)
+
+
+def _leased(key: bytes, lease: int) -> kv.Compare:
+    return kv.Compare(target=kv.CompareTarget.LEASE, key=key, lease=lease)
 
 
 def _withdrawal(own: m.LeaderKey) -> kv.TxnRequest:

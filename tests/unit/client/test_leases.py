@@ -11,7 +11,7 @@ import pytest
 
 from quorate import KeyValue, Lease, LeaseLost, Lock, LockBusy, NotFound
 from quorate.watch import Update
-from storage.kv_protocol import Answered, Found, Page, Put
+from storage.kv_protocol import Answered, Failed, Found, Page, Put, encode
 from tests.support.waiting import DEADLINE_S
 
 TTL_S = 0.3
@@ -25,6 +25,7 @@ class Leases:
 
     def __init__(self, ttl_s: float = TTL_S) -> None:
         self._ttl_s = ttl_s
+        self._machine = self
         self.granted = 0
         self.alive: set[int] = set()
         self.keys: dict[str, Found] = {}
@@ -67,7 +68,11 @@ class Leases:
             self.keys[put.key] = Found(put.key, put.value, self.granted)
         return Answered(True, self.granted, [])
 
-    async def list(self, prefix: str, *, limit: int) -> Page:
+    async def read(self, _query: bytes) -> bytes:
+        """It knows no queries of etcd."""
+        return encode(Failed("bad_request", "not a command of the key-value store"))
+
+    async def list(self, prefix: str, *, limit: int, **_: object) -> Page:
         """All of them."""
         assert limit
         self.lists.set()

@@ -6,19 +6,39 @@ import asyncio
 import random
 from typing import Any
 
+import msgspec
 import pytest
 
-from quorate import KeyValue, Lock
-from quorate.lock import holder_of, predecessor, prefix_of
-from storage import kv
+from quorate import KeyValue, Lock, LockBusy, NoLeader, Unreachable
+from quorate.lock import holder_of, prefix_of
+from quorate.lock_queue import LockQueue
+from storage import etcd_kv, kv
+from storage.etcd_protocol import RangeFrom, RangePage
 from storage.kv import KeyValueStore
-from storage.kv_protocol import Changes, Failed, Found, ListDown, Page, Put, decode_query, decode_result, encode, txn
+from storage.kv_protocol import (
+    Changes,
+    Failed,
+    Found,
+    KvResult,
+    ListDown,
+    Page,
+    Put,
+    Revoke,
+    decode_command,
+    decode_query,
+    decode_result,
+    encode,
+    txn,
+)
 from tests.unit.client.test_client import until
+from transport.client.errors import ClusterReplaced, TurnedAway
 from transport.client.protocol import Stale
 
 MANY = 100
 TOLD_MAX = 40
 """Keys that one may be told of until it waits, and once more until it has the lock."""
+
+_decode = msgspec.msgpack.Decoder(KvResult | RangePage).decode
 
 
 class Shop:
@@ -29,6 +49,9 @@ class Shop:
 
     def __init__(self, *, is_old: bool = False) -> None:
         self.store = KeyValueStore()
+        self.store.at_cluster_level(1 if is_old else 2)
+        self.outage: Exception | None = None
+        self.refused: list[type] = []
         self.is_open = True
         self.is_old = is_old
         self.told = 0
@@ -37,7 +60,10 @@ class Shop:
         self._changed = asyncio.Condition()
 
     async def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
-        """Apply it."""
+        """Apply it, unless there is an outage."""
+        if self.outage:
+            self.refused.append(type(decode_command(command)))
+            raise self.outage
         answer = self.store.apply(command)
         async with self._changed:
             self._changed.notify_all()
@@ -47,10 +73,11 @@ class Shop:
         """Ask the store."""
         await asyncio.sleep(0)
         self.reads += 1
-        if self.is_old and isinstance(decode_query(query), ListDown):
+        if self.is_old and isinstance(decode_query(query), ListDown | RangeFrom):
             return encode(Failed("bad_request", "not a command of the key-value store: Invalid value 'list_down'"))
         answer = self.store.read(query)
-        result = decode_result(answer)
+        result = _decode(answer)
+        self.told += len(result.kvs) if isinstance(result, RangePage) else 0
         self.told += len(result.items) if isinstance(result, Page) else 0
         return answer
 
@@ -128,6 +155,7 @@ async def test_the_end_of_one_wakes_the_one_behind_it_alone() -> None:
 async def test_a_long_queue_is_not_looked_through_when_the_lock_is_passed_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """The server passes over newer keys in pages: the next holder needs as few of them as in a short queue."""
     monkeypatch.setattr(kv, "LIST_PASSED_MAX", 5)
+    monkeypatch.setattr(etcd_kv, "LIST_LIMIT_MAX", 5)
     shop = Shop()
     client = KeyValue(shop)
     async with Lock(client, "shared", ttl_s=60, value=b""):
@@ -160,14 +188,83 @@ async def test_who_came_crosswise_is_served_by_token(monkeypatch: pytest.MonkeyP
         shop.store.apply(txn([], [Put(name, b"")]))
         tops[name] = max(order[: number + 1])
     tokens = {name: token for token, name in enumerate(order, 1)}
+    queue = LockQueue(client, prefix)
+    proclaimed = chance.sample(order, 15)
+    for name in proclaimed:
+        await client.put(name, b"")
     while order:
         holder = await holder_of(client, "shared")
         assert holder == Found(order[0], b"", tokens[order[0]])
         for name in order:
             for top in ("", tops[name]):
-                one, _ = await predecessor(client, prefix, name, tokens[name], top)
+                one, _ = await queue.predecessor(name, tokens[name], top)
+                if name in proclaimed:
+                    assert one is None
+                    continue
                 assert one is not None
-                assert tokens[one.key] < tokens[name] or (one.key == name == order[0])
+                assert tokens[one] < tokens[name] or (one == name == order[0])
         gone = order.pop(chance.randrange(len(order)) if chance.random() < 0.5 else 0)
         await client.delete(gone)
-        assert (await predecessor(client, prefix, gone, tokens[gone]))[0] is None
+        assert (await queue.predecessor(gone, tokens[gone]))[0] is None
+
+
+async def test_a_key_of_another_lease_is_not_taken_over() -> None:
+    """A restored holder's key is named after the lease that the next client draws."""
+    client = KeyValue(Shop())
+    lease = await client.grant(60)
+    key = f"lock/shared/{lease + 1:016x}"
+    token = await client.put(key, b"restored", lease=lease)
+
+    with pytest.raises(LockBusy):
+        await Lock(client, "shared", ttl_s=60, value=b"", timeout_s=0.5).__aenter__()
+
+    assert await holder_of(client, "shared") == Found(key, b"restored", token)
+
+
+async def waiter_in_an_outage(shop: Shop, timeout_s: float | None = None) -> asyncio.Task[int]:
+    """A task that has waited behind the key lock/shared/0 and lost its lease.  It returns its token."""
+    client = KeyValue(shop)
+    await client.put("lock/shared/0", b"")
+
+    async def hold() -> int:
+        async with Lock(client, "shared", ttl_s=1, value=b"", timeout_s=timeout_s) as lock:
+            assert (await client.txn([lock.guard()], [Put("x", b"")])).succeeded
+            return lock.token
+
+    waiter = asyncio.create_task(hold())
+    await until(lambda: shop.waiting == 1)
+    shop.outage = NoLeader("no leader")
+    await until(lambda: Revoke in shop.refused or waiter.done())
+    return waiter
+
+
+async def test_a_waiter_queues_again_after_an_outage() -> None:
+    """It does not wait for its own old key, whose lease never ends in this store."""
+    shop = Shop()
+    waiter = await waiter_in_an_outage(shop)
+    shop.outage, before = None, shop.store.revision
+
+    await KeyValue(shop).delete("lock/shared/0")
+
+    await until(waiter.done)
+    assert await waiter > before
+
+
+@pytest.mark.parametrize("why", ["time", "closed", "refused", "replaced"])
+async def test_a_waiter_gives_up_in_an_outage_for_a_reason(why: str) -> None:
+    """Its time is over, its client is closed, its key file is refused, or its cluster is gone."""
+    shop = Shop()
+    waiter = await waiter_in_an_outage(shop, 3 if why == "time" else None)
+    shop.is_open = why != "closed"
+    shop.outage = {"refused": TurnedAway("wrong key"), "replaced": ClusterReplaced("another")}.get(why, shop.outage)
+
+    await until(waiter.done)
+    assert waiter.exception() is shop.outage
+
+
+async def test_a_cluster_that_has_never_answered_is_not_waited_for() -> None:
+    """Its address may be wrong."""
+    shop = Shop()
+    shop.outage = Unreachable("nobody listens")
+    with pytest.raises(Unreachable):
+        await Lock(KeyValue(shop), "shared", ttl_s=1, value=b"").__aenter__()

@@ -160,10 +160,20 @@ def _plan(stopped: Stopped, recovery: Recovery) -> str:
             f"old cluster  {raft.cluster_id}",
             f"new cluster  {recovery.cluster_id}, voters: {names(recovery.configuration.servers)}",
             f"given up     {names(recovery.lost)}",
+            f"revisions    {_revisions(recovery)}",
             "Entries that are not committed yet will be committed.  If several servers are left, recover the one whose",
             "log ends last: with the highest term, then the highest entry.  Never do this while a majority of the old",
             "cluster can still be started.",
         ]
+    )
+
+
+def _revisions(recovery: Recovery) -> str:
+    if recovery.configuration.recovered:
+        return f"go on from the leader's clock, which must be right; here it is {datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
+    return (
+        f"and lease ids may repeat, since the cluster is at level {recovery.configuration.level}: stop its clients, "
+        "and see docs/recovery.md"
     )
 
 

@@ -241,6 +241,23 @@ class SessionMachine(StateMachine):
         if isinstance(self._inner, Levelled):
             self._inner.at_cluster_level(level)
 
+    def seed_lease_ids(self, seed: str) -> None:
+        """Give a key-value store lease ids of this cluster's own."""
+        if isinstance(self._inner, KeyValueStore):
+            # A replay into the same object must come to the same ids: this does not count as a use.
+            self._inner.keyspace.leases.last_id = 0
+            self._inner.keyspace.leases.seed_ids(seed)
+
+    def recovered(self, wall_us: int) -> None:
+        """Begin a new history of a key-value store, whose latest changes may be lost."""
+        if isinstance(self._inner, KeyValueStore):
+            self._note_use()
+            keys = self._inner.keyspace
+            keys.begin_history(wall_us, keys.revision)
+            for lease in keys.leases:
+                if lease.ends_ms > keys.time_ms:
+                    keys.leases.retire(lease, keys.time_ms)
+
     def apply(self, command: bytes) -> bytes:
         """Apply the command, or the commands of a session, in an envelope; the result is in one too (envelope.py).
 

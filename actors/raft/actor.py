@@ -7,6 +7,7 @@ appended at once, and while a turn runs the next batch gathers. Snapshots take l
 
 import gc
 import os
+import time
 from collections.abc import Callable, Iterable
 from math import inf
 from typing import Any
@@ -191,6 +192,7 @@ class RaftActor(Actor):
         self._core = RaftCore(
             self._identity.id, loaded, self._timing, self.context.rng, now, incarnation=self.context.incarnation
         )
+        self._core.changes.wall_us = lambda: time.time_ns() // 1000
         self._snapshots = SnapshotMaker(self.context, self._core, self._applier, self._timing)
         self._chunks = ChunkSender(self.context, self._core, self._send)
         self._evidence = loaded.evidence

@@ -22,7 +22,7 @@ from collections.abc import Collection, Sequence
 from typing import NoReturn
 from zlib import crc32
 
-from actors.raft.configuration import Configuration
+from actors.raft.configuration import Beginning, decode_beginning
 from actors.raft.entries import CONFIGURATION, ForeignEntryError, configuration_of, decode_commands, time_of
 from actors.raft.replays import Place, StateLostError
 from storage.digests import ResultChecksums, compared_result
@@ -270,12 +270,20 @@ class Applier:
         if time_ms is not None and self._timed is not None and time_ms > self._timed.time_ms:
             self._timed.advance(time_ms)
         if data.startswith(CONFIGURATION):
-            self.enter(Configuration.decode(configuration_of(data)).level)
+            self._configure(decode_beginning(configuration_of(data)))
         try:
             return decode_commands(data)
         except ForeignEntryError as error:
             _log.error("entry %d is skipped on every server: %s", index, error)
             return []
+
+    def _configure(self, entry: Beginning) -> None:
+        self.enter(entry.level)
+        if isinstance(self._machine, SessionMachine):
+            if entry.lease_seed:
+                self._machine.seed_lease_ids(entry.lease_seed)
+            if entry.recovered_us is not None:
+                self._machine.recovered(entry.recovered_us)
 
     def _apply_one(self, command: bytes, index: int, position: int) -> tuple[str, bytes]:
         try:

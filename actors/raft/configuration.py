@@ -17,6 +17,7 @@ from storage.log_table import Entry
 from transport.decoding import decoder
 
 SERVERS_MAX = 64
+HISTORIES_FROM_LEVEL = 3
 
 
 class ChangeRefusedError(Exception):
@@ -38,6 +39,8 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
     servers: tuple[Server, ...] = ()
     level: int = 1
     """Which commands and fields are in use (storage/levels.py)."""
+    recovered: bool = False
+    """Whether `recover` has made it, and no leader has begun a new history since (recovery.py)."""
 
     @cached_property
     def voters(self) -> frozenset[str]:
@@ -104,6 +107,16 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
         return replace(other, address=known.address) if other.address == server.address else other
 
 
+class Beginning(Configuration, frozen=True):
+    """A configuration's entry, with what it may tell the store from level 3 on. Later entries do not repeat that."""
+
+    lease_seed: str = ""
+    """Chooses the cluster's lease ids."""
+    recovered_us: int | None = None
+    """The wall time at which a new history begins after a recovery."""
+
+
+decode_beginning = decoder(Beginning)
 _encoder = msgspec.msgpack.Encoder()
 _decode = decoder(Configuration)
 

@@ -13,11 +13,14 @@ The reconciler says which change is wanted; here is whether it may be made now. 
    A lone founder above level 1 says it too: a server that joins later has to apply the whole log at that level.
 5. The cluster's level is part of the configuration, so that no server can come in while it is raised. It is raised as
    soon as every server has said in this leadership that it knows the next one, and never goes back (storage/levels.py).
+6. The entry that brings level 3 seeds the lease ids. After a recovery the first leader begins a new history, in the
+   place of its no-op: so no command and no linearizable read comes before it. The servers stay the same, as in rule 4.
 """
 
-from msgspec.structs import replace
+from collections.abc import Callable
+from math import inf
 
-from actors.raft.configuration import ChangeRefusedError, Configuration, Server
+from actors.raft.configuration import HISTORIES_FROM_LEVEL, Beginning, ChangeRefusedError, Configuration, Server
 from actors.raft.election import Transfer
 from actors.raft.entries import encode_configuration
 from actors.raft.journal import FRESH_ANCHOR_INDEX
@@ -25,6 +28,9 @@ from actors.raft.leader import Leader
 from actors.raft.messages import Configure
 from actors.raft.state import RaftState
 from transport.logs import logger
+
+FOUNDING_S = 1.0
+"""How long the first commands of a cluster wait for every founder to say its level."""
 
 _log = logger("quorate.raft")
 
@@ -36,6 +42,17 @@ class MembershipChanges:
         self._state = state
         self._leader = leader
         self._handover = handover
+        self.wall_us: Callable[[], int] = lambda: 0
+        """Tells the wall time, in microseconds since 1970."""
+        self._founding_until = -inf
+
+    @property
+    def awaits_first_level(self) -> bool:
+        """Whether a cluster was founded just now, and is about to leave level 1, where all have the same lease ids."""
+        state = self._state
+        if state.now >= self._founding_until or not 1 == state.configuration.level < state.known_level:
+            return False
+        return all(progress.level != 1 for progress in self._leader.progress.values())
 
     def make(self, change: Configure) -> str:
         """Append one change; returns "" or the reason why not."""
@@ -58,16 +75,28 @@ class MembershipChanges:
             return
         level = min([state.known_level, *(progress.level for progress in self._leader.progress.values())])
         if level > state.configuration.level and not self._why_not_now():
-            self._append(replace(state.configuration, level=level))
+            self._append(self._raised(state.configuration.level, level))
             _log.info("the cluster is at level %d from now on: every server knows it", level)
 
     def won(self) -> None:
         """This server leads now, and the no-op of its term is in the log."""
         state = self._state
-        if state.configurations.latest_index <= FRESH_ANCHOR_INDEX and (state.peers or state.configuration.level > 1):
-            no_op = state.journal.fill_no_op(encode_configuration(state.configuration.encode()))
-            state.configurations.append([no_op])
-            state.reconfigured()
+        configuration = state.configuration
+        if configuration.recovered:
+            self._fill_no_op(Beginning(configuration.servers, configuration.level, recovered_us=self.wall_us()))
+        elif state.configurations.latest_index <= FRESH_ANCHOR_INDEX and (state.peers or configuration.level > 1):
+            self._fill_no_op(self._raised(1, configuration.level))
+            self._founding_until = state.now + FOUNDING_S
+
+    def _raised(self, before: int, level: int) -> Configuration:
+        # A server's id is random.
+        seed = f"{self._state.self_id} {self.wall_us()}" if before < HISTORIES_FROM_LEVEL <= level else ""
+        return Beginning(self._state.configuration.servers, level, lease_seed=seed)
+
+    def _fill_no_op(self, configuration: Configuration) -> None:
+        state = self._state
+        state.configurations.append([state.journal.fill_no_op(encode_configuration(configuration.encode()))])
+        state.reconfigured()
 
     def _append(self, configuration: Configuration) -> None:
         state = self._state

@@ -10,6 +10,8 @@ Whether to recover at all only an operator can know (commands/recover.py). Rules
    come to different clusters, and never to one with two histories.
 3. The entry's term is above every term that anybody can have reached, and in the order of the last entries: of
    several survivors the one whose log is furthest is elected, as if there had been an election among them before.
+4. From level 3 on the configuration is marked as recovered, and the first leader begins a new history of the store
+   (membership_changes.py). That takes the time, which cannot be in this entry: survivors must write the same bytes.
 """
 
 from collections.abc import Iterable, Mapping
@@ -19,7 +21,14 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from actors.raft.configuration import ChangeRefusedError, Configuration, ConfigurationLog, Server, checked
+from actors.raft.configuration import (
+    HISTORIES_FROM_LEVEL,
+    ChangeRefusedError,
+    Configuration,
+    ConfigurationLog,
+    Server,
+    checked,
+)
 from actors.raft.entries import encode_configuration
 from storage.raft_messages import RaftLoaded
 from transport.errors import QuorateError
@@ -63,6 +72,7 @@ def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str])
             f"this is the directory of {own.name}: name it among the servers, or run this in another one's"
         )
     new = replace(configuration, servers=_chosen(configuration, survivors))
+    new = replace(new, recovered=new.level >= HISTORIES_FROM_LEVEL)
     encoded = new.encode()
     last_term = loaded.entries[-1][2] if loaded.entries else loaded.anchor_term
     return Recovery(

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 import msgspec
 from attrs import define, field
 
+from actors.raft.configuration import Configuration
 from actors.raft.entries import configuration_of, is_configuration, time_of
 from storage.kv_protocol import Answered, Changed, KvResult, Leased, Page, decode_result
 from storage.log_table import Entry
@@ -146,7 +147,8 @@ class Ledger:
         if snapshot.total:
             self.snapshot(server_id, snapshot.index, state)
         changes = [e for i, e in self.committed.items() if i <= snapshot.index and is_configuration(e[0])]
-        if changes and snapshot.configuration != configuration_of(max(changes, key=lambda entry: entry[1])[0]):
+        last = max(changes, key=lambda entry: entry[1], default=None)
+        if last and snapshot.configuration != Configuration.decode(configuration_of(last[0])).encode():
             violated(Invariant.ONE_CHANGE, f"the snapshot at {snapshot.index} has another configuration than the log")
 
     # --- clients --------------------------------------------------------------------------------------------------

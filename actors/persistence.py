@@ -23,6 +23,7 @@ import asyncio
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, ParamSpec
 
@@ -99,6 +100,9 @@ ROOM_PERIOD_S = 1.0
 """How often a full disk is tried again: that writes a few megabytes."""
 CHECK_PERIOD_S = 1.0
 """How often the files are checked for changes by others."""
+SHRINK_PAUSE_S = 0.05
+SHRINK_SHARE = 0.1
+"""Steps that shrink raft.db take about this share of the time at most, so that writes go on even on a slow disk."""
 LAST_ANSWERS_S = 0.5
 """Before the restart for a quarantine, which closes the links: the answer to `verify` is still on its way."""
 _FOR_EVIDENCE = "the store is in quarantine, and its files are copied as evidence"
@@ -108,6 +112,10 @@ _log = logger("quorate.persistence")
 
 class CheckFiles(Struct, frozen=True):
     """The timer's message: check the files for changes by others."""
+
+
+class Shrink(Struct, frozen=True):
+    """The timer's message: take the next step that shrinks raft.db."""
 
 
 class PersistenceActor(Actor):
@@ -129,6 +137,7 @@ class PersistenceActor(Actor):
         self._full: FullAtSync | None = None
         """The sync that has failed for lack of room; nothing is written until there is some."""
         self._is_evidence_due = False
+        self._is_shrink_due = False
         self._commits: defaultdict[str, CommitTimes] = defaultdict(CommitTimes)
 
     async def on_start(self) -> None:
@@ -282,6 +291,24 @@ class PersistenceActor(Actor):
                 self._guarded(self._data_dir.look)
             except WriteError as error:
                 _log.error("%s", error)
+            else:
+                self._shrink_after(SHRINK_PAUSE_S)
+
+    @handles(Shrink)
+    def shrink(self, msg: Shrink, sender: Sender) -> None:
+        """Take a step, and plan the next.  If the disk refuses it, the next check of the files tries again."""
+        self._is_shrink_due = False
+        if self._full is None:
+            self.context.excuse()
+            began = self.context.now()
+            with suppress(WriteError):
+                self._guarded(self._raft.shrink)
+                self._shrink_after(max(SHRINK_PAUSE_S, (self.context.now() - began) / SHRINK_SHARE))
+
+    def _shrink_after(self, pause_s: float) -> None:
+        if self._raft.can_shrink and not self._is_shrink_due:
+            self._is_shrink_due = True
+            self.context.after(pause_s, Shrink())
 
     def _commit(self, file: str, write: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         """Write through `_guarded`, and record the time."""

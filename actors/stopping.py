@@ -115,12 +115,7 @@ class Stopping:
 
     async def _snapshot(self) -> None:
         """Save the state, so that a new version of the program does not apply the old commands by its new rules."""
-        applied = (await self._ask("raft", RaftStatusRequest())).value["applied_index"]
-        while True:
-            # The first answer may be about a snapshot that had begun earlier.
-            made = (await self._ask("raft", TakeSnapshot(only_if_used=True), LIMIT_S)).value
-            if not made["ok"] or made["index"] >= applied:
-                return
+        await self._ask("raft", TakeSnapshot(only_if_used=True), LIMIT_S)
 
     async def _hand_over(self) -> None:
         """Transfer leadership, if this server still leads and is not alone, and wait until the others know."""

@@ -48,7 +48,10 @@ def remove(remote: Remote, name: str) -> None:
 @raft.command()
 @remote_command(timeout_s=60.0)
 def snapshot(remote: Remote) -> None:
-    """Write a snapshot now, and drop the log before it."""
+    """Write a snapshot now, and drop the log before it.
+
+    It covers all writes that the cluster has acknowledged.  A server without a leader saves what it has, and says so.
+    """
     remote.show(remote.ask("raft.snapshot"), lambda value: value.get("reason") or "snapshot written")
 
 

@@ -330,6 +330,16 @@ class RaftDb:
         snapshot = self._snapshots.present.in_force
         self._space.look(reserved_bytes=snapshot.size if snapshot else 0)
 
+    @property
+    def can_shrink(self) -> bool:
+        """Whether there is garbage to delete, or room to give back."""
+        return self._snapshots.has_garbage or self._first_row <= self._state.anchor_index or self._space.has_surplus
+
+    def shrink(self) -> None:
+        """Take one short step of that work; raises as ``write``."""
+        self._collect_garbage()
+        self._space.give_back()
+
     def _collect_garbage(self) -> None:
         """Delete some garbage without a write: a server may get none for long."""
         first_row, anchor_index = self._first_row, self._state.anchor_index

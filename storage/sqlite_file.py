@@ -17,7 +17,7 @@ import sqlite3
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from errno import EDQUOT, ENOSPC
+from errno import EBADF, EDQUOT, EINVAL, ENOSPC, ENOSYS, ENOTSUP
 from pathlib import Path
 from struct import Struct
 from tempfile import TemporaryFile
@@ -345,17 +345,23 @@ def put_in_place(draft: Path, path: Path) -> None:
 
 
 def sync(path: Path) -> None:
-    """Put a file, or the names in a directory, on the disk."""
+    """Put a file, or the names in a directory, on the disk.
+
+    Some file systems, such as network shares, have no sync for directories. That is no error: nothing more can be done.
+    """
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (EINVAL, ENOTSUP, ENOSYS, EBADF) or not path.is_dir():
+            raise
     finally:
         os.close(descriptor)
 
 
 # --- free space -------------------------------------------------------------------------------------------------------
 
-PERIOD_LOOKS = 600
+PERIOD_LOOKS = 60
 _STEP_PAGES = 128
 """Half a mebibyte. A write may have to wait for one step."""
 _KEPT_PAGES = 1024
@@ -390,11 +396,19 @@ class FreeSpace:
             reserved = max(reserved_bytes // self._number("page_size"), _KEPT_PAGES)
             self._surplus = max(0, self._least_free - reserved)
             self._looks, self._least_free = 0, sys.maxsize
-        if self._surplus:
-            with suppress(WriteError):
-                self._give_back(min(self._surplus, _STEP_PAGES))
+        with suppress(WriteError):
+            self.give_back()
 
-    def _give_back(self, pages: int) -> None:
+    @property
+    def has_surplus(self) -> bool:
+        """Whether pages wait to be given back."""
+        return self._surplus > 0
+
+    def give_back(self) -> None:
+        """Give back a few of those pages. Raises as `SqliteFile.transaction`."""
+        pages = min(self._surplus, _STEP_PAGES)
+        if not pages:
+            return
         with self._file.transaction():
             for _ in range(pages):
                 # One by one: Python's module takes only the first step of a statement without rows.

@@ -157,6 +157,8 @@ class RaftActor(Actor):
         """Of members, by id: a server without a configuration logs who leads by these."""
         self._reads: dict[int, list[Query]] = {}
         """Linearizable queries that wait for an index, by the token that the core knows them by."""
+        self._snapshot_askers: dict[int, Sender] = {}
+        """The same for requests of a snapshot, which has to cover what any server has acknowledged."""
         self._read_token = 0
         self._is_writing = False
         """Whether a message of this turn had to do with a write, of this server or another one."""
@@ -193,7 +195,7 @@ class RaftActor(Actor):
             self._identity.id, loaded, self._timing, self.context.rng, now, incarnation=self.context.incarnation
         )
         self._core.changes.wall_us = lambda: time.time_ns() // 1000
-        self._snapshots = SnapshotMaker(self.context, self._core, self._applier, self._timing)
+        self._snapshots = SnapshotMaker(self.context, self._core, self._applier, self._timing, self._keyspace)
         self._chunks = ChunkSender(self.context, self._core, self._send)
         self._evidence = loaded.evidence
         self._comparison = Comparison(
@@ -325,6 +327,8 @@ class RaftActor(Actor):
         self._armed_for = inf
         self._sleeps.look()
         self._core.tick(self.context.now())
+        if not self._restorer.is_under_way:
+            self._snapshots.tick()
         self._comparison.tick()
         self._mind_comparison()
         if self._views.open:
@@ -423,7 +427,12 @@ class RaftActor(Actor):
         machine = self._applier.machine
         if msg.only_if_used and isinstance(machine, SessionMachine) and not machine.is_used:
             return Json({"ok": False, "index": 0, "reason": "no command was applied"})
-        self._snapshots.make_for(sender)
+        if msg.only_if_used:  # a server that stops does not wait for a leader
+            self._snapshots.make_for(sender, self._applier.applied)
+        else:
+            self._read_token += 1
+            self._snapshot_askers[self._read_token] = sender
+            self._core.read(self.context.now(), self._read_token)
         return None
 
     # --- the turn -------------------------------------------------------------------------------------------------
@@ -558,6 +567,7 @@ class RaftActor(Actor):
         self._applier.replace(machine, index, self._core.state.configurations.at(index).level)
         self._core.state.freshness.applied(index)
         self._comparison.restored()
+        self._snapshots.restored()
         self._check_quota()
         self._go_on()
 
@@ -604,9 +614,15 @@ class RaftActor(Actor):
     def _answer_reads(self) -> None:
         for index, tokens in self._core.take_reads():
             for token in tokens:
+                if token in self._snapshot_askers:
+                    self._snapshots.make_for(self._snapshot_askers.pop(token), index)
+                    continue
                 for query in self._reads.pop(token):
                     self._applier.read_at(index, query)
         for token in self._core.take_failed_reads():
+            if token in self._snapshot_askers:
+                self._snapshots.make_for(self._snapshot_askers.pop(token), None)
+                continue
             self._applier.refuse([key for key, _ in self._reads.pop(token)], "no_leader")
 
     def _answer_transfer(self) -> None:

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from math import inf
+from typing import NamedTuple
 from zlib import crc32
 
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from actors.raft.messages import (
     Tick,
 )
 from actors.runtime.actor import AskError, Context, Sender
+from storage.keyspace import Keyspace
 from storage.raft_messages import (
     SnapshotHold,
     SnapshotPiece,
@@ -41,6 +43,10 @@ PAUSE_AFTER_FAILURE_S = 30.0
 """A snapshot that found no room would find none at the next entry either."""
 ENTRY_OVERHEAD_BYTES = 200
 """What an entry of the log costs in memory beside its bytes, about."""
+LOOK_PERIOD_S = 30.0
+"""How often a server looks whether a snapshot would free much of its disk."""
+FREED_BYTES_MIN = 8 * 1024 * 1024
+_UNCONFIRMED = "no leader answered: the snapshot has what this server has applied, and may lack later writes"
 _OVERTAKEN = "a newer snapshot came from the leader meanwhile"
 
 _log = logger("quorate.raft")
@@ -138,10 +144,28 @@ class Preloader:
         self._done()
 
 
-class SnapshotMaker:
-    """Makes snapshots of the state machine, one at a time and chunk by chunk, while this server goes on."""
+class _Request(NamedTuple):
+    """Who waits for a snapshot, the index that it has to cover, and a remark for the answer."""
 
-    def __init__(self, context: Context, core: RaftCore, applier: Applier, timing: RaftTiming) -> None:
+    asker: Sender
+    covers: int
+    remark: str
+
+
+class SnapshotMaker:
+    """Makes snapshots of the state machine, one at a time and chunk by chunk, while this server goes on.
+
+    keyspace: gives the state of the key-value store, or None for another state machine.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        core: RaftCore,
+        applier: Applier,
+        timing: RaftTiming,
+        keyspace: Callable[[], Keyspace | None] = lambda: None,
+    ) -> None:
         self._context = context
         self._core = core
         self._applier = applier
@@ -150,7 +174,11 @@ class SnapshotMaker:
         self._not_before = -inf
         self._old_at = context.now() + DAY_S
         """When the last snapshot is too old. One from before this start counts as made at the start."""
-        self._askers: list[Sender] = []
+        self._keyspace = keyspace
+        self._saved_bytes = 0
+        """The size of the store in the last snapshot."""
+        self._look_at = context.now() + LOOK_PERIOD_S
+        self._requests: list[_Request] = []
         self.waits_for: int | None = None
         """The write that holds the snapshot."""
         self._is_failing = False
@@ -166,6 +194,8 @@ class SnapshotMaker:
         still applies the log it has read at its start makes none: it is waited for, and the next one is due soon. A day
         after the last one any entry is enough: the state may have shrunk, and the old snapshot keeps its room on disk.
         """
+        if self._requests:
+            self._serve()
         last, timing = self._core.state.snapshot, self._timing
         if self._core.state.engine.commit - self._applier.applied > timing.snapshot_entries:
             return
@@ -179,39 +209,75 @@ class SnapshotMaker:
                 return
         self.make()
 
+    def tick(self) -> None:
+        """Begin a snapshot that is old or frees much room, also while nothing is applied."""
+        now = self._context.now()
+        if now >= self._look_at:
+            self._look_at = now + LOOK_PERIOD_S
+            is_replaying = self._core.state.engine.commit - self._applier.applied > self._timing.snapshot_entries
+            if not is_replaying and (now >= self._old_at or self._would_free_much()):
+                self.make()
+
+    def restored(self) -> None:
+        """The state was set to the last snapshot."""
+        self._saved_bytes = self._store_bytes()
+        self._serve()
+
     def make(self) -> None:
         """Begin a snapshot, unless one is in the making or has just failed."""
         if self._context.now() >= self._not_before:
             self._begin()
 
-    def make_for(self, asker: Sender) -> None:
-        """Begin a snapshot, or wait for the one in the making, and answer once it is on disk."""
-        self._askers.append(asker)
-        self._begin()
+    def make_for(self, asker: Sender, index: int | None) -> None:
+        """Answer once a snapshot on disk covers this index and all that is applied. None: no leader has named one."""
+        covers = max(index or 0, self._applier.applied)
+        self._requests.append(_Request(asker, covers, _UNCONFIRMED if index is None else ""))
+        self._serve("nothing new since the last snapshot")
 
     def written(self) -> None:
         """The snapshot is on disk: answer those who asked."""
         self.waits_for, self._is_failing = None, False
-        snapshot = self._core.state.snapshot
-        self._answer({"ok": True, "index": snapshot.index if snapshot else 0, "reason": ""})
+        self._serve()
 
     def give_up(self, index: int, reason: str) -> None:
         """Say that the snapshot has failed, and wait a while before the next."""
         self._not_before = self._context.now() + PAUSE_AFTER_FAILURE_S
         self._is_failing = reason != _OVERTAKEN
         _log.warning("gave up a snapshot at %d: %s", index, reason)
-        self._answer({"ok": False, "index": index, "reason": reason})
+        self._refuse(index, reason)
+
+    def _store_bytes(self) -> int:
+        keys = self._keyspace()
+        return 0 if keys is None else keys.size
+
+    def _would_free_much(self) -> bool:
+        """Whether half of the last snapshot and the log after it is data that the store no longer has."""
+        keys, last, logged = self._keyspace(), self._core.state.snapshot, self._applier.bytes_since_snapshot
+        if keys is None or last is None:
+            return False
+        return self._saved_bytes + logged - keys.size >= max(FREED_BYTES_MIN, (last.size + logged) // 2)
+
+    def _serve(self, remark: str = "") -> None:
+        """Answer the requests that the snapshot on disk covers, and begin another for those whose index is applied."""
+        if why := self._core.state.quarantine.why:
+            self._refuse(self._applier.applied, why)
+        if self.waits_for is not None:
+            return
+        last = self._core.state.snapshot
+        requests, self._requests = self._requests, []
+        for one in requests:
+            if last is not None and one.covers <= last.index:
+                self._context.reply(one.asker, Json({"ok": True, "index": last.index, "reason": one.remark or remark}))
+            else:
+                self._requests.append(one)
+        if any(one.covers <= self._applier.applied for one in self._requests):
+            self._begin()
 
     def _begin(self) -> None:
-        if self._is_under_way:
-            return
-        if why := self._core.state.quarantine.why:
-            self._answer({"ok": False, "index": self._applier.applied, "reason": why})
+        if self._is_under_way or self._core.state.quarantine.why:
             return
         last = self._core.state.snapshot
         if last is not None and self._applier.applied <= last.index:
-            if self.waits_for is None:
-                self._answer({"ok": True, "index": last.index, "reason": "nothing new since the last snapshot"})
             return
         try:
             view = iter(snapshot_of(self._applier.machine))
@@ -220,9 +286,9 @@ class SnapshotMaker:
             return
         self._is_under_way = True
         self._old_at = self._context.now() + DAY_S
-        self._context.spawn(self._make(self._applier.applied, view), name="snapshot")
+        self._context.spawn(self._make(self._applier.applied, view, self._store_bytes()), name="snapshot")
 
-    async def _make(self, index: int, view: Iterator[bytes]) -> None:
+    async def _make(self, index: int, view: Iterator[bytes], store_bytes: int) -> None:
         covered, self._applier.bytes_since_snapshot = self._applier.bytes_since_snapshot, 0
         term = self._core.state.journal.term_at(index)
         configuration = self._core.state.configurations.at(index).encode()
@@ -245,6 +311,7 @@ class SnapshotMaker:
             self._applier.bytes_since_snapshot += covered
             self.give_up(index, error or _OVERTAKEN)
             return
+        self._saved_bytes = store_bytes
         self._save(SnapshotSave(index, term, configuration, [], 0, 0, discard_log=False, staged=count, size=size))
 
     def _save(self, made: SnapshotSave) -> None:
@@ -259,10 +326,10 @@ class SnapshotMaker:
         self._context.me.tell(Tick())
         _log.info("snapshot at index %d, the log is kept from %d", made.index, keep_from + 1)
 
-    def _answer(self, value: dict[str, object]) -> None:
-        for asker in self._askers:
-            self._context.reply(asker, Json(value))
-        self._askers.clear()
+    def _refuse(self, index: int, reason: str) -> None:
+        for one in self._requests:
+            self._context.reply(one.asker, Json({"ok": False, "index": index, "reason": reason}))
+        self._requests.clear()
 
 
 def _next_chunk(view: Iterator[bytes]) -> tuple[bytes | None, str]:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from types import SimpleNamespace
+
+import pytest
+from msgspec.structs import replace
 
 from actors.config import RaftTiming
 from actors.raft.applier import Applier
-from actors.raft.snapshot_tasks import DAY_S, PAUSE_AFTER_FAILURE_S, SnapshotMaker, _next_chunk
+from actors.raft.snapshot_tasks import DAY_S, LOOK_PERIOD_S, PAUSE_AFTER_FAILURE_S, SnapshotMaker, _next_chunk
 from actors.runtime.actor import Context
 from storage.raft_messages import SnapshotSave
 from storage.state_machine import StateMachine
@@ -19,6 +23,11 @@ class FakeContext:
     def __init__(self) -> None:
         self.time = 1000.0
         self.spawned = 0
+        self.answers = []
+
+    def reply(self, asker, answer) -> None:
+        """Keep the answer."""
+        self.answers.append(answer.value)
 
     def now(self) -> float:
         """The time."""
@@ -46,7 +55,7 @@ class Empty(StateMachine):
         return None
 
 
-def bench(snapshot_size: int) -> tuple[SnapshotMaker, FakeContext, Applier]:
+def bench(snapshot_size: int, keys=None) -> tuple[SnapshotMaker, FakeContext, Applier]:
     """A snapshot maker with a last snapshot of this size at index 1."""
     core = Stage(voters=1)["s0"].core
     last = core.state.snapshot
@@ -55,7 +64,7 @@ def bench(snapshot_size: int) -> tuple[SnapshotMaker, FakeContext, Applier]:
     context, applier = FakeContext(), Applier(Empty())
     timing = RaftTiming(snapshot_entries=100, snapshot_bytes=10_000)
     made: Context = context  # type: ignore[assignment]
-    return SnapshotMaker(made, core, applier, timing), context, applier
+    return SnapshotMaker(made, core, applier, timing, lambda: keys), context, applier
 
 
 def test_a_small_state_is_due_by_entries_or_bytes() -> None:
@@ -150,3 +159,49 @@ def test_a_snapshot_that_found_no_room_is_not_tried_at_every_entry() -> None:
     context.time += PAUSE_AFTER_FAILURE_S
     maker.make_if_due()
     assert context.spawned == 1
+
+
+def finish(maker: SnapshotMaker, index: int) -> None:
+    """The snapshot in the making reaches the disk."""
+    maker._is_under_way = False
+    maker._core.state.snapshot = replace(maker._core.state.snapshot, index=index)
+    maker.written()
+
+
+@pytest.mark.parametrize("applied", [5, 9])
+def test_a_request_is_not_answered_with_a_snapshot_that_began_before(applied: int) -> None:
+    """Nor with one that lacks entries which the leader has committed, and this server has yet to apply."""
+    maker, context, applier = bench(snapshot_size=0)
+    applier.applied = 3
+    maker.make()
+    applier.applied = applied
+    maker.make_for("operator", 9)
+    finish(maker, 3)
+    assert (context.answers, context.spawned) == ([], 2 if applied == 9 else 1)
+
+    applier.applied = 9
+    maker.make_if_due()
+    finish(maker, 9)
+    assert (context.answers, context.spawned) == ([{"ok": True, "index": 9, "reason": ""}], 2)
+
+
+@pytest.mark.parametrize(
+    ("snapshot", "saved", "logged", "left", "is_due"),
+    [
+        pytest.param(100, 100, 0, 40, True, id="most keys deleted"),
+        pytest.param(0, 0, 50, 0, True, id="put and deleted since the snapshot"),
+        pytest.param(100, 100, 0, 70, False, id="some keys deleted"),
+        pytest.param(0, 0, 50, 50, False, id="grown"),
+        pytest.param(4, 4, 0, 0, False, id="small"),
+        pytest.param(100, 10, 0, 0, False, id="a subclass with much state of its own"),
+    ],
+)
+def test_an_idle_store_that_has_shrunk_is_written_anew(snapshot, saved, logged, left, is_due) -> None:
+    """Sizes are in MiB."""
+    keys = SimpleNamespace(size=saved << 20)
+    maker, context, applier = bench(snapshot << 20, keys)
+    maker.restored()
+    applier.applied, applier.bytes_since_snapshot, keys.size = 2, logged << 20, left << 20
+    context.time += LOOK_PERIOD_S
+    maker.tick()
+    assert context.spawned == is_due

@@ -35,14 +35,14 @@ def fill(db: RaftDb, first: int = 2, *, mib: int = 40) -> int:
 
 @story
 async def test_a_store_that_was_emptied_gets_small_without_a_write(tmp_path: Path) -> None:
-    """The log behind the last snapshot is deleted, and the disk has its room again within half an hour."""
+    """The log behind the last snapshot is deleted, and the disk has its room again within minutes."""
     async with house(tmp_path) as built:
         built.write(1, hard_state=HardState(1, None), append=entries(2, 41, size=MIB))
         built.write(2, snapshot=snapshot(41, 1, 41, 1))
         assert [error for _, _, error in await built.settle()] == ["", ""]
         assert size_of(tmp_path) > 40 * MIB
 
-        await built.stage.settle(3 * PERIOD_LOOKS)
+        await built.stage.settle(130)
         assert size_of(tmp_path) < 15 * MIB
         built.write(3, append=entries(42, 43))
         assert await built.settle() == [(1, 3, "")]

@@ -2,7 +2,7 @@
 
 One server keeps a frozen view for the backup (actors/raft/backups.py).  If that server fails, a file is begun anew
 at another one.  A pipe cannot be, and servers of earlier releases keep no views: then the keys are listed at the
-backup's revision, which works while the history reaches that far, and does not show leases.
+backup's revision, which works while the history reaches that far, and shows neither leases nor versions.
 
 A program's own state is read from such a view too.  In a pipe it ends with its server.
 """
@@ -129,7 +129,7 @@ class Source:
             page = _listed(client, self._next, self._writer.head.revision)
         writer = self._writer
         while True:
-            writer.add(page.pairs, page.ttls_ms)
+            writer.add(page.pairs, page.ttls_ms, page.heads)
             progress.show(writer.keys, writer.bytes)
             self._next = page.next
             if not page.next:

@@ -5,10 +5,11 @@ It is written and read as a stream. commands/backup.py writes it, and commands/r
     QUORATE BACKUP 1\n                      the format and its version
     blocks, each: length, CRC-32, payload   both big-endian, 4 bytes; the payload is MessagePack
         ["head", revision, cluster id, time made (seconds since the epoch), release]
-        ["pairs", [[key, value], ...], {key: ttl in ms}]    any number of them, the keys in order
+        ["pairs", [[key, value], ...], {key: ttl in ms}, [head, ...]]    any number of them, the keys in order
         ["end", keys, bytes of keys and values]
 
-The map has the keys with a lease. Earlier releases do not write it, and pass over it when they read.
+The map has the keys with a lease. Each pair has the head of its record (keyspace.py), with its revisions, version and
+lease. Release 0.1.0 writes neither, 0.2.0 no heads, and both pass over what they do not know.
 
 The backup of a program's own state machine begins with QUORATE BACKUP 2. Its head has the log's index as revision, and
 ends with the app's name and the log's time. In place of pairs it has ["chunks", [chunk of the snapshot, ...]].
@@ -60,6 +61,11 @@ class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
 
     pairs: list[Pair]
     ttls_ms: dict[str, int] = {}
+    heads: list[bytes] = []
+
+    def __post_init__(self) -> None:
+        if self.heads and len(self.heads) != len(self.pairs):
+            raise ValueError("not every key has a head")
 
 
 class BackupPage(msgspec.Struct, frozen=True):
@@ -69,6 +75,7 @@ class BackupPage(msgspec.Struct, frozen=True):
     pairs: list[Pair]
     ttls_ms: dict[str, int]
     next: str
+    heads: list[bytes] = []
 
 
 class Chunks(msgspec.Struct, tag="chunks", array_like=True, frozen=True):
@@ -113,11 +120,11 @@ class BackupWriter:
         file.write(STATE_MAGIC if head.app else MAGIC)
         self._block(head)
 
-    def add(self, pairs: list[Pair], ttls_ms: dict[str, int] | None = None) -> None:
+    def add(self, pairs: list[Pair], ttls_ms: dict[str, int] | None = None, heads: list[bytes] | None = None) -> None:
         """Write some keys, in order."""
         self.keys += len(pairs)
         self.bytes += sum(len(key.encode()) + len(value) for key, value in pairs)
-        self._block(Pairs(pairs, ttls_ms or {}))
+        self._block(Pairs(pairs, ttls_ms or {}, heads or []))
 
     def add_chunks(self, chunks: list[bytes]) -> None:
         """Write some chunks of a program's state."""
@@ -158,6 +165,8 @@ class BackupReader:
         """How many blocks of chunks were read."""
         self.ttls_ms: dict[str, int] = {}
         """Of the leased keys among the latest pairs."""
+        self.heads: list[bytes] = []
+        """Of the latest pairs; empty in the backup of an earlier release."""
         self._crc = 0
         magic = file.read(len(MAGIC))
         if magic not in (MAGIC, STATE_MAGIC):
@@ -174,7 +183,7 @@ class BackupReader:
         for block in self._blocks(Pairs):
             self.keys += len(block.pairs)
             self.bytes += sum(len(key.encode()) + len(value) for key, value in block.pairs)
-            self.ttls_ms = block.ttls_ms
+            self.ttls_ms, self.heads = block.ttls_ms, block.heads
             yield block.pairs
 
     def chunks(self) -> Iterator[list[bytes]]:

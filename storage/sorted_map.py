@@ -110,6 +110,25 @@ class SortedMap:
         self._epoch += 1
         return made
 
+    def extend(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Add pairs whose keys rise, and are above all that the map has ever had. It is much quicker than `put`."""
+        for at in range(0, len(keys), BLOCK_PAIRS_MAX):
+            some = slice(at, at + BLOCK_PAIRS_MAX)
+            self._blocks.append(dict(zip(keys[some], values[some], strict=True)))
+            self._firsts.append(keys[at])
+            self._epochs.append(self._epoch)
+        self._count += len(keys)
+
+    def changed_since(self, copy: SortedMap) -> set[bytes]:
+        """The keys in which the map differs from an earlier `copy` of it. Blocks that they share are not read."""
+        now, then = ({id(block): block for block in one._blocks} for one in (self, copy))
+        new, old = {}, {}
+        for number in now.keys() - then.keys():
+            new.update(now[number])
+        for number in then.keys() - now.keys():
+            old.update(then[number])
+        return {key for key, _ in new.items() ^ old.items()}
+
     def freeze(self) -> Iterator[tuple[bytes, bytes]]:
         """All pairs as of now, in order, whatever happens to the map afterwards."""
         self._epoch += 1

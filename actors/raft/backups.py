@@ -12,7 +12,7 @@ from actors.raft.applier import Applier
 from actors.raft.messages import BackupRequest
 from storage.backup_file import BackupPage, Pair, StatePage
 from storage.keys import ALL_KEYS, key_bytes, key_text
-from storage.keyspace import Keyspace, value_of
+from storage.keyspace import Keyspace, key_value, record_of, value_of
 from storage.kv_protocol import LIST_BYTES_MAX
 from storage.restorable import RestorableMachine
 from storage.state_machine import fault_of
@@ -33,7 +33,7 @@ class View:
     """The keys as they are now."""
 
     def __init__(self, keys: Keyspace) -> None:
-        self._revision = keys.revision
+        self._revision, self._time_ms = keys.revision, keys.time_ms
         self._records = keys.records.copy()
         self._leases = keys.leases.of_key.copy()
 
@@ -41,17 +41,28 @@ class View:
         """The keys from `start` on."""
         pairs: list[Pair] = []
         ttls_ms: dict[str, int] = {}
+        heads: list[bytes] = []
         size = 0
         for key, record in self._records.pairs(key_bytes(start), ALL_KEYS[1]):
             text = key_text(key)
             if len(pairs) >= PAGE_KEYS or size >= LIST_BYTES_MAX:
-                return BackupPage(self._revision, pairs, ttls_ms, text)
-            pairs.append((text, value_of(record)))
+                return BackupPage(self._revision, pairs, ttls_ms, text, heads)
+            value = value_of(record)
+            pairs.append((text, value))
             size += len(text) + len(record)
             if key in self._leases:
                 ttls_ms[text] = self._leases[key].ttl_ms
                 size += len(text)
-        return BackupPage(self._revision, pairs, ttls_ms, "")
+                heads.append(self._leased_head(key, record))
+            else:
+                heads.append(record[: len(record) - len(value)])
+        return BackupPage(self._revision, pairs, ttls_ms, "", heads)
+
+    def _leased_head(self, key: bytes, record: bytes) -> bytes:
+        """A record of level 1 does not name its lease.  One that has ended is not named, so that it stays ended."""
+        lease, fields = self._leases[key], key_value(key, record, with_value=False)
+        fields.lease = lease.id if lease.ends_ms > self._time_ms else 0
+        return record_of(fields)
 
 
 class StateView:

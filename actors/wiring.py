@@ -157,7 +157,7 @@ class Wiring:
         from actors.raft.own_machine import EntryMark, OwnMachines
         from actors.raft.replays import Replays
         from storage.kv import KeyValueStore
-        from storage.sessions import SessionMachine
+        from storage.restorable_store import RestorableStore
 
         self.replays = self.replays or Replays()
         mark = EntryMark(self.data_dir.path) if self.machine else None
@@ -167,7 +167,7 @@ class Wiring:
             context,
             identity=self.server.identity,
             config=self.server.config,
-            machine=OwnMachines(self.machine) if self.machine else lambda: SessionMachine(KeyValueStore()),
+            machine=OwnMachines(self.machine) if self.machine else lambda: RestorableStore(KeyValueStore()),
             replays=self.replays,
             mark=mark,
             found_cluster=found_cluster,

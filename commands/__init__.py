@@ -22,6 +22,8 @@ Commands for a running server:
 - members.py, tags.py, events.py, raft.py, actors.py, keys.py: members, events, Raft, actors and cluster keys
 - kv.py, backup.py, backup_source.py, restore.py: the key-value store and its backups
 - restore_state.py: `restore` for a program's own state machine
+- restore_keys.py, restore_batches.py: `restore` for the store, all at once or by ordinary writes
+- restore_upload.py: sending a backup through the log
 - move.py, moving/: `move` copies a running etcd into Quorate, or back
 - locks.py, guardian.py: `lock`, `elect` and `lease`, and the process between `lock` and its command
 - follow.py, top.py, console.py, debug.py: watching a server, and collecting information about a problem

@@ -16,6 +16,7 @@ State machines:
 - digests.py: what replicas compare of results and state
 - envelope.py, sessions.py: around any of them, so that each command of a session is applied once
 - staging.py, restorable.py: a backup on its way through the log; replacing a program's own state by it
+- restorable_store.py, store_draft.py: replacing the keys of the store by a backup; the store as it will then be
 - kv.py, kv_protocol.py, kv_json.py, kv_snapshot.py, quota.py: the key-value store
 - nesting.py: the limit on how deeply its commands are nested
 - etcd_protocol.py, etcd_rules.py, etcd_kv.py, etcd_txn.py: etcd's requests to the same store

@@ -27,6 +27,7 @@ from zlib import crc32
 
 import msgspec
 
+from storage.keyspace import is_whole
 from transport.decoding import Decode, decoder
 from transport.errors import QuorateError
 
@@ -64,7 +65,7 @@ class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
     heads: list[bytes] = []
 
     def __post_init__(self) -> None:
-        if self.heads and len(self.heads) != len(self.pairs):
+        if self.heads and not (len(self.heads) == len(self.pairs) and all(map(is_whole, self.heads))):
             raise ValueError("not every key has a head")
 
 

@@ -106,6 +106,12 @@ def record_of(kv: KeyValue) -> bytes:
     return _SHORT.pack(_IS_SHORT, *numbers) + kv.value
 
 
+def leases_in(keys: Sequence[bytes], records: Sequence[bytes]) -> dict[bytes, int]:
+    """The lease of each key whose record names one. Raises ValueError unless each key has a record."""
+    pairs = zip(keys, records, strict=True)
+    return {key: lease for key, record in pairs if record[0] == _IS_FULL and (lease := _FULL.unpack_from(record)[-1])}
+
+
 def is_whole(record: bytes) -> bool:
     """Whether these bytes have a whole head."""
     return bool(record) and record[0] <= _IS_WIDE and len(record) >= _HEAD_BYTES[record[0]]

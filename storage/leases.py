@@ -101,6 +101,11 @@ class Leases:
         lease.is_retired = True
         self.renew(lease, now_ms)
 
+    def add_retired(self, lease_id: int, ttl_ms: int, now_ms: int, keys: list[bytes]) -> None:
+        """Add a lease of a backup, as `retire` leaves it. Its id is free, and its keys hang on no other."""
+        lease = self._add(Lease(lease_id, ttl_ms, now_ms + ttl_ms, dict.fromkeys(keys), is_retired=True))
+        self.of_key.update(dict.fromkeys(lease.keys, lease))
+
     def end(self, lease: Lease, now_ms: int) -> None:
         """End a lease now; its keys are still to be taken."""
         lease.ends_ms = now_ms

@@ -13,9 +13,10 @@ from msgspec.structs import replace
 
 from storage import etcd_protocol as etcd
 from storage import kv_protocol as kv
-from storage.envelope import RAW, SESSION
+from storage.envelope import RAW, RESTORE, SESSION
 from storage.keyspace import Keyspace
-from transport.client.protocol import decode_commands, encode_commands
+from storage.staging import Begin, decode_step
+from transport.client.protocol import decode_commands, encode_commands, encode_payload
 from transport.decoding import UNDECODABLE
 from transport.logs import logger
 from transport.text import amount
@@ -54,6 +55,17 @@ class Quota:
             f"the store is full, with {amount(keys.size)} of {amount(self.limit)}: puts and new leases are refused "
             "until keys are deleted or --quota is raised"
         )
+
+
+def with_quota(envelope: bytes, limit: int) -> bytes:
+    """The envelope, with the leader's quota in it if it begins a restore: all servers judge the result by that one."""
+    try:
+        step = decode_step(envelope[1:]) if envelope[:1] == RESTORE else None
+    except ValueError:
+        return envelope
+    if not isinstance(step, Begin) or step.plan is None:
+        return envelope
+    return RESTORE + encode_payload(replace(step, plan=replace(step.plan, quota=limit)))
 
 
 def without_additions(envelope: bytes) -> bytes:

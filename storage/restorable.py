@@ -34,13 +34,43 @@ class Instances(Protocol):
         """The snapshot of such an instance."""
 
 
-class RestorableMachine(SessionMachine):
+class StagingMachine(SessionMachine):
+    """Sessions, and a restore in progress that is kept in snapshots. A subclass applies its steps."""
+
+    def __init__(self, inner: StateMachine) -> None:
+        super().__init__(inner)
+        self._staging = Staging()
+
+    def advance(self, time_ms: int) -> None:
+        """Move the log's time, which also ends an abandoned restore."""
+        super().advance(time_ms)
+        if self._staging.upload is not None:
+            self._staging.advance(time_ms)
+
+    @property
+    def next_end_ms(self) -> int | None:
+        """When something in the state ends next, or an abandoned restore."""
+        end_ms, upload = super().next_end_ms, self._staging.upload
+        return upload.ends_ms if upload is not None and (end_ms is None or upload.ends_ms < end_ms) else end_ms
+
+    @frozen_view
+    def snapshot(self) -> Iterable[bytes]:
+        """A restore in progress, then the sessions and the state."""
+        return chain(self._staging.snapshot(), super().snapshot())
+
+    def restore(self, chunks: Iterable[bytes]) -> None:
+        """Replace everything by a snapshot. Raises BadSnapshotError."""
+        staging, rest = Staging.read(chunks)
+        super().restore(rest)
+        self._staging = staging
+
+
+class RestorableMachine(StagingMachine):
     """Sessions and restores around a program's own state machine."""
 
     def __init__(self, instances: Instances) -> None:
         super().__init__(instances.empty())
         self._instances = instances
-        self._staging = Staging()
         self._has_preloaded = False
         self._preloaded: StateMachine | str | None = None
 
@@ -73,31 +103,13 @@ class RestorableMachine(SessionMachine):
         why = self._staging.apply(step, self.time_ms, self._install)
         if self._staging.upload is not upload:
             self._has_preloaded, self._preloaded = False, None
-        return RESTORE + why.encode()
+        return RESTORE + str(why).encode()
 
     def advance(self, time_ms: int) -> None:
-        """Move the log's time, which also ends an abandoned restore."""
+        """Move the log's time, and forget what was loaded for an abandoned restore."""
         super().advance(time_ms)
-        self._staging.advance(time_ms)
         if self._staging.upload is None:
             self._preloaded = None
-
-    @property
-    def next_end_ms(self) -> int | None:
-        """When something in the program's state ends next, or an abandoned restore."""
-        end_ms, upload = super().next_end_ms, self._staging.upload
-        return upload.ends_ms if upload is not None and (end_ms is None or upload.ends_ms < end_ms) else end_ms
-
-    @frozen_view
-    def snapshot(self) -> Iterable[bytes]:
-        """A restore in progress, then the sessions and the program's state."""
-        return chain(self._staging.snapshot(), super().snapshot())
-
-    def restore(self, chunks: Iterable[bytes]) -> None:
-        """Replace everything by a snapshot. Raises BadSnapshotError."""
-        staging, rest = Staging.read(chunks)
-        super().restore(rest)
-        self._staging = staging
 
     def take_preload(self) -> StateMachine | None:
         """An instance for `preload`, once for each upload that is whole."""

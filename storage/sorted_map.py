@@ -110,14 +110,19 @@ class SortedMap:
         self._epoch += 1
         return made
 
-    def extend(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Add pairs whose keys rise, and are above all that the map has ever had. It is much quicker than `put`."""
+    def update(self, keys: Sequence[bytes], values: Sequence[bytes]) -> int:
+        """Put one or more pairs whose keys rise; returns by how much `size` has grown. Appending is quickest."""
+        size = sum(map(len, keys)) + sum(map(len, values))
+        if len(keys) < _MERGE_PAIRS or keys[0] <= max(self._blocks[-1], default=self._firsts[-1]):
+            replaced = zip(keys, map(self.put, keys, values), strict=True)
+            return size - sum(len(key) + len(before) for key, before in replaced if before is not None)
         for at in range(0, len(keys), BLOCK_PAIRS_MAX):
             some = slice(at, at + BLOCK_PAIRS_MAX)
             self._blocks.append(dict(zip(keys[some], values[some], strict=True)))
             self._firsts.append(keys[at])
             self._epochs.append(self._epoch)
         self._count += len(keys)
+        return size
 
     def changed_since(self, copy: SortedMap) -> set[bytes]:
         """The keys in which the map differs from an earlier `copy` of it. Blocks that they share are not read."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final, Literal, TypeAlias
 
 import msgspec
 from msgspec import Meta, Struct
@@ -30,6 +30,25 @@ _LENGTH_BYTES: Final = 4
 _GONE: Final = f"another restore has begun, or this one paused for {IDLE_MS // 60_000} minutes: run it again"
 
 Count = Annotated[int, Meta(ge=0, le=1 << 46)]
+Revision = Annotated[int, Meta(ge=0, le=3 << 60)]
+Mode: TypeAlias = Literal["add", "overwrite", "replace"]
+Outcome: TypeAlias = str | int
+"""Why a step is refused, or "". The commit of the store's keys answers how many it has deleted."""
+
+
+class StorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """How keys are restored (store_draft.py). Those that need new revisions have them from the first to the last."""
+
+    mode: Mode
+    wall_us: Revision
+    first_revision: Revision
+    last_revision: Revision
+    quota: int = 0
+    """The leader fills it in (quota.py)."""
+
+    def __post_init__(self) -> None:
+        if self.last_revision < self.first_revision:
+            raise ValueError("the last revision is before the first")
 
 
 class Begin(Struct, tag="begin", array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -39,6 +58,7 @@ class Begin(Struct, tag="begin", array_like=True, frozen=True, forbid_unknown_fi
     app: str
     parts: Count
     time_ms: Count
+    plan: StorePlan | None = None
 
 
 class Part(Struct, tag="part", array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -80,7 +100,7 @@ class Upload(Struct, array_like=True):
         return len(self.parts) == self.begin.parts
 
 
-_decode_head = decoder(tuple[dict[int, str], Upload | None, int])
+_decode_head = decoder(tuple[dict[int, Outcome], Upload | None, int])
 
 
 class Staging:
@@ -88,41 +108,42 @@ class Staging:
 
     def __init__(self) -> None:
         self.upload: Upload | None = None
-        self._outcomes: dict[int, str] = {}
+        self._outcomes: dict[int, Outcome] = {}
 
-    def apply(self, step: Step, time_ms: int, install: Callable[[Upload], str]) -> str:
-        """Apply a step; returns why it is refused, or "". `install` makes a whole upload the state, and answers so."""
+    def apply(self, step: Step, time_ms: int, install: Callable[[Upload], Outcome]) -> Outcome:
+        """Apply a step. `install` makes a whole upload the state."""
         if step.upload in self._outcomes:
             return self._outcomes[step.upload]
         upload = self.upload
         if upload is None or upload.begin.upload != step.upload:
             if not isinstance(step, Begin):
                 return _GONE
-            self._end(_GONE)
+            self.end(_GONE)
             self.upload = Upload(step, time_ms + IDLE_MS)
             return ""
         match step:
             case Part() if step.number > len(upload.parts) or step.number >= upload.begin.parts:
-                return self._end(f"part {step.number} of the backup came out of order")
+                return self.end(f"part {step.number} of the backup came out of order")
             case Part() if step.number == len(upload.parts):
                 upload.parts.append(step.data)
                 upload.ends_ms = time_ms + IDLE_MS
             case Commit() if not upload.is_whole:
-                return self._end(f"only {len(upload.parts)} of {upload.begin.parts} parts of the backup have arrived")
+                return self.end(f"only {len(upload.parts)} of {upload.begin.parts} parts of the backup have arrived")
             case Commit() if upload.was_written and not step.replace:
-                return self._end("a client wrote to the cluster meanwhile: add --replace to drop what it wrote")
+                return self.end("a client wrote to the cluster meanwhile: add --replace to drop what it wrote")
             case Commit():
-                return self._end(install(upload))
+                return self.end(install(upload))
             case Abort():
-                return self._end("the restore was given up")
+                return self.end("the restore was given up")
         return ""
 
     def advance(self, time_ms: int) -> None:
         """Drop an upload that was abandoned."""
         if self.upload is not None and time_ms >= self.upload.ends_ms:
-            self._end(_GONE)
+            self.end(_GONE)
 
-    def _end(self, outcome: str) -> str:
+    def end(self, outcome: Outcome) -> Outcome:
+        """End the upload, and remember how."""
         if self.upload is not None:
             self._outcomes = dict([*self._outcomes.items(), (self.upload.begin.upload, outcome)][-OUTCOMES_KEPT:])
             self.upload = None

@@ -66,7 +66,7 @@ ROLES: Final[dict[str, Role]] = {
     "info": "write",  # it has the commands of event handlers, and they may have passwords in them
     "compact": "write",
     "restore": "write",
-    "restore.step": "operate",  # it passes by the rules in a program's `apply`
+    "restore.step": "write",
     "monitor": "operate",
     "tags": "operate",
     "join": "operate",
@@ -115,6 +115,8 @@ def missing_right(role: Role, prefixes: Collection[str], wanted: Role, keys: Ite
 def why_refused(role: Role, prefixes: Collection[str], request: Request, app: str) -> str:
     """Why a client with these rights may not make a request; "" if it may.  app: the name of the state machine."""
     wanted = ROLES.get(request.op, "operate")
+    if request.op == "restore.step" and app != STORE:
+        wanted = "operate"  # it passes by the rules in a program's `apply`
     if EVERY_KEY in prefixes:
         return missing_right(role, prefixes, wanted, ())
     try:

@@ -291,6 +291,8 @@ class ClientCall:
         if envelope == OPEN:
             return Response(self.id, OK, encode_payload(content))
         if envelope == RESTORE:
+            if content.isdigit():  # how many keys the commit has deleted
+                return Response(self.id, OK, encode_payload(int(content)))
             why = f"{content.decode()}; nothing was restored"
             return refusal(self.id, Code.REFUSED, why) if content else Response(self.id, OK, encode_payload(None))
         if envelope != EXPIRED:

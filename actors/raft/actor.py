@@ -68,7 +68,7 @@ from storage.keyspace import Keyspace
 from storage.kv import KeyValueStore
 from storage.levels import LEVEL
 from storage.log_table import Entry
-from storage.quota import Quota, without_additions
+from storage.quota import Quota, with_quota, without_additions
 from storage.raft_messages import (
     QuarantineStore,
     RaftLoad,
@@ -283,6 +283,8 @@ class RaftActor(Actor):
     @handles(Propose)
     def _on_propose(self, msg: Propose, sender: Sender) -> None:
         self._is_writing = True
+        if self._quota.limit:
+            msg = Propose([(key, with_quota(envelope, self._quota.limit)) for key, envelope in msg.batch])
         if self._quota.is_full:
             msg = Propose([(key, without_additions(envelope)) for key, envelope in msg.batch])
         self._proposals.waiting.extend(msg.batch)

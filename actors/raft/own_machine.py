@@ -10,6 +10,7 @@ from weakref import finalize
 
 from storage.kv import KeyValueStore
 from storage.restorable import RestorableMachine
+from storage.restorable_store import RestorableStore
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine, Timed
 from transport.errors import QuorateError
@@ -137,7 +138,8 @@ class OwnMachines:
     def __call__(self) -> SessionMachine:
         """An empty state machine, with sessions around it. Raises ReusedMachineError."""
         # The plain store must behave as on servers that were given no factory.
-        machine = SessionMachine(self.empty()) if type(self._first) is KeyValueStore else RestorableMachine(self)
+        store = self.empty() if type(self._first) is KeyValueStore else None
+        machine = RestorableStore(store) if isinstance(store, KeyValueStore) else RestorableMachine(self)
         if beginning := _beginnings.get(id(machine.inner)):
             machine.on_use = beginning.leave
         return machine

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from commands import backup_source, restore
+from commands import backup_source, restore_batches
 from commands.backup_source import Progress
-from commands.restore import BATCH_BYTES_MAX
+from commands.restore_batches import BATCH_BYTES_MAX
 from storage.backup_file import MAGIC, BackupError, Pair
 from storage.kv_protocol import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX, Compare, Failed, Put, encode, put_if, txn
 from tests.unit.cli.play import Play
@@ -28,7 +28,7 @@ def test_batches_are_commands_that_the_store_takes(force: bool) -> None:
     pairs: list[Pair] = [(f"k{number:04}", b"v") for number in range(300)]
     pairs += [(f"{number:03}" + "ä" * 1_000, bytes(100_000)) for number in range(10)]
     pairs += [("z" * KEY_BYTES_MAX, bytes(VALUE_BYTES_MAX))]
-    batches = list(restore._batches(pairs))
+    batches = list(restore_batches._batches(pairs))
 
     assert [pair for batch in batches for pair in batch] == pairs
     assert max(map(len, batches)) == TXN_OPS_MAX

@@ -178,7 +178,7 @@ class Proposals:
 
     def propose(self) -> None:
         """Append what waits, or refuse it. Each command is answered by its key once its outcome is known."""
-        if self._applier.next_end_ms is not None and self._log_clock.is_end_due(self._now()):
+        if self._applier.next_end_ms is not None and self._log_clock.tick(self._now()):
             self._core.propose(self._now(), self._log_clock.entry(self._now(), []))
         if not self.waiting or self._core.changes.awaits_first_level:
             return

@@ -83,6 +83,8 @@ class Sleeps:
 
 END_RETRY_S = 0.1
 """An entry for something that ends is proposed again after so long, if it has not been applied by then."""
+STAMP_S: Final = 1.0
+"""While something is to end, the leader writes the time into the log at least so often: a restart forgets the rest."""
 
 
 class LogClock:
@@ -91,6 +93,10 @@ class LogClock:
     An entry's time is the log's time when its leader took over, plus the monotonic time that has passed since. So the
     log's time never goes back, no two clocks are ever compared, and every server that applies an entry reads the
     same time. It stands still while nobody leads: an election makes a lease longer, never shorter.
+
+    In a quiet cluster the last entry is older than the change of leader. So a follower counts for how long it has heard
+    a leader since its last entry came, and adds that if it takes over. All of that time has truly passed since the
+    entry was made, so no lease ends early.
     """
 
     def __init__(self, core: RaftCore, applier: Applier) -> None:
@@ -100,6 +106,12 @@ class LogClock:
         self._base_ms = 0
         self._since = 0.0
         self._end_entry_at = -inf
+        self._stamped_at = -inf
+        self._tail = 0, 0
+        """The index and term of a follower's last entry."""
+        self._led_s = 0.0
+        """For how long it has heard a leader since that entry came."""
+        self._counted_to = 0.0
 
     @property
     def is_known(self) -> bool:
@@ -109,26 +121,54 @@ class LogClock:
 
     def entry(self, now: float, commands: Sequence[bytes]) -> bytes:
         """An entry with these commands, for a leader that appends it now."""
-        return encode_commands(commands, self._now_ms(now))
+        now_ms = self._now_ms(now)
+        self._stamped_at = now
+        return encode_commands(commands, now_ms)
 
-    def is_end_due(self, now: float) -> bool:
-        """Whether an entry has to say that something has ended; after a yes not again for ``END_RETRY_S``."""
+    def tick(self, now: float) -> bool:
+        """To be called in each turn while something is to end. Returns whether an entry has to say how late it is."""
+        if not self._core.state.engine.is_leader:
+            self._follow(now)
+            return False
         if self.next_deadline(now) > now:
             return False
-        self._end_entry_at = now
+        if self._end_at(now) <= now:
+            self._end_entry_at = now
         return True
 
     def next_deadline(self, now: float) -> float:
         """When the next such entry is due; infinity where nothing ends, or another server leads."""
-        end_ms = self._applier.next_end_ms
-        if end_ms is None or not self._core.state.engine.is_leader or not self.is_known:
+        if self._applier.next_end_ms is None or not self._core.state.engine.is_leader or not self.is_known:
             return inf
+        return min(self._end_at(now), max(now, self._stamped_at + STAMP_S))
+
+    def _end_at(self, now: float) -> float:
+        end_ms = self._applier.next_end_ms
+        assert end_ms is not None, "something is to end"
         return max(now + (end_ms - self._now_ms(now)) / 1000, self._end_entry_at + END_RETRY_S)
+
+    def _follow(self, now: float) -> None:
+        state = self._core.state
+        tail = state.journal.last_index, state.journal.last_term
+        if tail != self._tail:
+            self._tail, self._led_s, self._counted_to = tail, 0.0, now
+        elif (gap_s := state.leader_heard_at - self._counted_to) > 0:
+            # In a longer silence there may have been no leader.
+            if gap_s < state.timing.election_min_s:
+                self._led_s += gap_s
+            self._counted_to = state.leader_heard_at
+
+    def _led_ms(self) -> int:
+        """What this leader has counted as a follower, if that was after the last entry of the leaders before."""
+        state, (index, term) = self._core.state, self._tail
+        is_last = state.journal.term_at(index) == term and state.journal.term_at(index + 1) == state.engine.term
+        return int(self._led_s * 1000) if is_last else 0
 
     def _now_ms(self, now: float) -> int:
         term = self._core.state.engine.term
         if term != self._term:
-            self._term, self._base_ms, self._since = term, self._last_ms(), now
+            self._term, self._base_ms, self._since = term, self._last_ms() + self._led_ms(), now
+            self._stamped_at = -inf
         now_ms = self._base_ms + int((now - self._since) * 1000)
         if now_ms < self._applier.time_ms:  # a restored backup has brought its time along
             now_ms = self._applier.time_ms

@@ -9,12 +9,13 @@ import select
 import signal
 import subprocess
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from quorate import Client, LeaseLost, Lock, NotFound, Put
+from quorate import Client, Found, LeaseLost, Lock, NotFound, Put, SyncClient
 from quorate.lock_queue import SHORT
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM, environment, run
@@ -380,3 +381,44 @@ def test_a_terminal_shows_who_holds_the_lock_that_it_waits_for(shared: Cluster) 
         finally:
             holder.kill()
             terminal.close()
+
+
+@pytest.mark.long
+def test_a_waiting_command_outlasts_an_outage(cluster: Cluster) -> None:
+    """So does a waiting thread."""
+    (server,) = cluster.form(1).servers
+    server.put("lock/primary/0", "holder")
+
+    def hold() -> int:
+        with client.lock("primary", ttl_s=TTL_S) as lock:
+            return lock.token
+
+    with ThreadPoolExecutor() as pool, SyncClient(server.address) as client:
+        command = pool.submit(server.cli, "elect", "primary", "--ttl", str(TTL_S), "--", "echo", "elected")
+        thread = pool.submit(hold)
+        wait_until("both wait", lambda: len(client.kv.list("lock/").items) == 3)
+        queued = client.kv.list("lock/").revision
+        with suppress(LeaseLost), client.lease(ttl_s=2 * TTL_S) as lease:
+            server.kill()
+            wait_until("the outage is longer than their leases", lambda: not lease.is_held)
+            server.start()
+        cluster.leader().delete("lock/primary/0")
+
+        assert command.result(DEADLINE_S).out == "elected\n"
+        assert thread.result(DEADLINE_S) > queued
+
+
+@pytest.mark.long
+async def test_a_long_queue_is_served_by_an_earlier_release(cluster: Cluster, earlier: tuple[str, str]) -> None:
+    """Release 0.1.0 does not know the queries that tell when a key was created."""
+    cluster.program = earlier
+    tokens: list[int] = []
+
+    async def hold() -> None:
+        async with client.lock("old") as lock:
+            assert await client.holder("old") == Found(lock.key, b"", lock.token)
+            tokens.append(lock.token)
+
+    async with Client(*addresses(cluster.form(1))) as client:
+        await asyncio.gather(*(hold() for _ in range(2 * SHORT)))
+    assert tokens == sorted(set(tokens))

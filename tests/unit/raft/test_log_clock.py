@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from actors.raft.applier import Applier
 from actors.raft.entries import time_of
-from actors.raft.turn import END_RETRY_S, LogClock
+from actors.raft.turn import END_RETRY_S, STAMP_S, LogClock
 from storage.kv import KeyValueStore
 from storage.kv_protocol import grant
 from tests.unit.raft.stage import Stage
@@ -60,12 +60,15 @@ def test_the_end_of_a_lease_asks_for_an_entry() -> None:
     clock = LogClock(stage["s0"].core, applier)
     follower = LogClock(stage["s1"].core, applier)
     began = stage.now
-    assert clock.next_deadline(began) == began + 5.0
+    clock.entry(began, [])
+    assert clock.next_deadline(began) == began + STAMP_S
+    clock.entry(began + 4.5, [])
+    assert clock.next_deadline(began + 4.5) == began + 5.0
     assert follower.next_deadline(began) == float("inf")
-    assert not clock.is_end_due(began + 4.9)
-    assert clock.is_end_due(began + 5.0)
-    assert not clock.is_end_due(began + 5.0)
-    assert clock.is_end_due(began + 5.0 + END_RETRY_S)
+    assert not clock.tick(began + 4.9)
+    assert clock.tick(began + 5.0)
+    assert not clock.tick(began + 5.0)
+    assert clock.tick(began + 5.0 + END_RETRY_S)
     applier.apply([(clock.entry(began + 5.1, []), 3, 1)])
     assert clock.next_deadline(began + 6.0) == float("inf")
 

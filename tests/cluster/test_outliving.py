@@ -6,6 +6,7 @@ import shutil
 import pytest
 
 from quorate import Client, ClusterReplaced, Compacted, LeaseLost, NoLeader, NotFound, SyncClient
+from tests.cluster.test_bootstrap import equals
 from tests.support.cluster import Cluster
 from tests.support.command import run
 from tests.support.server import Server
@@ -77,3 +78,47 @@ def test_two_new_clusters_have_different_lease_ids(cluster: Cluster) -> None:
         shutil.rmtree(server.data_dir)
 
     assert abs(leases[0] - leases[1]) > 10_000
+
+
+@pytest.mark.long
+def test_founders_and_then_two_survivors_share_a_history(cluster: Cluster) -> None:
+    """The very first lease has an id of the cluster's own, although equal founders begin at level 1."""
+    *survivors, lost = equals(cluster, 3)
+    for server in cluster.servers:
+        server.start()
+    with SyncClient(lost.address, timeout_s=DEADLINE_S) as client:
+        assert client.kv.grant(600) > 2**32
+    cluster.same_state()
+    for server in cluster.servers:
+        server.kill()
+    for server in survivors:
+        assert run("recover", "--yes", "--data-dir", str(server.data_dir), "--server=s0", "--server=s1").code == 0
+        server.start()
+    cluster.agree(survivors)
+
+    revision = survivors[0].put("k", "v")
+    assert revision > 2**32
+    assert cluster.same_state(survivors) == {"k": (b"v", revision)}
+    assert survivors[0].cli("verify").code == 0
+
+
+@pytest.mark.long
+def test_an_upgraded_cluster_begins_a_history_on_demand(cluster: Cluster, previous: tuple[str, str]) -> None:
+    """A recovery at level 2 warns. The upgrade changes only the lease ids, and a restore makes up for the rest."""
+    server = cluster.add()
+    today, server.program = server.program, previous
+    server.start()
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        lease = client.kv.grant(600)
+    server.kill()
+    assert "may repeat" in run("recover", "--yes", "--data-dir", str(server.data_dir)).out
+    server.program = today
+    server.start()
+    server.wait_status("it is upgraded", lambda status: bool(status["level"] >= 3))
+
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        client.kv.renew(lease)
+        assert client.kv.put("k", "v") < 2**32 < client.kv.grant(600)
+        backup = str(cluster.folder / "backup")
+        assert server.cli("backup", backup).code == server.cli("restore", backup, "--replace").code == 0
+        assert client.kv.put("k", "w") > 2**32

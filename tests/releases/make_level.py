@@ -215,6 +215,10 @@ def main(level: int, folder: Path) -> None:
 
     if level > 1:
         at_level_2(run)
+    if level > 2:
+        run(0, ["e.raise", 1 << 51])
+        for _ in range(3):
+            run(0, ["put", "wide", b""])
     kept = encode((steps, b"".join(machine.snapshot())))
     (folder / f"level-{level}.xz").write_bytes(lzma.compress(kept, preset=9))
 

@@ -1,0 +1,112 @@
+"""What programs find after a restore of the store: the same keys, all at once, and no second holder of a lock."""
+
+import pytest
+
+from actors.gateway.etcd_store import result_of
+from commands.options import Remote
+from commands.restore_keys import Survey, restore_keys
+from quorate import NotFound, SyncClient
+from storage.backup_file import BackupReader, BackupWriter, Head
+from storage.etcd_protocol import RangeRequest
+from storage.kv import KeyValueStore
+from storage.kv_protocol import encode
+from tests.support.command import run
+from tests.support.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.cluster
+
+
+class Shop(KeyValueStore):
+    """A program's own store."""
+
+
+def fields(server, key):
+    """A key as etcd shows it, or None."""
+    with server.client() as client:
+        return next(iter(result_of(client.read(encode(RangeRequest(key.encode())))).kvs), None)
+
+
+def written(path, count):
+    """A backup as 0.2.0 writes it."""
+    with path.open("wb") as file:
+        backup = BackupWriter(file, Head(5, "0a" * 8, 0.0, "0.2.0"))
+        backup.add([(f"k/{number:05}", b"saved") for number in range(count)])
+        backup.end()
+    return str(path)
+
+
+def test_keys_come_back_as_they_were_but_no_holder_of_a_lock(cluster, tmp_path):
+    """One holder has lost its lease since the backup. Another has released its lock, and keeps its lease."""
+    server, file = cluster.form(1).leader(), str(tmp_path / "b")
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        kv = client.kv
+        ended, idle, live = (kv.grant(600) for _ in range(3))
+        lost, released, held = (f"lock/a/{lease:016x}" for lease in (ended, idle, live))
+        for key, lease in ("c", 0), ("b", 0), ("c", 0), ("s", ended), ("flag", idle), (lost, ended), (released, idle):
+            kv.put(key, "", lease=lease)
+        saved = [fields(server, key) for key in "bcs"]
+        assert server.cli("backup", file).code == 0
+        kv.revoke(ended)
+        for key in ("c", "flag", released):
+            kv.delete(key)
+        token = kv.put(held, "", lease=live)
+
+        assert server.cli("restore", file, "--replace").code == 0
+        assert [fields(server, key) for key in "bcs"] == saved
+        assert token == fields(server, held).create_revision < fields(server, lost).create_revision
+        assert fields(server, released) is None
+        assert fields(server, "flag").lease not in (0, idle)
+        kv.renew(live)
+        with pytest.raises(NotFound):
+            kv.renew(ended)
+
+
+@pytest.mark.long
+def test_a_restore_is_unseen_until_its_end_and_outlives_its_leader(cluster, tmp_path, monkeypatch):
+    """The old leader comes back from a snapshot that has the first part."""
+    leader = cluster.form(3).leader()
+    leader.put("old", "")
+
+    def midway(*_):
+        assert [*cluster.leader().state()] == ["old"]
+        if leader.is_running:
+            leader.ask("raft.snapshot")
+            leader.kill()
+
+    monkeypatch.setattr("commands.backup_source.Progress.show", midway)
+    with open(written(tmp_path / "b", 10_000), "rb") as file:
+        survey = Survey(BackupReader(file, "it"))
+        assert restore_keys(Remote(leader.address, None, 5.0, "table"), file, survey, force=True, replace=True) == 1
+    leader.start()
+    cluster.agree()
+    assert len(cluster.same_state()) == 10_000
+
+
+@pytest.mark.long
+def test_a_key_file_restores_what_it_may_write(cluster, tmp_path):
+    """One for some prefixes must not compact the history of others."""
+    cluster.key = key = tmp_path / "cluster.key"
+    run("keys", "generate", str(key))
+    server, file = cluster.form(1).leader(), written(tmp_path / "b", 3)
+
+    def restore_as(name, *limits):
+        run("keys", "generate", str(tmp_path / name), "--client-of", str(key), "--role", *limits)
+        return run("restore", file, "--force", "--address", server.address, "--key", str(tmp_path / name))
+
+    assert "may read, not write" in restore_as("reader", "read").error
+    assert "begin with" in restore_as("stranger", "write", "--prefix", "other/").err
+    assert restore_as("tenant", "write", "--prefix", "k/").code == 0
+    assert server.put("next", "") == 2
+    assert restore_as("writer", "write").code == 0
+    assert server.put("next", "") > 1 << 50
+
+
+@pytest.mark.long
+def test_a_subclass_of_the_store_begins_a_new_history_too(cluster, tmp_path):
+    """Its keys arrive as ordinary writes, since its `apply` has to see them."""
+    server = cluster.add("--app", "tests.cluster.test_restore:Shop")
+    server.start()
+    cluster.agree()
+    assert server.cli("restore", written(tmp_path / "b", 3)).code == 0
+    assert fields(server, "k/00000").mod_revision > 1 << 50
+    assert "not known any more" in server.cli("kv", "get", "k/00000", "--revision", "5").error

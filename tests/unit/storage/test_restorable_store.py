@@ -1,0 +1,131 @@
+"""A backup replaces the keys of the store at one entry, whatever clients write meanwhile."""
+
+from random import Random
+
+import pytest
+from msgspec.structs import replace
+
+from storage.envelope import MALFORMED, RAW, RESTORE
+from storage.keyspace import PLAUSIBLE_US, first_head, next_record
+from storage.kv import KeyValueStore
+from storage.kv_protocol import Delete, Grant, Put, Revoke, decode_result, encode
+from storage.restorable_store import RestorableStore
+from storage.staging import IDLE_MS, Begin, Commit, Part, StorePlan
+from storage.store_draft import Records
+from transport.client.protocol import encode_payload
+
+NOW = PLAUSIBLE_US.start
+PLAN = StorePlan("overwrite", NOW, NOW, NOW)
+RECORD = first_head(1) + b"saved"
+LEASED = next_record(None, 1, b"saved", 77)
+
+
+def made(level=3):
+    """An empty store."""
+    machine = RestorableStore(KeyValueStore())
+    machine.at_cluster_level(level)
+    return machine
+
+
+def run(machine, command):
+    """The result of a client's command."""
+    return decode_result(machine.apply(RAW + encode(command))[1:])
+
+
+def send(machine, *some):
+    """The answer to the last step."""
+    return [machine.apply(RESTORE + encode_payload(step)) for step in some][-1].removeprefix(RESTORE)
+
+
+def steps(*parts, **plan):
+    """A whole restore."""
+    begin = Begin(1, "KeyValueStore", len(parts), 0, replace(PLAN, **plan))
+    return [begin, *(Part(1, number, encode_payload(part)) for number, part in enumerate(parts)), Commit(1, False)]
+
+
+def content(machine):
+    """Each key's record and lease."""
+    keys = machine.inner.keyspace
+    leases = {key: lease.id for lease in keys.leases for key in lease.keys}
+    return {key: (record, leases.get(key, 0)) for key, record in keys.records.freeze()}
+
+
+@pytest.mark.parametrize("mode", ["overwrite", "replace"])
+@pytest.mark.parametrize("seed", range(4))
+def test_the_result_follows_from_the_backup_and_the_store_at_the_commit(mode, seed):
+    """A second server starts from a snapshot before each step, gets each step twice, and ends the same."""
+    rng, machine = Random(seed), made()
+    leases = [run(machine, Grant(60_000)).lease for _ in range(3)]
+    names = [b"%04d" % number for number in range(1_500)]
+    saved = {key: rng.choice([(RECORD, 0), (LEASED, 77)]) for key in sorted(rng.sample(names, 900))}
+    thirds = ([*saved][at : at + 300] for at in (0, 300, 600))
+    parts = [Records(keys, [saved[key][0] for key in keys], {77: 5_000}) for keys in thirds]
+    for number, step in enumerate(steps(*parts, mode=mode)):
+        for key in map(bytes.decode, rng.sample(names, 400)):
+            run(machine, Delete(key) if rng.random() < 0.3 else Put(key, b"live", rng.choice([0, 0, *leases])))
+            machine.advance(machine.time_ms + 1)
+        if number == 2:
+            run(machine, Revoke(leases.pop()))
+        before, other = content(machine), made()
+        other.restore(machine.snapshot())
+        answer = send(machine, step)
+        assert send(other, step, step) == answer
+        assert [*other.compared_state()] == [*machine.compared_state()]
+        assert isinstance(step, Commit) or content(machine) == before
+
+    staying = {key: one for key, one in before.items() if one[1] or mode != "replace"}
+    expected = saved | staying | {key: one for key, one in saved.items() if not one[1]}
+    keys = machine.inner.keyspace
+    assert content(machine) == expected
+    assert int(answer) == len(before.keys() - expected.keys())
+    assert keys.size == keys.records.size()
+    assert keys.revision == keys.compacted > NOW
+    machine.advance(machine.time_ms + 5_000)
+    assert content(machine) == {key: one for key, one in expected.items() if one[1] != 77}
+
+
+@pytest.mark.parametrize(
+    ("some", "words"),
+    [
+        (steps(Records([b"b", b"a"], [RECORD] * 2)), b"impossible"),
+        (steps(Records([b"a"], [RECORD]), Records([b"a"], [RECORD])), b"impossible"),
+        (steps(Records([b""], [RECORD])), b"impossible"),
+        (steps(Records([b"a"], [])), b"impossible"),
+        (steps(Records([b"a"], [b"\x81"])), b"impossible"),
+        (steps(Records([b"a"], [LEASED])), b"impossible"),
+        (steps(Records([b"a"], [first_head(NOW + 1)])), b"impossible"),
+        (steps("nonsense"), b"impossible"),
+        (steps(Records([b"a"], [next_record(None, 1, b"", 1)], {1: 5_000})), b"lease id"),
+        (steps(first_revision=1), b"used a revision"),
+        (steps(Records([b"a"], [RECORD]), quota=20), b"is full"),
+        (steps(Records([b"old"], [RECORD]), mode="add"), b"exists already"),
+        ([Begin(1, "Guests", 0, 0)], b"another app"),
+    ],
+)
+def test_a_refused_restore_changes_nothing(some, words):
+    """Neither keys nor leases nor the revision."""
+    machine = made()
+    run(machine, Put("old", b"", run(machine, Grant(5_000)).lease))
+    before = [*machine.inner.snapshot()]
+    assert words in send(machine, *some)
+    assert [*machine.inner.snapshot()] == before
+
+
+def test_keys_without_revisions_are_written_as_by_a_put():
+    """They come from the backup of an earlier release. An equal key is left alone."""
+    machine = made()
+    run(machine, Put("equal", b"saved"))
+    run(machine, Put("other", b""))
+    send(machine, *steps(Records([b"equal", b"other"], [first_head(NOW) + b"saved"] * 2), mode="replace"))
+    put = next_record(first_head(2), NOW, b"saved", wide=True)
+    assert content(machine) == {b"equal": (RECORD, 0), b"other": (put, 0)}
+
+
+def test_an_abandoned_restore_is_dropped_and_level_2_knows_none():
+    """The leader learns when to append the entry that drops it."""
+    machine, (*upload, commit) = made(), steps(Records([b"a"], [RECORD]))
+    send(machine, *upload)
+    assert machine.next_end_ms == IDLE_MS
+    machine.advance(IDLE_MS)
+    assert b"run it again" in send(machine, commit)
+    assert send(made(2), *upload).startswith(MALFORMED)

@@ -8,9 +8,10 @@ from typing import BinaryIO
 
 from commands.backup_source import state_page
 from commands.options import Remote
+from commands.restore_keys import new_history
 from commands.restore_upload import Cluster, current_status
 from storage.backup_file import BackupError, BackupReader, Head
-from storage.staging import STAGING_LEVEL, Begin
+from storage.staging import STAGING_LEVEL, Begin, StorePlan
 from transport.client.protocol import encode_payload
 from transport.text import shortened
 
@@ -32,7 +33,9 @@ def restore_state(remote: Remote, file: BinaryIO, checked: BackupReader, *, forc
         may_replace = replace and (force or status["cluster_id"] == head.cluster_id)
         if not may_replace:  # also here, so that a mistaken command does not end another restore
             _check_empty(cluster, head, status["cluster_id"], replace=replace)
-        begin = Begin(upload, head.app, checked.parts, head.time_ms)
+        # A subclass of the store begins a new history, and needs the time for that.
+        plan = StorePlan("replace", new_history(head, 0)[0], 0, 0) if status.get("has_keys") else None
+        begin = Begin(upload, head.app, checked.parts, head.time_ms, plan)
         with cluster.uploading(begin, revision=head.revision, force=force, replace=replace):
             if not may_replace:  # the servers notice every write after the beginning
                 _check_empty(cluster, head, status["cluster_id"], replace=replace)

@@ -101,7 +101,7 @@ class Cluster:
         except Refused:
             raise
         except ClientError as error:
-            option = "--force" if begin.plan and not replace else "--replace"
+            option = "--force" if begin.plan and begin.plan.mode != "replace" else "--replace"
             raise OutcomeUnknown(
                 "the cluster did not confirm the restore, and has either its old state or all of the backup: run it "
                 f"again with {option}"

@@ -12,6 +12,7 @@ from itertools import chain, zip_longest
 from typing import Protocol
 
 from storage.envelope import MALFORMED, RAW, RESTORE, SESSION
+from storage.kv import KeyValueStore
 from storage.sessions import SessionMachine, sound_chunk
 from storage.staging import STAGING_LEVEL, Begin, Staging, Upload, decode_step
 from storage.state_machine import StateMachine, depends_on_machine, frozen_view, snapshot_of
@@ -126,6 +127,7 @@ class RestorableMachine(StagingMachine):
             self._preloaded = _load(instance, self._staging.upload)
 
     def _install(self, upload: Upload) -> str:
+        reached = self.inner.revision if isinstance(self.inner, KeyValueStore) else 0
         before = list(self.inner.snapshot()) if self._instances.is_reused else None
         loaded = _load(self._empty(), upload) if self._preloaded is None else self._preloaded
         if isinstance(loaded, str):
@@ -138,6 +140,9 @@ class RestorableMachine(StagingMachine):
         self.at_cluster_level(self._level)
         # Deadlines in the backup are of its cluster's clock, and a new cluster's has only just begun.
         super().advance(max(self.time_ms, upload.begin.time_ms))
+        if isinstance(loaded, KeyValueStore) and upload.begin.plan is not None:
+            loaded.keyspace.revision = max(loaded.revision, reached)
+            self.recovered(upload.begin.plan.wall_us)
         _log.info("the state of %s was replaced by a backup", self.app)
         return ""
 

@@ -110,3 +110,28 @@ def test_a_subclass_of_the_store_begins_a_new_history_too(cluster, tmp_path):
     assert server.cli("restore", written(tmp_path / "b", 3)).code == 0
     assert fields(server, "k/00000").mod_revision > 1 << 50
     assert "not known any more" in server.cli("kv", "get", "k/00000", "--revision", "5").error
+
+    file = str(tmp_path / "state")
+    assert server.cli("backup", "--state", file).code == 0
+    lost = server.put("lost", "")
+    assert server.cli("restore", "--replace", file).code == 0
+    assert server.put("next", "") > lost
+
+
+@pytest.mark.long
+def test_the_release_before_restores_a_backup_of_this_one(cluster, previous, tmp_path):
+    """That is the way back from an upgrade. This release's command does it too, by ordinary writes."""
+    server, file = cluster.form(1).leader(), str(tmp_path / "b")
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        client.kv.put("leased", "", lease=client.kv.grant(600))
+        client.kv.put("k", "saved")
+    assert server.cli("backup", file).code == 0
+    old = cluster.add()
+    old.program, old.options = previous, ()
+    old.start()
+    cluster.agree([old])
+    assert run("restore", file, "--address", old.address, program=previous).code == 0
+    assert fields(old, "leased").lease
+    old.put("k", "changed")
+    assert run("restore", file, "--replace", "--force", "--address", old.address).code == 0
+    assert old.get("k") == b"saved"

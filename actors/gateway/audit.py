@@ -11,7 +11,8 @@ from transport.audit import OK, REFUSED, UNKNOWN, VALUE_CHARS_MAX, Change
 from transport.client.protocol import Code, decode_payload
 from transport.wire import WireError
 
-CHANGES: Final = {op for op, role in ROLES.items() if role == "operate"} - {"monitor"} | {"compact", "restore"}
+_OF_WRITERS: Final = {"compact", "restore", "restore.step"}
+CHANGES: Final = {op for op, role in ROLES.items() if role == "operate"} - {"monitor"} | _OF_WRITERS
 
 _SHOWN: Final = "actor address force member name peers prune replace revision stage target"
 """Other arguments stay out of the log: that of a rotation is a secret key."""

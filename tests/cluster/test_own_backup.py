@@ -111,7 +111,7 @@ def test_a_reader_backs_up_and_only_an_operator_restores(cluster, tmp_path):
 
     def run_as(role, *arguments):
         run("keys", "generate", str(tmp_path / role), "--client-of", str(key), "--role", role)
-        return run(*arguments, "--address", server.address, "--key-file", str(tmp_path / role))
+        return run(*arguments, "--address", server.address, "--key", str(tmp_path / role))
 
     assert "may write, not operate" in run_as("write", "restore", file).error
     server.wait_log("action=restore.step outcome=denied")

@@ -30,6 +30,11 @@ LEVEL: Final = 3
 
 NEW_AT: Final = {
     2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),
-    3: ("the comparison of replicas", "restoring a program's own state", "rising revisions after a recovery"),
+    3: (
+        "the comparison of replicas",
+        "atomic restores",
+        "restoring a program's own state",
+        "rising revisions after a recovery",
+    ),
 }
 """What users gain with each level, as `status` says it."""

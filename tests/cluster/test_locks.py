@@ -394,7 +394,8 @@ def test_a_waiting_command_outlasts_an_outage(cluster: Cluster) -> None:
             return lock.token
 
     with ThreadPoolExecutor() as pool, SyncClient(server.address) as client:
-        command = pool.submit(server.cli, "elect", "primary", "--ttl", str(TTL_S), "--", "echo", "elected")
+        elect = "elect", "primary", "--address", server.address, "--ttl", str(TTL_S)
+        command = pool.submit(run, *elect, "--", "echo", "elected")
         thread = pool.submit(hold)
         wait_until("both wait", lambda: len(client.kv.list("lock/").items) == 3)
         queued = client.kv.list("lock/").revision

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import random
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
 
+from actors.gateway.permissions import keys_in
 from quorate import KeyValue, Lock, LockBusy, NoLeader, Unreachable
 from quorate.lock import holder_of, prefix_of
 from quorate.lock_queue import LockQueue
@@ -268,3 +270,14 @@ async def test_a_cluster_that_has_never_answered_is_not_waited_for() -> None:
     shop.outage = Unreachable("nobody listens")
     with pytest.raises(Unreachable):
         await Lock(KeyValue(shop), "shared", ttl_s=1, value=b"").__aenter__()
+
+
+async def test_a_key_file_for_one_lock_may_ask_for_its_holder() -> None:
+    """Every query stays within the lock's prefix, also in a long queue."""
+    shop = Shop()
+    await KeyValue(shop).put_many({f"lock/shared/{number}": b"" for number in range(MANY)})
+
+    with mock.patch.object(shop, "read", wraps=shop.read) as read:
+        await holder_of(KeyValue(shop), "shared")
+
+    assert {key for call in read.call_args_list for key in keys_in(decode_query(call.args[0]))} == {"lock/shared/"}

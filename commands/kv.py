@@ -18,7 +18,9 @@ from commands.options import Remote, remote_command
 from commands.printing import is_terminal, say, say_lines
 from quorate.errors import StoreFull
 from storage import kv_protocol as store
+from storage.keys import key_bytes, prefix_span
 from storage.kv_json import TransactionError, answer_report, fault_of, pair_report, parse_txn, update_report
+from transport.client.errors import ClientError, OutcomeUnknown
 from transport.client.protocol import LINEARIZABLE, STALE
 from transport.errors import QuorateError
 from transport.limits import COMMAND_BYTES_MAX
@@ -101,11 +103,44 @@ def get_key(remote: Remote, key: str, revision: int, consistency: str) -> None:
 
 
 @kv.command("delete")
-@click.argument("key", type=KEY)
+@click.argument("key", type=PREFIX)
+@click.option("--prefix", "is_prefix", is_flag=True, help="Remove all keys that begin with KEY, if there are any.")
+@click.option("--all", "is_all", is_flag=True, help="Allow the empty prefix, which removes every key, locks too.")
 @remote_command()
-def delete_key(remote: Remote, key: str) -> None:
+def delete_key(remote: Remote, key: str, is_prefix: bool, is_all: bool) -> None:
     """Remove KEY.  The exit code is 1 if it does not exist."""
-    _change(remote, key, store.delete(key))
+    if is_all and (key or not is_prefix):
+        raise click.UsageError("--all goes only with the empty prefix: leave it out, or write --prefix '' --all")
+    if not key and not is_prefix:
+        raise click.BadParameter("a key must not be empty", param_hint="'KEY'")
+    if not key and not is_all:
+        raise click.UsageError("the empty prefix would remove every key: name a prefix, or add --all")
+    if is_prefix:
+        remote.show(_delete_prefix(remote, key), "deleted {deleted}; revision {revision}".format_map)
+    else:
+        _change(remote, key, store.delete(key))
+
+
+def _delete_prefix(remote: Remote, prefix: str) -> dict[str, Any]:
+    from actors.gateway.etcd_store import result_of
+    from storage.etcd_protocol import LEVEL_TOO_LOW, DeleteRangeRequest, EtcdError
+
+    start, end = prefix_span(key_bytes(prefix))
+    start, deleted = start or b"\0", 0
+    with remote.client() as client:
+        while start:
+            try:
+                step = result_of(client.propose(store.encode(DeleteRangeRequest(start, end))))
+            except EtcdError as error:
+                is_old = (error.code, error.message) == LEVEL_TOO_LOW
+                why = "the cluster is below level 2: upgrade every server" if is_old else error.message
+                raise QuorateError(f"cannot delete by prefix: {why.removeprefix('quorate: ')}") from None
+            except ClientError as error:
+                if not deleted:
+                    raise
+                raise OutcomeUnknown("the delete has begun, but its end was not confirmed: run it again") from error
+            start, deleted = step.next, deleted + step.response.deleted
+    return {"prefix": prefix, "deleted": deleted, "revision": step.response.header.revision}
 
 
 @kv.command("list")

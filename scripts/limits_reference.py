@@ -96,6 +96,12 @@ SECTIONS: Final = {
             "the oldest are dropped: `Compacted`, HTTP 410",
         ),
         Limit("values that those changes replaced", _size, "storage.history BYTES_MAX", "the oldest are dropped"),
+        Limit(
+            "deleted keys that a server remembers from before those changes",
+            _count,
+            "storage.tombstones TOMBSTONES_MAX",
+            "neighbours are joined: a watch between them that resumes from before their deletion is `Compacted`",
+        ),
     ),
     "Keys and leases through etcd's API": (
         Limit("a key; a byte that is not UTF-8 counts six times", _size, "storage.keys KEY_BYTES_MAX", "refused"),
@@ -135,6 +141,12 @@ SECTIONS: Final = {
         Limit("keys that `move` loads at once", _count, "storage.etcd_protocol LOAD_KEYS_MAX", "refused"),
         Limit("shortest TTL of a lease", _time, "storage.etcd_protocol TTL_MIN_S", "it is made this long"),
         Limit("longest TTL of a lease, in seconds", _count, "storage.etcd_protocol TTL_MAX_S", "refused"),
+        Limit(
+            "large deletes that the cluster finishes by itself at a time",
+            _count,
+            "storage.etcd_kv SWEEPS_MAX",
+            "a further one stops if the server that was asked dies",
+        ),
         Limit("keys that `timetolive` lists", _count, "storage.etcd_kv LISTED_LEASE_KEYS_MAX", "refused"),
     ),
     "Locks, leases and sessions": (

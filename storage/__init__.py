@@ -22,4 +22,5 @@ State machines:
 - etcd_protocol.py, etcd_rules.py, etcd_kv.py, etcd_txn.py: etcd's requests to the same store
 - keyspace.py, keys.py: its state, with a record for each key; keys as bytes and as text
 - sorted_map.py, history.py, leases.py, chunk_stream.py: its keys, their past, their leases; the chunks of a snapshot
+- tombstones.py, read_views.py: what watches and reads in pages still need when the past is dropped
 """

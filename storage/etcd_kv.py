@@ -14,11 +14,13 @@ from storage import etcd_protocol as etcd
 from storage import etcd_rules as rules
 from storage.etcd_protocol import EtcdError, KeyValue, ResponseHeader
 from storage.etcd_txn import DELETED_KEY_WEIGHT, Transaction, check_lease, check_revision, value_and_lease
-from storage.keys import span_of
-from storage.keyspace import REVISION_MAX, Keyspace
+from storage.keys import Span, span_of
+from storage.keyspace import REVISION_MAX, Keyspace, Sweep, revision_of
 from storage.kv_protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
 from storage.leases import LEASES_MAX, Lease
 
+SWEEPS_MAX = 1_024
+"""Large deletes that the store goes on with. The caller of one more takes the steps itself."""
 LISTED_LEASE_KEYS_MAX = 131_072
 _CHOSEN_IDS_FROM: Final = 1 << 52
 """Far from the small ids that people choose, and still exact as a number of JavaScript."""
@@ -85,14 +87,10 @@ class EtcdKv:
     def _delete(self, request: etcd.DeleteRangeRequest) -> etcd.Result:
         keys = self.keys
         rules.check_key(request.key)
-        doomed: dict[bytes, bytes] = {}
-        size, following = 0, b""
-        for key, record in keys.pairs(span_of(request.key, request.range_end)):
-            size += DELETED_KEY_WEIGHT * len(key) + (len(record) if request.prev_kv else 0)
-            if len(doomed) >= etcd.VISITS_MAX or size > TXN_ANSWER_BYTES_MAX:
-                following = key
-                break
-            doomed[key] = record
+        span = start, end = span_of(request.key, request.range_end)
+        if start == end and any(sweep.end == end for sweep in keys.sweeps):
+            return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header()), end)
+        doomed, following = self._step(span, with_values=request.prev_kv)
         if following and request.prev_kv:
             # Before the first step: the answers of all steps together would have no bound.
             raise EtcdError(etcd.INVALID_ARGUMENT, "quorate: the range is too large for prev_kv: delete it without")
@@ -100,7 +98,33 @@ class EtcdKv:
         revision = keys.revision + 1
         for key in doomed:
             keys.remove(revision, key)
-        return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header(), len(doomed), before), following)
+        deleted = len(doomed)
+        if following and keys.finishes_steps and len(keys.sweeps) < SWEEPS_MAX:
+            # The caller goes on with the empty range at the end, which has a next step until the sweep is over.
+            keys.sweeps.append(Sweep(following, end, revision))
+            deleted, following = deleted + keys.count((following, end)), end
+        return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header(), deleted, before), following)
+
+    def sweep(self) -> None:
+        """Take the next step of the oldest large delete. Keys that were written after its first step stay."""
+        keys, sweep = self.keys, self.keys.sweeps[0]
+        visited, following = self._step((sweep.start, sweep.end), with_values=False)
+        revision = keys.revision + 1
+        for key, record in visited.items():
+            if revision_of(record) <= sweep.revision:
+                keys.remove(revision, key)
+        keys.sweeps[:1] = [sweep._replace(start=following)] if following else []
+
+    def _step(self, span: Span, *, with_values: bool) -> tuple[dict[bytes, bytes], bytes]:
+        """The records that one step of a delete visits, and the key after them if there is one."""
+        visited: dict[bytes, bytes] = {}
+        size = 0
+        for key, record in self.keys.pairs(span):
+            size += DELETED_KEY_WEIGHT * len(key) + (len(record) if with_values else 0)
+            if len(visited) >= etcd.VISITS_MAX or size > TXN_ANSWER_BYTES_MAX:
+                return visited, key
+            visited[key] = record
+        return visited, b""
 
     def _txn(self, request: etcd.TxnRequest) -> etcd.Result:
         return Transaction(self.keys).run(request)
@@ -125,6 +149,7 @@ class EtcdKv:
             rules.check_load(request)
             for kv in request.kvs:
                 check_lease(self.keys, kv.lease)
+            self.keys.sweeps.clear()  # they would take loaded keys for old ones
             self.keys.load(request.revision, request.kvs)
         return etcd.LoadResponse(self._header())
 
@@ -149,7 +174,7 @@ class EtcdKv:
         needed, with_values = rules.keys_needed(request), rules.needs_values(request)
         kvs: list[KeyValue] = []
         size, following = 0, b""
-        for visits, (key, record) in enumerate(keys.pairs((max(start, query.start), end), revision)):
+        for visits, (key, record) in enumerate(keys.page_pairs((max(start, query.start), end), revision)):
             if len(kvs) >= needed or visits >= LIST_LIMIT_MAX or size >= LIST_BYTES_MAX:
                 following = key
                 break
@@ -157,20 +182,22 @@ class EtcdKv:
             size += len(key) + len(kv.value)
             if rules.passes(request, kv):
                 kvs.append(kv)
+        keys.note_page(revision, is_first=not query.start, has_next=bool(following) and len(kvs) < needed)
         return etcd.RangePage(keys.revision, kvs, 0 if query.start else keys.count((start, end), revision), following)
 
     def _check_read(self, key: bytes, revision: int, *, has_begun: bool = False) -> None:
         """A compaction does not stop a read that has begun."""
         rules.check_key(key)
-        if revision > 0:
+        if revision > 0 and not (has_begun and revision in self.keys.history.views):
             if not has_begun or revision > self.keys.revision:
                 check_revision(self.keys, revision)
             if revision < self.keys.history.floor:
                 raise EtcdError(*etcd.COMPACTED)
 
     def _revisions(self, _: etcd.RevisionsRequest) -> etcd.Result:
-        floor = self.keys.history.floor
-        return etcd.Revisions(self.keys.revision, max(self.keys.compacted, floor + 1 if floor else 0))
+        # A watch from before the floor is refused later, and only if its own keys have changed.
+        since = self.keys.history.tombstones.since
+        return etcd.Revisions(self.keys.revision, max(self.keys.compacted, since + 1 if since else 0))
 
     # --- leases -------------------------------------------------------------------------------------------------------
 

@@ -3,26 +3,33 @@
 They are a server's memory, not replicated state: no command depends on them. A server that was restarted, or took a
 snapshot, knows the changes since that snapshot and the last few before it. So a watch can usually go on at another
 server. A question that reaches further back is told the revision from which on everything is known, and never gets a
-history with a gap.
+history with a gap. A watch may reach further back if its own keys have not changed since (tombstones.py).
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import accumulate, compress
 from operator import not_
 
 from msgspec import Struct
 
 from storage.keys import Span, is_one_key
+from storage.read_views import ReadViews
 from storage.sorted_map import SortedMap
+from storage.tombstones import Tombstones
 
 CHANGES_MAX = 65_536
 BYTES_MAX = 32 << 20
 SNAPSHOT_CHANGES_MAX = 4_096
 SNAPSHOT_BYTES_MAX = 1 << 20
+SPARED_MS = 1_000
+"""Removals count towards the limits only after one to two such periods. Else one large delete would push out changes
+that no watcher had time to read. Their records were in memory before, too."""
+SPARED_WINDOWS = 4
+"""At most so many times CHANGES_MAX removals are spared."""
 _NONE = -1
 CHANGE_BYTES = 100
 """About what a change takes beside the record before it."""
@@ -61,6 +68,27 @@ class History:
         self._index: _KeyIndex | None = None
         self.grown = 0
         """By how many bytes of keys and records all added changes have grown the store."""
+        self.tombstones = Tombstones(floor)
+        """Of the removals up to the floor."""
+        self.views = ReadViews()
+        self._period = 0
+        """0 until the time is known."""
+        self._spared = self._spared_bytes = 0
+        """The removals of this period and of the one before."""
+        self._spared_before = 0, 0
+        """The share of the period before."""
+
+    def advance(self, time_ms: int) -> None:
+        """Drop what was kept only for a while."""
+        period = time_ms // SPARED_MS + 1
+        if period == self._period:
+            return
+        count, size = self._spared_before if period == self._period + 1 else (self._spared, self._spared_bytes)
+        self._spared_before = self._spared, self._spared_bytes = self._spared - count, self._spared_bytes - size
+        self._period = period
+        self.views.expire(time_ms)
+        if count and self._keys and self._has_excess(self._revisions[-1]):
+            self._drop(self._revisions[-1])
 
     def add(self, revision: int, key: bytes, before: bytes | None, after: bytes | None) -> None:
         """Add the change of a key, at the last revision or the next."""
@@ -70,7 +98,9 @@ class History:
         self._after.append(after)
         self._bytes += CHANGE_BYTES if before is None else CHANGE_BYTES + len(before)
         self.grown += (len(after) if after else -len(key)) - (len(before) if before else -len(key))
-        if (self._bytes > BYTES_MAX or len(self._keys) > CHANGES_MAX) and self._revisions[0] < revision:
+        if after is None:
+            self._spare(before)
+        if (self._bytes > BYTES_MAX or len(self._keys) > CHANGES_MAX) and self._has_excess(revision):
             self._drop(revision)
 
     def add_all(
@@ -86,15 +116,24 @@ class History:
         self.grown += sum(map(len, after)) - replaced
         if not all(before):
             self.grown += sum(map(len, compress(keys, map(not_, before))))
-        if (self._bytes > BYTES_MAX or len(self._keys) > CHANGES_MAX) and self._revisions[0] < revisions[-1]:
+        if self._has_excess(revisions[-1]):
             self._drop(revisions[-1])
+
+    def _spare(self, removed: bytes | None) -> None:
+        if self._period and self._spared < SPARED_WINDOWS * CHANGES_MAX:
+            self._spared += 1
+            self._spared_bytes += _cost(removed)
+
+    def _has_excess(self, before: int) -> bool:
+        is_over = self._bytes - self._spared_bytes > BYTES_MAX or len(self._keys) - self._spared > CHANGES_MAX
+        return is_over and self._revisions[0] < before
 
     def _drop(self, before: int) -> None:
         """Drop the oldest eighth of the changes, so that this is seldom, but none from a revision on."""
-        excess = self._bytes - BYTES_MAX // 8 * 7
+        excess = self._bytes - self._spared_bytes - BYTES_MAX // 8 * 7
         sizes = accumulate(map(_cost, self._before))
         gone = max(
-            len(self._keys) - CHANGES_MAX // 8 * 7,
+            len(self._keys) - self._spared - CHANGES_MAX // 8 * 7,
             next(place for place, size in enumerate(sizes, 1) if size >= excess) if excess > 0 else 0,
         )
         self._forget(min(gone, bisect_left(self._revisions, before)))
@@ -110,10 +149,22 @@ class History:
         self.floor = self._revisions[gone - 1]
         gone = bisect_right(self._revisions, self.floor)
         self._bytes -= _size(self._before[:gone])
+        self.tombstones = self.tombstones.plus(self._removals(gone))
         if self._index is not None and not self._index.forget(self._keys[:gone]):
             self._index = None
         for column in (self._revisions, self._keys, self._before, self._after):
             del column[:gone]
+
+    def _removals(self, end: int) -> Iterator[tuple[bytes, int]]:
+        after = self._after[:end]
+        if all(after):
+            return iter(())
+        return compress(zip(self._keys[:end], self._revisions[:end], strict=True), map(not_, after))
+
+    def tombstones_before_tail(self) -> Callable[[], Tombstones]:
+        """The tombstones for a snapshot as of now. They are made by one later call, since that may take long."""
+        tombstones, removals = self.tombstones, self._removals(self._tail_place())
+        return lambda: tombstones.plus(removals)
 
     def after(self, revision: int) -> Iterator[KeyChange]:
         """The changes after a revision, which is not below `floor`, in order."""

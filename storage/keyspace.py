@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from heapq import merge
+from itertools import chain
 from operator import itemgetter
 from struct import Struct, error
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import define, field
 
@@ -149,10 +150,20 @@ def key_value(key: bytes, record: bytes, *, with_value: bool = True) -> KeyValue
 
 # --- the keys ---------------------------------------------------------------------------------------------------------
 
+CHECKED_KEYS_MAX = 262_144
+"""How many keys are looked at to tell that a watch has missed nothing."""
 PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
 """The years 2026 to 2199, in microseconds since 1970. All are well below 2**53, and so exact in JavaScript."""
 LOST_REVISIONS_MAX: Final = 1 << 32
 """How far a lost history is taken to have gone on, if the clock cannot tell."""
+
+
+class Sweep(NamedTuple):
+    """What is left of a large delete: the keys of a span that have not changed after a revision."""
+
+    start: bytes
+    end: bytes
+    revision: int
 
 
 @define
@@ -170,6 +181,10 @@ class Keyspace:
     """Whether the cluster is at level 2 or above."""
     has_wide_records: bool = False
     """Whether it is at level 3 or above."""
+    finishes_steps: bool = False
+    """Whether it is at level 3 or above, where a large delete goes on by itself and a lease's locks go last."""
+    sweeps: list[Sweep] = field(factory=list)
+    """The large deletes in progress, the oldest first."""
     has_spelled_keys: bool = False
     """Whether a key of level 1 is not its text (keys.py). Snapshots of that level are in the order of the texts."""
     loaded_bytes: int = 0
@@ -266,6 +281,33 @@ class Keyspace:
         both = merge(pairs, removed, key=itemgetter(0), reverse=falls)
         then = ((key, self.history.then(key, revision, record)) for key, record in both)
         return ((key, record) for key, record in then if record is not None)
+
+    def page_pairs(self, span: Span, revision: int, *, falls: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """As `pairs`, but from the frozen view of the revision if there is one."""
+        if revision in self.history.views:
+            return self.history.views.read(revision, self.time_ms).pairs(*span, falls=falls)
+        return self.pairs(span, revision, falls=falls)
+
+    def note_page(self, revision: int, *, is_first: bool, has_next: bool) -> None:
+        """Keep a frozen view from the first page of a read of the present until its last page."""
+        if is_first and has_next and (revision <= 0 or revision == self.revision or revision in self.history.views):
+            self.history.views.open(max(revision, 0) or self.revision, self.records, self.time_ms)
+        elif not is_first and not has_next:
+            self.history.views.close(revision)
+
+    def is_untouched(self, span: Span, revision: int) -> bool:
+        """Whether it is certain that no key of a span changed after a revision and up to the floor of the history."""
+        history, floor = self.history, self.history.floor
+        if revision < history.tombstones.since:
+            return False
+        if is_one_key(span) and (record := self.record(span[0], floor)):
+            return revision_of(record) <= revision
+        if history.tombstones.any_after(span, revision) or self.records.count(*span) > CHECKED_KEYS_MAX:
+            return False
+        # A key's record as of the floor is still in the store, or a known change has replaced it.
+        replaced = (change.before for change in history.within(span, floor))
+        records = chain(replaced, map(itemgetter(1), self.records.pairs(*span)))
+        return not any(revision < changed <= floor for changed in map(revision_of, records))
 
     def count(self, span: Span, revision: int = 0) -> int:
         """How many keys `pairs` has, without a look at each."""

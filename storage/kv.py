@@ -68,11 +68,13 @@ from storage.kv_protocol import (
 from storage.kv_snapshot import read_snapshot, write_snapshot
 from storage.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
 from storage.nesting import DEPTH_MAX, may_be_too_deep
+from storage.read_views import LIST_VIEWS_MAX
 from storage.state_machine import StateMachine, frozen_view
 from transport.decoding import UNDECODABLE
 
 PUT_RESULT_BYTES: Final = len(encode(Changed(NUMBER_MAX)))
 
+_FEW_KEYS: Final = 32
 _STORE_IS_FULL: Final = f"Invalid value {STORE_FULL!r} - at `$[2][0][0]`"
 """What earlier releases say of OVER_QUOTA. Sessions keep it, so it must not change with the words of msgspec."""
 _decode_put = msgspec.msgpack.Decoder(Put | PutMany).decode
@@ -162,14 +164,17 @@ class KeyValueStore(StateMachine):
         """Refuse commands of later levels, as servers do that do not know them."""
         self._decode_command = msgspec.msgpack.Decoder(commands_at(level)).decode
         self._keys.has_versions = level >= 2
-        self._keys.has_wide_records = level >= 3
+        self._keys.has_wide_records = self._keys.finishes_steps = level >= 3
         self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
         self._ended_keys_max = ENDED_KEYS_MAX if level >= 2 else maxsize
         self._answer_bytes_max = TXN_ANSWER_BYTES_MAX if level >= 2 else maxsize
 
     def advance(self, time_ms: int) -> None:
-        """Take this for the log's time, and remove the keys of leases that have ended."""
+        """Take this for the log's time, and remove the keys of ended leases and of large deletes."""
         self.time_ms = self._keys.time_ms = time_ms
+        self._keys.history.advance(time_ms)
+        if self._keys.sweeps:
+            self._etcd.sweep()
         left = self._ended_keys_max
         # If too many keys are left, the next entry removes more: other commands wait for this one.
         while left > 0 and (lease := self._keys.leases.next) is not None and lease.ends_ms <= time_ms:
@@ -177,7 +182,9 @@ class KeyValueStore(StateMachine):
 
     @property
     def next_end_ms(self) -> int | None:
-        """When the next lease ends, by the log's time."""
+        """When the next lease ends, by the log's time; now if a large delete has steps left."""
+        if self._keys.sweeps:
+            return self.time_ms
         lease = self._keys.leases.next
         return None if lease is None else lease.ends_ms
 
@@ -214,6 +221,7 @@ class KeyValueStore(StateMachine):
         keys = read_snapshot(chunks)
         keys.has_versions |= self._keys.has_versions
         keys.has_wide_records = self._keys.has_wide_records
+        keys.finishes_steps |= self._keys.finishes_steps
         self._keys = self._etcd.keys = keys
         self.time_ms = keys.time_ms
 
@@ -366,7 +374,7 @@ class KeyValueStore(StateMachine):
     def _end(self, lease: Lease, most: int) -> int:
         """Remove some keys of a lease at one revision; returns the cost, which is one more than their number."""
         revision = self._keys.revision + 1
-        keys = self._keys.leases.take_keys(lease, most)
+        keys = self._keys.leases.take_keys(lease, most, locks_last=self._keys.finishes_steps)
         # In order from level 2 on, as watchers of etcd see them.
         for key in sorted(keys) if self._keys.has_versions else keys:
             self._keys.remove(revision, key)
@@ -387,7 +395,8 @@ class KeyValueStore(StateMachine):
     def _list(self, query: List | ListDown) -> KvResult:
         if query.limit < 1:
             return Failed("bad_request", f"a page of {query.limit} keys; ask for 1 to {LIST_LIMIT_MAX}")
-        fault = self._time_fault(query.revision, has_begun=bool(query.start)) if query.revision else None
+        is_later_page = bool(query.start and query.revision)
+        fault = self._time_fault(query.revision, has_begun=is_later_page) if query.revision else None
         if fault:
             return fault
         start, end = prefix_span(key_bytes(query.prefix))
@@ -398,7 +407,7 @@ class KeyValueStore(StateMachine):
             start = max(start, key_bytes(query.start))
         items: list[Found] = []
         size, passed, following = 0, 0, ""
-        for key, record in self._keys.pairs((start, end), query.revision, falls=falls):
+        for key, record in self._keys.page_pairs((start, end), query.revision, falls=falls):
             if len(items) >= min(query.limit, LIST_LIMIT_MAX) or size >= LIST_BYTES_MAX or passed >= LIST_PASSED_MAX:
                 following = key_text(key)
                 break
@@ -407,6 +416,9 @@ class KeyValueStore(StateMachine):
                 continue
             items.append(found(key_text(key), record))
             size += len(key) + len(record)
+        # A view makes later writes copy blocks, so a look at the first few keys gets none.
+        if is_later_page or (query.limit > _FEW_KEYS and len(self._keys.history.views) < LIST_VIEWS_MAX):
+            self._keys.note_page(query.revision, is_first=not is_later_page, has_next=bool(following))
         return Page(items, following, query.revision or self._keys.revision)
 
     def _watch(self, query: Watch) -> KvResult:
@@ -415,7 +427,7 @@ class KeyValueStore(StateMachine):
 
     def _changes_in(self, query: ChangesIn) -> KeyChanges | Failed:
         fault = self._past_fault(query.after)
-        if fault:
+        if fault and not self._keys.is_untouched(query.span, query.after):
             return fault
         changes: list[KeyChange] = []
         size = replaced = 0
@@ -433,6 +445,8 @@ class KeyValueStore(StateMachine):
     def _time_fault(self, revision: int, *, has_begun: bool = False) -> Failed | None:
         if revision > self._keys.revision:
             return Failed("bad_request", f"revision {revision} is not reached yet; the last is {self._keys.revision}")
+        if has_begun and revision in self._keys.history.views:
+            return None
         return self._past_fault(revision, 0 if has_begun else self._keys.compacted)
 
     def _past_fault(self, revision: int, compacted: int = 0) -> Failed | None:

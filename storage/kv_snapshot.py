@@ -9,7 +9,8 @@ Layout:
 - the length of the rest, and in MessagePack: the log's time, the last id of a lease, the leases, the last compaction
 - a CRC-32 of all before it
 
-That is QKV4. Level 1 (levels.py) writes QKV3, which has each key as its text (keys.py), and no compaction.
+That is QKV4. Level 3 writes QKV5, whose rest is a triple: that of QKV4, the deletes in progress, and the tombstones.
+Level 1 (levels.py) writes QKV3, which has each key as its text (keys.py), and no compaction.
 """
 
 from __future__ import annotations
@@ -23,12 +24,14 @@ from storage.chunk_stream import ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
 from storage.history import History, KeyChange
 from storage.keys import all_key_bytes, key_bytes, key_text
-from storage.keyspace import Keyspace, is_whole
+from storage.keyspace import Keyspace, Sweep, is_whole
 from storage.leases import LeaseRow, Leases
 from storage.sorted_map import SortedMap
+from storage.tombstones import Tombstones
 from transport.decoding import Decode, decoder
 
 _MAGIC = b"QKV4"
+_THIRD_MAGIC = b"QKV5"
 _FIRST_MAGIC = b"QKV3"
 _HEADER = Struct(">4sQQI")
 _LENGTHS = Struct(">II")
@@ -36,9 +39,11 @@ _CHANGE = Struct(">QIII")
 _REST = Struct(">I")
 
 _Rest = tuple[int, int, list[LeaseRow], int]
+_ThirdRest = tuple[_Rest, list[Sweep], Tombstones | None]
 _FirstRest = tuple[int, int, list[tuple[int, int, int, list[str]]]]
 
 _decode_rest: Decode[_Rest] = decoder(_Rest)
+_decode_third_rest: Decode[_ThirdRest] = decoder(_ThirdRest)
 _decode_first_rest: Decode[_FirstRest] = decoder(_FirstRest)
 
 
@@ -51,6 +56,10 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
     changes = keys.history.tail() if with_history else []
     rest = keys.time_ms, keys.leases.last_id, keys.leases.rows(), keys.compacted
     sizes = keys.revision, len(keys.records), len(changes)
+    if keys.finishes_steps:
+        header, sweeps = _HEADER.pack(_THIRD_MAGIC, *sizes), [*keys.sweeps]
+        tombstones = keys.history.tombstones_before_tail() if with_history else lambda: None
+        return chunks_of(_pieces(header, records, changes, lambda: (rest, sweeps, tombstones())))
     if keys.has_versions:
         return chunks_of(_pieces(_HEADER.pack(_MAGIC, *sizes), records, changes, lambda: rest))
     if keys.has_spelled_keys:
@@ -60,13 +69,13 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
 
 
 def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
-    """The state in a snapshot of either format. Raises BadSnapshotError when the chunks are not a whole snapshot."""
+    """The state in a snapshot of any format. Raises BadSnapshotError when the chunks are not a whole snapshot."""
     stream = ChunkStream(chunks)
     magic, revision, count, past = _HEADER.unpack(stream.take(_HEADER.size))
-    if magic not in (_MAGIC, _FIRST_MAGIC):
+    if magic not in (_MAGIC, _FIRST_MAGIC, _THIRD_MAGIC):
         raise BadSnapshotError("a snapshot of the key-value store does not begin like this")
     is_first = magic == _FIRST_MAGIC
-    keys = Keyspace(revision, has_versions=not is_first)
+    keys = Keyspace(revision, has_versions=not is_first, finishes_steps=magic == _THIRD_MAGIC)
     try:
         if is_first:
             keys.records, keys.has_spelled_keys = _first_records(_records(stream, count))
@@ -80,7 +89,8 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     if not stream.is_at_end():
         raise BadSnapshotError("there is more behind the end of the snapshot")
     keys.history = History(changes[0].revision - 1 if changes else revision, changes)
-    keys.time_ms, last_id, rows, keys.compacted = _rest(rest, is_first=is_first)
+    (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, tombstones = _rest(rest, magic)
+    keys.history.tombstones = tombstones or keys.history.tombstones
     keys.loaded_bytes = keys.records.size()
     keys.leases = Leases(last_id, rows)
     return keys
@@ -133,14 +143,17 @@ def _first_records(pairs: Iterator[tuple[bytes, bytes]]) -> tuple[SortedMap, boo
     return records, bool(spelled)
 
 
-def _rest(encoded: bytes, *, is_first: bool) -> _Rest:
+def _rest(encoded: bytes, magic: bytes) -> _ThirdRest:
     try:
-        if not is_first:
-            return _decode_rest(encoded)
+        if magic == _THIRD_MAGIC:
+            return _decode_third_rest(encoded)
+        if magic == _MAGIC:
+            return _decode_rest(encoded), [], None
         time_ms, last_id, rows = _decode_first_rest(encoded)
     except ValueError as error:
         raise BadSnapshotError(f"the leases of the snapshot do not decode: {error}") from error
-    return time_ms, last_id, [(lease, ttl, ends, all_key_bytes(texts)) for lease, ttl, ends, texts in rows], -1
+    leases = [(lease, ttl, ends, all_key_bytes(texts)) for lease, ttl, ends, texts in rows]
+    return (time_ms, last_id, leases, -1), [], None
 
 
 def _size(record: bytes | None) -> int:

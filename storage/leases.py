@@ -112,9 +112,9 @@ class Leases:
         heapq.heappush(self._ends, (now_ms, lease.id))
         self._find_next()
 
-    def take_keys(self, lease: Lease, most: int) -> list[bytes]:
+    def take_keys(self, lease: Lease, most: int, *, locks_last: bool = False) -> list[bytes]:
         """Take some keys from a lease that has ended. It is removed with its last key."""
-        keys = list(islice(lease.keys, most))
+        keys = list(islice(_locks_last(lease) if locks_last else lease.keys, most))
         for key in keys:
             del self.of_key[key], lease.keys[key]
         if not lease.keys:
@@ -161,3 +161,14 @@ class Leases:
                 return
             heapq.heappop(ends)
         self.next = None
+
+
+def _locks_last(lease: Lease) -> Iterator[bytes]:
+    """A lease's keys in an order in which a lock's next holder finds none of the others.
+
+    The key of a lock or an election ends with its lease. A lock of another make is written before the keys that it
+    guards, so the newest keys come first.
+    """
+    endings = b"/%x" % lease.id, b"/%016x" % lease.id
+    yield from (key for key in reversed(lease.keys) if not key.endswith(endings))
+    yield from (key for key in reversed(lease.keys) if key.endswith(endings))

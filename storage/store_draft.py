@@ -126,6 +126,8 @@ class Draft:
         store, plan = self._store, self._plan
         if plan.mode == "add" and self._overwritten:
             return "another client writes to this store, and a key of the backup exists already: --force overwrites it"
+        if store.sweeps:
+            return "a large delete is still in progress, and would remove restored keys: run the restore again"
         if 0 < plan.quota < self._size:
             return STORE_FULL
         if store.revision >= plan.first_revision or any(map(store.leases.get, leases)):

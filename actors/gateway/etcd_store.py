@@ -3,13 +3,15 @@
 Most requests are one command or query.  Three take several, so that no turn of the store is long and no command
 depends on a server's history:
 
-- A range is read in pages, all at the revision of the first.
-- A range with more keys than one command may remove is deleted in steps, each at a revision of its own.
+- A range is read in pages, all at the revision of the first, from a frozen view (storage/read_views.py).
+- A range with more keys than one command may remove is deleted in steps, each at a revision of its own.  From
+  level 3 on the store takes them by itself, and further commands only ask whether it has finished.
 - A transaction's reads at earlier revisions are made before it.  The past does not change, so nobody can tell.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
@@ -25,6 +27,9 @@ from transport.limits import COMMAND_BYTES_MAX
 RANGE_BYTES_MAX = 32 << 20
 """The answer to one request, with _KEY_BYTES more for each key."""
 _KEY_BYTES: Final = 100
+
+_RANGE_ATTEMPTS: Final = 4
+_TIMED_OUT: Final = 14, "etcdserver: request timed out"
 
 _SURELY_COMPACTED: Final = -2
 """A revision that every store refuses in a transaction."""
@@ -45,6 +50,7 @@ class EtcdStore:
         self._propose = propose
         self._read = read
         self._watch = watch
+        self._deletes: set[asyncio.Task[etcd.DeleteRangeResponse]] = set()
 
     async def call(self, request: etcd.Command | etcd.Query) -> Any:
         """The response to a request, with the revision in its header.  Raises EtcdError."""
@@ -54,7 +60,7 @@ class EtcdStore:
             case etcd.TxnRequest():
                 return await self._txn(request)
             case etcd.DeleteRangeRequest():
-                return await self._delete(request)
+                return await (self._delete_to_the_end(request) if request.range_end else self._delete(request))
             case etcd.RevisionsRequest():
                 return await self._query(request, is_stale=request.serializable)
             case etcd.LeaseTimeToLiveRequest():
@@ -92,6 +98,16 @@ class EtcdStore:
         if not request.range_end:
             response: etcd.RangeResponse = await self._query(request, is_stale=request.serializable)
             return response
+        for _ in range(_RANGE_ATTEMPTS):
+            try:
+                return await self._pages(request)
+            except EtcdError as error:
+                # The view is lost if a snapshot replaces the store, or another server answers a page.
+                if request.revision > 0 or (error.code, error.message) not in (etcd.COMPACTED, etcd.FUTURE_REVISION):
+                    raise
+        raise EtcdError(*_TIMED_OUT)
+
+    async def _pages(self, request: etcd.RangeRequest) -> etcd.RangeResponse:
         page = first = await self._query(etcd.RangeFrom(request), is_stale=request.serializable)
         revision = request.revision if request.revision > 0 else first.revision
         kvs: list[etcd.KeyValue] = first.kvs
@@ -108,6 +124,19 @@ class EtcdStore:
             _check_size(size)
         return rules.arranged(request, kvs, first.count, first.revision)
 
+    async def _delete_to_the_end(self, request: etcd.DeleteRangeRequest) -> etcd.DeleteRangeResponse:
+        """Go on when the client hangs up: below level 3 nothing else takes the steps."""
+        deleting = asyncio.create_task(self._delete(request))
+        self._deletes.add(deleting)
+        deleting.add_done_callback(self._deleted)
+        await asyncio.wait([deleting])
+        return deleting.result()
+
+    def _deleted(self, deleting: asyncio.Task[etcd.DeleteRangeResponse]) -> None:
+        self._deletes.remove(deleting)
+        if not deleting.cancelled():
+            deleting.exception()  # or asyncio logs an error that no client waited for
+
     async def _delete(self, request: etcd.DeleteRangeRequest) -> etcd.DeleteRangeResponse:
         step: etcd.DeleteStep = await self._command(request)
         while step.next:
@@ -116,7 +145,7 @@ class EtcdStore:
                 step = await self._command(replace(request, key=step.next))
             except EtcdError as error:
                 # Most errors promise that nothing was done.  This one leaves it open.
-                raise EtcdError(14, "etcdserver: request timed out") from error
+                raise EtcdError(*_TIMED_OUT) from error
             step.response.deleted += deleted
         return step.response
 

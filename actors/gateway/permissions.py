@@ -172,6 +172,8 @@ def _spans_in(one: object) -> list[Span]:
     match one:
         case etcd.PutRequest():
             return [span_of(one.key)]
+        case etcd.DeleteRangeRequest() if one.key == span_of(one.key, one.range_end)[1]:
+            return []  # it holds no key, and asks whether a large delete has ended
         case etcd.RangeRequest() | etcd.DeleteRangeRequest() | etcd.Compare() | etcd.RangeWatch():
             return [span_of(one.key, one.range_end)]
         case etcd.RangeFrom():

@@ -2,7 +2,7 @@
 
 A watch is such a question, asked again and again, each time after the revision of the last answer.  So a server keeps
 no queue for a slow watcher, and a watch can go on at any other server.  A watcher that falls behind the history of the
-store is told "compacted".
+store is told "compacted", but only if it has missed a change of its own keys.
 
 1. One reader (`_Reader`) serves all waiting questions.  When Raft's actor says that it has applied entries, the reader
    asks the store for every change after its cursor.  Questions are found by the changed key (questions.py).
@@ -15,6 +15,8 @@ store is told "compacted".
 5. Messages between this core and Raft's actor may get lost.  Raft's actor answers in order, so an answer shows that
    earlier queries without one are lost, and they are sent again.  If no answer comes for a while, a query that costs
    nothing is sent, to get one.  Lateness alone proves nothing: a busy Raft's actor would only get more work.
+6. The history may drop changes before the reader or a shared search has seen them.  Each span then gets a search of
+   its own, since the store can tell whether any of them were in that span.
 """
 
 from __future__ import annotations
@@ -59,6 +61,9 @@ _PROBE: Final = watch("", 1 << 62, is_prefix=True)
 
 _ENDED_KEPT: Final = 1_000
 """The list of deadlines keeps answered questions until it has this many more than twice the open ones."""
+
+_OWN_RANGES_MAX: Final = 4
+"""Ranges whose own searches begin together: each looks through the whole history."""
 
 _decode_changes: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
 
@@ -106,6 +111,9 @@ class Watches:
         self._new_keys: dict[Span, list[Question]] = {}
         """Questions about a key, by key, whose search is to begin."""
         self._new_ranges: list[Question] = []
+        self._own_keys: deque[_Search] = deque()
+        """Searches of rule 6 that are to begin, as the next."""
+        self._own_ranges: deque[_Search] = deque()
         self._searches: dict[int, _Search] = {}
         """By the key of their query."""
         self._refused_searches: list[_Search] = []
@@ -232,23 +240,35 @@ class Watches:
     def _refuse(self, questions: Iterable[Question], code: str, why: str) -> None:
         self._answer(questions, lambda question: refusal(question.request_id, code, why))
 
-    def _answer_by(self, questions: Questions, code: str, result: bytes) -> tuple[int, bool]:
+    def _answer_by(self, search: _Search, code: str, result: bytes) -> tuple[int, bool]:
         """Answer the questions that the store's result answers.
 
         Returns the revision up to which the others have missed nothing, and whether there are no further changes.
         """
+        questions = search.questions
         answer = _decoded(result) if code == "ok" else None
         if isinstance(answer, KeyChanges):
             for answered, changes in questions.take(answer):
                 self._answer(answered, changes.response)
             return answer.revision, not answer.changes
         if isinstance(answer, Failed) and answer.code == "compacted":
-            self._answer(questions.take_before(answer.revision), lambda question: question.compacted(answer))
+            self._on_compacted(search, answer)
             return answer.revision, False
         why = "this server has another state machine than the key-value store"
         refused_for = (Code.FAILED, why) if code == "ok" else (code, result.decode(errors="replace"))
         self._refuse(questions.take_before(inf), *refused_for)
         return 0, False
+
+    def _on_compacted(self, search: _Search, failed: Failed) -> None:
+        """Refuse the questions that asked just what the store has refused.  The others search on their own."""
+        groups: dict[tuple[Span, int], list[Question]] = {}
+        for question in search.questions.take_before(failed.revision):
+            question.after = max(question.after, search.after)
+            groups.setdefault((question.span, question.after), []).append(question)
+        self._answer(groups.pop((search.span, search.after), ()), lambda question: question.compacted(failed))
+        for (span, after), questions in groups.items():
+            queue = self._own_keys if is_one_key(span) else self._own_ranges
+            queue.append(_Search(Questions(questions), span, after))
 
     def _next_responses(self) -> Iterator[Answer]:
         """The next portion, the oldest first."""
@@ -294,9 +314,15 @@ class Watches:
         for key in [*islice(self._new_keys, max(0, self._limits.watches_per_turn - len(self._searches)))]:
             questions = self._new_keys.pop(key)
             self._search(_Search(Questions(questions), key, _least(questions)))
-        if self._new_ranges and all(
-            is_one_key(one.span) for one in chain(self._searches.values(), self._refused_searches)
-        ):
+        while self._own_keys and len(self._searches) < self._limits.watches_per_turn:
+            self._search(self._own_keys.popleft())
+        running = chain(self._searches.values(), self._refused_searches)
+        if not (self._new_ranges or self._own_ranges) or not all(is_one_key(one.span) for one in running):
+            return
+        most = len(self._searches) + _OWN_RANGES_MAX
+        while self._own_ranges and len(self._searches) < most:
+            self._search(self._own_ranges.popleft())
+        if self._new_ranges:
             questions, self._new_ranges = self._new_ranges, []
             around = min(one.span[0] for one in questions), max(one.span[1] for one in questions)
             self._search(_Search(Questions(questions), around, _least(questions)))
@@ -309,7 +335,7 @@ class Watches:
 
     def _on_searched(self, search: _Search, code: str, result: bytes) -> None:
         """Go on until the search has reached the reader's cursor.  Then the reader serves its questions."""
-        search.after, is_end = self._answer_by(search.questions, code, result)
+        search.after, is_end = self._answer_by(search, code, result)
         left = [question for question in search.questions if question.is_open]
         reader = self._reader
         if not left:
@@ -322,6 +348,7 @@ class Watches:
             # question came from a server that was further, or Raft's actor has started again and applies entries anew.
             reader.cursor, reader.is_following, reader.applied = search.after, False, 0
         for question in left:
+            question.after = max(question.after, search.after)
             self._waiting.add(question)
         self._read_on()
 
@@ -342,7 +369,7 @@ class Watches:
         if reader.cursor < reader.asked_after:
             self._read_on()  # the cursor was set back, and the answer lacks changes after it
             return
-        seen, is_end = self._answer_by(self._waiting, code, result)
+        seen, is_end = self._answer_by(_Search(self._waiting, ALL_KEYS, reader.asked_after), code, result)
         reader.cursor = max(reader.cursor, seen)
         if is_end:
             reader.is_following = True

@@ -6,6 +6,7 @@
 - proposals.py: what clients propose; leader.py, follower.py: the two sides of the log
 - entries.py, journal.py: what an entry is; the log in memory, and its way to the disk
 - applier.py: from committed entries to answers; replays.py: what follows when an entry fails half-way
+- loading.py, revokes.py: stale reads that wait for the start; answers that wait for a large lease to end
 - own_machine.py: guards around a program's own state machine
 - reads.py: linearizable reads by ReadIndex
 - configuration.py, membership_changes.py: which servers take part, and changing it

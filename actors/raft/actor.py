@@ -22,6 +22,7 @@ from actors.raft.configuration import Configuration, Server
 from actors.raft.core import RaftCore
 from actors.raft.differences import Compare, CompareWanted, Digests, RefillWanted, Verdict, Verify
 from actors.raft.journal import RETRY_S, Disk
+from actors.raft.loading import Loading
 from actors.raft.messages import (
     Append,
     AppendReply,
@@ -121,6 +122,7 @@ class RaftActor(Actor):
     _comparison: Comparison
     _log_clock: LogClock
     _proposals: Proposals
+    _loading: Loading | None
 
     def __init__(
         self,
@@ -206,6 +208,8 @@ class RaftActor(Actor):
             send=lambda peer, message: self._send([(peer, message)]),
             make_snapshot=self._snapshots.make,
         )
+        self._loading = Loading(self._core, self._applier, now)
+        self.context.after(self._loading.patience_s + TIMER_SLACK_S, Continue())
         self._log_clock = LogClock(self._core, self._applier)
         repeats = Repeats(self._core, self._applier)
         self._proposals = Proposals(self._core, self._applier, self._log_clock, repeats, self.context.now)
@@ -291,7 +295,7 @@ class RaftActor(Actor):
 
     @handles(Read)
     def _on_read(self, msg: Read, sender: Sender) -> None:
-        linearizable = answer_local(msg, self._core, self._applier)
+        linearizable = answer_local(self._loading.hold(msg) if self._loading else msg, self._core, self._applier)
         if linearizable:
             self._read_token += 1
             self._reads[self._read_token] = linearizable
@@ -582,6 +586,10 @@ class RaftActor(Actor):
 
     def _answer(self) -> None:
         core, applier = self._core, self._applier
+        if self._loading and self._loading.is_over(self.context.now()):
+            held, self._loading = self._loading.held, None
+            if held.batch:
+                answer_local(held, core, applier)
         if core.reads.ready or core.reads.failed:
             self._answer_reads()
         applier.quiet_turns = 0 if self._is_writing else applier.quiet_turns + 1

@@ -25,6 +25,7 @@ from zlib import crc32
 from actors.raft.configuration import Beginning, decode_beginning
 from actors.raft.entries import CONFIGURATION, ForeignEntryError, configuration_of, decode_commands, time_of
 from actors.raft.replays import Place, StateLostError
+from actors.raft.revokes import Revokes
 from storage.digests import ResultChecksums, compared_result
 from storage.envelope import is_long_read
 from storage.kv_protocol import asks_much
@@ -128,6 +129,7 @@ class Applier:
 
     def replace(self, machine: StateMachine, index: int, level: int = 1) -> None:
         """Go on with a state machine that was restored from the snapshot at ``index``, of a cluster at this level."""
+        self._resolve([key for _, (key, _, _) in self.revokes.held], UNKNOWN)
         self._use(machine)
         self.holds_reads = False
         self.enter(level)
@@ -149,7 +151,9 @@ class Applier:
                     code, result = self._apply_one(command, index, position)
                     checksum = crc32(compared_result(result) if code == "ok" else b"failed", checksum)
                     if position < len(keys):
-                        self.answers.append((keys[position], code, result))
+                        answer = keys[position], code, result
+                        if not self.revokes.hold(answer, command):
+                            self.answers.append(answer)
                 position = None
                 self.checksums.add(checksum)
                 if self._timed is not None:
@@ -162,6 +166,8 @@ class Applier:
                 raise StateLostError(index, position, error) from error
             self.applied = index
             self.bytes_since_snapshot += len(data)
+        if self.revokes.held:
+            self.answers += self.revokes.take_finished()
         if self._copies:
             self._answer_copies()
         if self._reads:
@@ -226,6 +232,7 @@ class Applier:
 
     def _use(self, machine: StateMachine) -> None:
         self._machine = machine
+        self.revokes = Revokes(machine)
         self.checksums = ResultChecksums()
         self._timed = machine if isinstance(machine, Timed) else None
         self._remembering = machine if isinstance(machine, Remembering) else None
@@ -307,7 +314,10 @@ class Applier:
                 continue
             machine = self._remembering
             result = None if machine is None else machine.recall(numbers.session, numbers.first, numbers.end)
-            self.answers.append((key, NOT_APPLIED, b"") if result is None else (key, "ok", result))
+            if result is None:
+                self.answers.append((key, NOT_APPLIED, b""))
+            elif not self.revokes.hold((key, "ok", result)):
+                self.answers.append((key, "ok", result))
 
     def _answer_reads(self) -> None:
         while self._reads and self._reads[0][0] <= self.applied:

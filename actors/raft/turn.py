@@ -83,6 +83,8 @@ class Sleeps:
 
 END_RETRY_S = 0.1
 """An entry for something that ends is proposed again after so long, if it has not been applied by then."""
+STEP_S = 0.01
+"""The pause between the steps in which a large lease ends, while its revoke waits for them."""
 STAMP_S: Final = 1.0
 """While something is to end, the leader writes the time into the log at least so often: a restart forgets the rest."""
 
@@ -145,7 +147,9 @@ class LogClock:
     def _end_at(self, now: float) -> float:
         end_ms = self._applier.next_end_ms
         assert end_ms is not None, "something is to end"
-        return max(now + (end_ms - self._now_ms(now)) / 1000, self._end_entry_at + END_RETRY_S)
+        is_awaited = self._applier.revokes.held and self._applier.applied == self._core.state.journal.last_index
+        pause_s = STEP_S if is_awaited else END_RETRY_S
+        return max(now + (end_ms - self._now_ms(now)) / 1000, self._end_entry_at + pause_s)
 
     def _follow(self, now: float) -> None:
         state = self._core.state

@@ -55,12 +55,12 @@ class Watches:
 
 @define
 class _Watcher:
-    """query.after: all up to there is sent.  last_event: the revision of the last event that was sent."""
+    """query.after: all up to there is sent.  seen: the client has all up to there, and knows it."""
 
     id: int
     request: WatchCreateRequest
     query: RangeWatch
-    last_event: int = 0
+    seen: int
     task: asyncio.Task[None] = field(init=False)
 
 
@@ -140,7 +140,7 @@ class _Stream:
         if start < max(now.compact_revision, 0):
             self._send(0, watch_id, canceled=True, compact_revision=now.compact_revision or -1)
             return
-        watcher = self._watchers[watch_id] = _Watcher(watch_id, request, query)
+        watcher = self._watchers[watch_id] = _Watcher(watch_id, request, query, query.after)
         watcher.task = self._start(self._follow(watcher))
         self._service.count += 1
 
@@ -170,7 +170,7 @@ class _Stream:
     async def _tell_progress(self) -> None:
         """Name a revision that all watchers have reached and none has passed: clients resume them all from there.
 
-        As with etcd, there is no answer while a watcher stays behind.
+        As with etcd, there is no answer while a watcher stays behind, or is ahead of this server.
         """
         for _ in range(5):
             revision = (await self._backend.revisions()).revision
@@ -179,7 +179,9 @@ class _Stream:
             while len(reached) < len(watchers) and all(reached):
                 some = watchers[len(reached) : len(reached) + _PROBES_MAX]
                 reached += await asyncio.gather(*(self._has_reached(one, revision) for one in some))
-            if all(reached) and all(one.last_event <= revision for one in watchers):
+            if all(reached) and all(one.seen <= revision for one in watchers):
+                for one in watchers:
+                    one.seen = revision
                 self._send(revision, _NO_ID)
                 return
 
@@ -232,12 +234,15 @@ class _Stream:
         # A filter has the number of the type of event that it leaves out.
         events = [event for event in news.events if int(event.type) not in request.filters]
         if events:
-            watcher.last_event = events[-1].kv.mod_revision
+            watcher.seen = events[-1].kv.mod_revision
             parts = [*_fragments(events)] if request.fragment else [events]
             for part in parts:
                 self._send(news.revision, watcher.id, events=part, fragment=part is not parts[-1])
-        elif is_quiet and request.progress_notify and news.revision <= (await self._backend.revisions()).revision:
-            self._send(news.revision, watcher.id)
+        elif is_quiet and request.progress_notify:
+            now = await self._backend.revisions()
+            if watcher.seen <= news.revision <= now.revision:
+                watcher.seen = news.revision
+                self._send(news.revision, watcher.id)
         await self._outbox.join()
 
 

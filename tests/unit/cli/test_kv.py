@@ -48,6 +48,21 @@ def test_delete(play: Play) -> None:
     assert play.text("kv", "delete", "a") == "revision 2\n"
 
 
+def test_delete_by_prefix(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It takes all steps, and every key goes only with --all."""
+    monkeypatch.setattr("storage.etcd_protocol.VISITS_MAX", 2)
+    for key in ("a", "a/1", "a/2", "a/3", "a0"):
+        play.text("kv", "put", key, "1")
+    assert "upgrade every server" in play.run("kv", "delete", "--prefix", "a/").stderr
+    play.store.at_cluster_level(2)
+
+    for refused in ([""], ["--prefix", ""], ["--all", ""], ["--prefix", "a", "--all"]):
+        assert play.run("kv", "delete", *refused).exit_code == 2
+    assert play.text("kv", "delete", "--prefix", "a/") == "deleted 3; revision 7\n"
+    assert play.text("kv", "delete", "--prefix", "a/") == "deleted 0; revision 7\n"
+    assert play.text("kv", "delete", "--prefix", "", "--all") == "deleted 2; revision 8\n"
+
+
 def test_compare_and_set(play: Play) -> None:
     """The right OLD changes the key, a wrong one is exit code 1; --absent is for keys that do not exist."""
     assert play.text("kv", "cas", "--absent", "a", "1") == "revision 1\n"

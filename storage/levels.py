@@ -33,6 +33,7 @@ NEW_AT: Final = {
     3: (
         "the comparison of replicas",
         "atomic restores",
+        "large deletes that outlast a server",
         "restoring a program's own state",
         "rising revisions after a recovery",
     ),

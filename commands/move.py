@@ -47,9 +47,10 @@ def _options_of(side: str) -> list[click.Parameter]:
 @click.argument("target", type=Text(_urls))
 @click.option("--follow", is_flag=True, help="Follow changes, and begin the last step at Ctrl-C or SIGTERM.")
 @click.option("--replace", is_flag=True, help="Delete all keys and leases of the target first.")
+@click.option("--renumber", is_flag=True, help="Into etcd: keep only the order of revisions.  Fencing tokens may fall.")
 @click.option("--timeout", type=TIMEOUT, default=60.0, show_default=True, help="How long a cluster may fail to serve.")
 @click.option("--format", "form", type=Choice(["text", "json"]), default="text", help="json for scripts.")
-def move(follow: bool, replace: bool, timeout: float, form: str, **given: Any) -> None:
+def move(follow: bool, replace: bool, renumber: bool, timeout: float, form: str, **given: Any) -> None:
     """Copy a running etcd into Quorate, or back.
 
     SOURCE and TARGET are client URLs of an etcd, or the --etcd addresses of Quorate.  Give those of all servers, with
@@ -67,7 +68,7 @@ def move(follow: bool, replace: bool, timeout: float, form: str, **given: Any) -
         _access(side, given[side], *(given[f"{side}_{option}"] for option in ("user", "cacert", "cert", "key")))
         for side in ("source", "target")
     )
-    mover = Mover(lambda line: say(line, err=True), follow=follow, replace=replace)
+    mover = Mover(lambda line: say(line, err=True), follow=follow, replace=replace, renumber=renumber)
 
     def on_signal(task: asyncio.Task[Any]) -> None:
         if mover.is_following and mover.is_in_step:
@@ -91,7 +92,11 @@ def move(follow: bool, replace: bool, timeout: float, form: str, **given: Any) -
     else:
         revisions = "the same revisions" if report["same_revisions"] else "higher revisions in the same order"
         moved = f"{counted(report['keys'], 'key')} and {counted(report['leases'], 'lease')}"
-        say(f"moved and verified {moved}, with {revisions}: point the programs at the target now")
+        advice = "point the programs at the target now"
+        if report["renumbered"]:
+            revisions = "new revisions in the same order"
+            advice = "reset stored revisions and fencing tokens, then restart the programs at the target"
+        say(f"moved and verified {moved}, with {revisions}: {advice}")
 
 
 move.params += [*_options_of("source"), *_options_of("target")]

@@ -31,6 +31,8 @@ IN_FLIGHT: Final = 32
 PAGE_BYTES: Final = 4 << 20
 PAGE_KEYS_MAX: Final = 16_384
 NO_SUCH_METHOD: Final = 12
+_NO_GATEWAY: Final = "404 page not found"
+"""What etcd answers without its JSON gateway, which is off by default under --config-file."""
 _UNAUTHENTICATED: Final = 16
 _PASSING: Final = {1, 2, 4, 13, 14}
 """gRPC's codes for cancelled, unknown, too late, internal and unavailable."""
@@ -231,6 +233,11 @@ class Endpoints:
                 raise ConnectionError(f"HTTP {status} without an answer")
             text = body[:120].decode(errors="replace").strip().partition("\n")[0]
             why = f"{url} answers HTTP {status} ({text}); give a client URL of etcd 3.4 or later, or Quorate's --etcd"
+            if text == _NO_GATEWAY:
+                why = (
+                    f"{url} does not serve etcd's JSON gateway (HTTP 404). If it is a client URL of etcd 3.4 or later, "
+                    "restart that etcd with `enable-grpc-gateway: true` in its --config-file, or --enable-grpc-gateway"
+                )
             raise RefusedError(side, NO_SUCH_METHOD, why)
         self.cluster_id = self.cluster_id or answer.header.cluster_id
         if answer.header.cluster_id != self.cluster_id:

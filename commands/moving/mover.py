@@ -33,12 +33,13 @@ _PASSING_LEASE_S: Final = 60
 class Mover:
     """One move.  say: tells the operator how far it is."""
 
-    def __init__(self, say: Callable[[str], None], *, follow: bool, replace: bool) -> None:
+    def __init__(self, say: Callable[[str], None], *, follow: bool, replace: bool, renumber: bool = False) -> None:
         self.is_following = follow
         """The last step begins when this is False."""
         self.is_in_step = False
         self._say = say
         self._replace = replace
+        self._renumber = renumber
         self._source: Source
         self._target: Target
 
@@ -47,7 +48,7 @@ class Mover:
         try:
             async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as tasks:
                 self._source = Source(Endpoints(session, source, timeout_s))
-                self._target = await target_at(Endpoints(session, target, timeout_s))
+                self._target = await target_at(Endpoints(session, target, timeout_s), renumber=self._renumber)
                 await self._begin()
                 beside = [self._source.follow(), self._target.keep_alive(), self._show_progress()]
                 running = [tasks.create_task(one) for one in beside]
@@ -71,6 +72,7 @@ class Mover:
         if self._replace and not source.keys:
             raise QuorateError("the source has no keys, so --replace would only empty the target: are the two swapped?")
         target.check_fit(source.keys.values(), len(await source.endpoints.leases()))
+        target.check_gap(source.revision - await target.endpoints.revision())
         await target.begin(replace=self._replace)
 
     async def _is_one_cluster(self) -> bool:
@@ -104,11 +106,14 @@ class Mover:
         source, target = self._source, self._target
         leases = await source.endpoints.leases()
         changes, revision = source.take_changes(), source.revision
+        if MARKER in source.keys:
+            raise QuorateError("another move has begun to write to the source: let that one end first")
         # The list of leases may be older or newer than the keys.
         leases |= {one.lease for one in changes if one.lease}
         if ended := target.leases.keys() - leases:
             ended -= {one.lease for one in source.keys.values()}
         target.check_fit(changes, len(leases))
+        target.check_gap(revision - target.revision)
         target.expect(await target.endpoints.revision())
         await for_each(leases - target.leases.keys(), self._copy_lease)
         await target.write(changes, revision)
@@ -128,7 +133,7 @@ class Mover:
         await for_each(list(target.leases), self._verify_lease)
         if await source.endpoints.revision() != revision:
             return None
-        if faults := listed(differences(keys, copy)):
+        if faults := listed(differences(keys, copy, may_fall=target.renumbers)):
             raise QuorateError(f"the target differs: {faults}. Stop the programs that write to it, and {AGAIN}")
         await target.finish()
         return {
@@ -137,6 +142,7 @@ class Mover:
             "source_revision": revision,
             "target_revision": target.revision,
             "same_revisions": has_same_revisions(keys, copy),
+            "renumbered": target.renumbers,
         }
 
     async def _verify_lease(self, lease: int) -> None:

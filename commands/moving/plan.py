@@ -76,7 +76,7 @@ def misfits(keys: Iterable[Key]) -> Iterator[str]:
             yield f"the value of {shown(one.key)} has {len(one.value):,} bytes, over {VALUE_BYTES_MAX:,}"
 
 
-def differences(source: Mapping[bytes, Key], target: Mapping[bytes, Key]) -> Iterator[str]:
+def differences(source: Mapping[bytes, Key], target: Mapping[bytes, Key], *, may_fall: bool = False) -> Iterator[str]:
     """Where a copy is not true: in keys, values, leases, or revisions that are lower or in another order."""
     if source == target:
         return
@@ -89,7 +89,7 @@ def differences(source: Mapping[bytes, Key], target: Mapping[bytes, Key]) -> Ite
             yield f"{shown(key)} is missing"
         elif (copy.value, copy.lease) != (one.value, one.lease):
             yield f"{shown(key)} has another value or lease"
-        elif copy.create_revision < one.create_revision or copy.mod_revision < one.mod_revision:
+        elif not may_fall and (copy.create_revision < one.create_revision or copy.mod_revision < one.mod_revision):
             yield f"{shown(key)} has a lower revision"
         else:
             revisions += [(one.create_revision, copy.create_revision, key), (one.mod_revision, copy.mod_revision, key)]

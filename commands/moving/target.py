@@ -3,6 +3,8 @@
 Quorate takes keys with their revisions as they are.  etcd can only count, so there the writes are replayed in order,
 and a marker key is put until the store has reached the revision of the next one.
 
+Either store has the marker from the first write until the copy is verified.  A move refuses a source that has it.
+
 Every write names the revision that it is to get.  So a copy of it does nothing, and a write of another program shows.
 """
 
@@ -16,7 +18,7 @@ from typing import Any, Final
 
 from commands.moving.endpoints import EVERY_KEY, NO_SUCH_METHOD, Endpoints, RefusedError, for_each
 from commands.moving.plan import Key, batches, listed, misfits, replay, shown
-from storage.etcd_protocol import COMPACTED, LEASE_EXISTS, LEASE_NOT_FOUND, LOAD_KEYS_MAX
+from storage.etcd_protocol import COMPACTED, LEASE_EXISTS, LEASE_NOT_FOUND, LOAD_KEYS_MAX, RESOURCE_EXHAUSTED
 from storage.leases import LEASES_MAX
 from transport.errors import QuorateError
 from transport.text import counted
@@ -25,6 +27,8 @@ MARKER: Final = b"\0quorate-move"
 AGAIN: Final = "run the command again with --replace"
 _COMPACT_EVERY: Final = 50_000
 """Revisions: the marker's history would fill etcd's quota."""
+_COUNT_MAX: Final = 500_000_000
+"""Revisions: etcd would count for days.  `restore` and `recover` skip more than that."""
 
 
 class Target(ABC):
@@ -33,6 +37,8 @@ class Target(ABC):
     def __init__(self, endpoints: Endpoints) -> None:
         self.endpoints = endpoints
         self.revision = 0
+        self.renumbers = False
+        """Whether revisions keep only their order, and may fall."""
         self.leases: dict[int, int] = {}
         """The time to live of each lease, in seconds."""
         self._renewed_at: dict[int, float] = {}
@@ -42,12 +48,16 @@ class Target(ABC):
         """Raise QuorateError with all that is known to be too large."""
 
     @abstractmethod
+    def check_gap(self, revisions: int) -> None:
+        """Raise QuorateError if the store cannot rise by so many revisions."""
+
+    @abstractmethod
     async def write(self, changes: Sequence[Key], revision: int) -> None:
         """Make the source's changes up to its revision, and reach at least that revision."""
 
-    @abstractmethod
     async def finish(self) -> None:
         """Leave nothing but the copy, and no history: a watch from an old revision must learn that it has a gap."""
+        self.revision = (await self.endpoints.call("kv/deleterange", key=MARKER)).header.revision
 
     async def begin(self, *, replace: bool) -> None:
         """Make sure that the store is empty."""
@@ -55,9 +65,12 @@ class Target(ABC):
         leases = await self.endpoints.leases()
         if first.kvs or leases:
             if not replace:
+                if (await self.endpoints.call("kv/range", key=MARKER)).kvs:
+                    raise QuorateError(f"a move into the target has not ended: unless it still runs, {AGAIN}")
                 has = f"{counted(first.count, 'key')} and {counted(len(leases), 'lease')}"
                 raise QuorateError(f"the target has {has}: move into an empty one, or delete them with --replace")
-            await self.endpoints.call("kv/deleterange", **EVERY_KEY)
+            if first.kvs:
+                await self._delete_keys()
             await for_each(leases, self.revoke)
         self.revision = await self.endpoints.revision()
 
@@ -96,6 +109,16 @@ class Target(ABC):
             due.sort(key=lambda lease: self._renewed_at[lease] + self.leases[lease])
             await (for_each(due[:256], self.renew) if due else asyncio.sleep(0.1))
 
+    async def _delete_keys(self) -> None:
+        """Mark the store first: Quorate deletes many keys in steps, and half of them must not pass for a source."""
+        try:
+            await self.endpoints.call("kv/put", key=MARKER)
+        except RefusedError as error:
+            if error.code != RESOURCE_EXHAUSTED:  # a full store takes only deletes
+                raise
+        await self.endpoints.call("kv/deleterange", key=b"\0", range_end=MARKER)
+        await self.endpoints.call("kv/deleterange", key=MARKER + b"\0", range_end=b"\0")
+
     async def _call_once(self, path: str, done_before: tuple[int, str], **request: Any) -> None:
         try:
             await self.endpoints.call(path, **request)
@@ -110,14 +133,16 @@ class _Quorate(Target):
         if faults := listed([*too_many, *misfits(keys)]):
             raise QuorateError(f"the source does not fit into Quorate: {faults}. Change that at the source")
 
+    def check_gap(self, revisions: int) -> None:
+        """One load sets any revision, and drops the history."""
+
     async def write(self, changes: Sequence[Key], revision: int) -> None:
-        for batch in batches(sorted(changes, key=lambda one: one.mod_revision), LOAD_KEYS_MAX):
-            await self._load(batch, batch[-1].mod_revision)
+        for batch in batches(sorted(changes, key=lambda one: one.mod_revision), LOAD_KEYS_MAX - 1):
+            await self._load(
+                [Key(MARKER, create_revision=1, mod_revision=1, version=1), *batch], batch[-1].mod_revision
+            )
         if self.revision < revision:
             await self._load([], revision)
-
-    async def finish(self) -> None:
-        """Each load has dropped the history."""
 
     async def _load(self, keys: list[Key], revision: int) -> None:
         after, self.revision = self.revision, max(self.revision + 1, revision)
@@ -126,13 +151,22 @@ class _Quorate(Target):
 
 
 class _Etcd(Target):
-    def __init__(self, endpoints: Endpoints) -> None:
+    def __init__(self, endpoints: Endpoints, *, renumber: bool) -> None:
         super().__init__(endpoints)
+        self.renumbers = renumber
         self._copied: dict[bytes, Key] = {}
         self._compacted = 0
 
     def check_fit(self, keys: Iterable[Key], lease_count: int) -> None:
         """The limits of an etcd are its settings, which only a refusal shows."""
+
+    def check_gap(self, revisions: int) -> None:
+        if revisions > _COUNT_MAX and not self.renumbers:
+            raise QuorateError(
+                f"the target is {revisions:,} revisions behind, and etcd needs a write for each: raise it with "
+                f"`etcdutl snapshot restore --bump-revision {revisions} --mark-compacted`, or give --renumber, "
+                "which lets revisions and fencing tokens fall"
+            )
 
     async def write(self, changes: Sequence[Key], revision: int) -> None:
         for at, batch in replay(self._copied, changes, revision):
@@ -151,7 +185,7 @@ class _Etcd(Target):
                 self._copied.pop(one.key, None)
 
     async def finish(self) -> None:
-        self.revision = (await self.endpoints.call("kv/deleterange", key=MARKER)).header.revision
+        await super().finish()
         await self._compact()
 
     async def _count_to(self, revision: int) -> None:
@@ -159,7 +193,7 @@ class _Etcd(Target):
             reached = await self._put_marker(goal, [])
             self.revision = max(self.revision, min(reached, goal))
 
-        while self.revision < revision:
+        while self.revision < revision and not self.renumbers:
             goal = min(revision, self.revision + _COMPACT_EVERY)
             await for_each(range(self.revision, goal), count)
             if self.revision >= self._compacted + _COMPACT_EVERY:
@@ -181,7 +215,7 @@ class _Etcd(Target):
         self._compacted = self.revision
 
 
-async def target_at(endpoints: Endpoints) -> Target:
+async def target_at(endpoints: Endpoints, *, renumber: bool = False) -> Target:
     """Find out whether a cluster is Quorate or etcd, by a load that no store carries out."""
     await endpoints.revision()
     try:
@@ -189,5 +223,5 @@ async def target_at(endpoints: Endpoints) -> Target:
     except RefusedError as error:
         if error.code != NO_SUCH_METHOD:
             raise
-        return _Etcd(endpoints)
+        return _Etcd(endpoints, renumber=renumber)
     return _Quorate(endpoints)

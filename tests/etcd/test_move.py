@@ -225,7 +225,7 @@ def test_changes_that_were_compacted_before_the_move_saw_them(tmp_path, quorate)
             call(etcd, "kv/put", key=b"lock/a")
             call(etcd, "kv/compaction", revision=revision(etcd), physical=True)
         with real_etcd(tmp_path / "etcd", also_at=f"http://{address}") as etcd:
-            wait_until("the target follows", lambda: keys(quorate) == keys(etcd))
+            wait_until("the target follows", lambda: keys(quorate)[1:] == keys(etcd))
             finish(move)
 
 
@@ -262,6 +262,48 @@ def test_another_program_writes_to_the_target(etcd, quorate):
 
     moved(etcd, quorate, "--replace")
     assert keys(quorate) == keys(etcd)
+
+
+def test_a_killed_move_cannot_be_run_the_wrong_way_round(etcd, quorate):
+    """The target is marked until a move has verified it."""
+    call(etcd, "kv/put", key=b"copied")
+    with following(etcd, quorate):
+        pass
+    call(etcd, "kv/put", key=b"not copied")
+
+    assert "swapped" in run("move", quorate, etcd, "--replace").error
+    assert "has not ended" in run("move", etcd, quorate).error
+    assert moved(etcd, quorate, "--replace")["keys"] == 2
+    assert keys(quorate) == keys(etcd)
+
+
+def test_back_from_a_revision_that_etcd_cannot_count_to(etcd, quorate):
+    """The move is refused with the target untouched, unless revisions may fall."""
+    call(quorate, "kv/put", key=b"c")
+    call(quorate, "quorate/load", after=revision(quorate), revision=1 << 40)
+    for key in (b"b", b"a", b"c"):
+        call(quorate, "kv/put", key=key)
+    call(etcd, "kv/put", key=b"\0old")
+    before = keys(etcd)
+
+    assert "--renumber" in run("move", quorate, etcd, "--replace").error
+    assert keys(etcd) == before
+    assert moved(quorate, etcd, "--replace", "--renumber")["renumbered"]
+    for field in ("create_revision", "mod_revision"):
+        first, second = (sorted((int(one[field]), one["key"]) for one in keys(at)) for at in (quorate, etcd))
+        assert [key for _, key in first] == [key for _, key in second]
+
+
+def test_an_etcd_without_its_gateway(tmp_path):
+    """The error names the setting."""
+    with closing(PortBlock()) as ports:
+        url, peer = (f"http://127.0.0.1:{ports.first + i}" for i in range(2))
+        line = f"etcd --enable-grpc-gateway=false --listen-client-urls {url} --advertise-client-urls {url}"
+        with subprocess.Popen([*line.split(), "--listen-peer-urls", peer], cwd=tmp_path) as process:
+            try:
+                wait_until("the advice", lambda: "enable-grpc-gateway: true" in run("move", url, url).error)
+            finally:
+                process.kill()
 
 
 def test_an_etcd_with_users_and_tls(tmp_path, quorate):

@@ -12,7 +12,8 @@ Servers on this machine:
 - start.py, logs.py, traces.py: `start` runs a server in this process, and sets up its logging and tracing
 - cluster.py, local_cluster.py: `cluster` starts and stops several servers
 - service.py: `install-service` sets a server up under systemd
-- check_data_dir.py, recover.py: `check` and `recover` work on the data directory of a stopped server
+- check_data_dir.py, recover.py: `check` and `recover` work on the data directory of a stopped server;
+  `check` also reads backups
 
 Commands for a running server:
 

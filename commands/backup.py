@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from errno import EINVAL, ENOLCK, ENOSYS, ENOTSUP
 from pathlib import Path
 from threading import Event
 from typing import Any, Final
@@ -82,6 +83,7 @@ def backup(remote: Remote, file: str, every: float | None, keep: int | None, sta
                 time.sleep(pause_s)
         else:
             made = _add(source, Path(file), keep) if keep else report_of(file, _write(source, file))
+            source.report_done()
             # The backup itself may be on stdout.
             remote.show(made, _line, err=file == STDIO)
     finally:
@@ -94,7 +96,8 @@ def _write(source: Source, name: str) -> BackupWriter:
         if name != STDIO:
             file.flush()
             os.fsync(file.fileno())
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, not the cache
+            with suppress(OSError):
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, not the cache
             file.seek(0)
             BackupReader(file, f"what was written to {name}").check()
     if not source.knows_leases:
@@ -134,7 +137,9 @@ def _rounds(remote: Remote, source: Source, folder: Path, every_s: float, keep: 
         due = time.monotonic() + every_s
         with suppress(OSError):  # the output may go to the disk that is full
             try:
-                remote.show_row(_add(source, folder, keep), _line)
+                added = _add(source, folder, keep)
+                source.report_done()
+                remote.show_row(added, _line)
             except QuorateError as error:
                 due = min(due, time.monotonic() + RETRY_S)
                 say(f"error: {error}; the backup is tried again", err=True)
@@ -147,7 +152,12 @@ def _locked(folder: Path) -> Iterator[None]:
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         with (folder / f"{_DRAFT}.lock").open("ab") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+            except OSError as error:
+                if error.errno not in (EINVAL, ENOLCK, ENOSYS, ENOTSUP):
+                    raise
+                say(f"{folder} has no file locks: let only one `backup` write to it", err=True)
             yield
     except OSError as error:
         raise BackupError(f"cannot keep backups in {folder}: {error.strerror or error}") from None

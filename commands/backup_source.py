@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from msgspec import convert
@@ -67,7 +67,7 @@ class Source:
         """The subclass of the store, if the latest backup has only its keys."""
         self.knows_leases = True
         """Whether the latest backup says which keys have a lease."""
-        self._remote = remote
+        self._remote = self._server = remote
         self._addresses = self._given = [*map(str, parse_addresses(remote.address))]
         self._writer: BackupWriter | None = None
         self._next = ""
@@ -81,9 +81,9 @@ class Source:
                 self._writer = None
                 file.seek(0)
                 file.truncate()
-            server = replace(self._remote, address=self._addresses[failures % len(self._addresses)])
+            self._server = replace(self._remote, address=self._addresses[failures % len(self._addresses)])
             try:
-                with server.client() as client, closing(Progress("read")) as progress:
+                with self._server.client() as client, closing(Progress("read")) as progress:
                     return self._copy(client, file, progress)
             except (TurnedAway, Refused):
                 raise
@@ -92,6 +92,11 @@ class Source:
                 if failures >= len(self._addresses) and time.monotonic() >= deadline:
                     raise
             time.sleep(0.2)
+
+    def report_done(self) -> None:
+        """Tell the server of the latest backup that it is stored, for its metrics.  Earlier releases refuse that."""
+        with suppress(ClientError):
+            self._server.ask("backup.done")
 
     def cluster_id(self) -> str:
         """The cluster of the first server."""

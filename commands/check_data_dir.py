@@ -1,14 +1,18 @@
-"""The command `check`: look for damage in the data directory of a stopped server."""
+"""The command `check`: look for damage in the data directory of a stopped server, or in a backup."""
 
 from __future__ import annotations
 
+import sys
+import time
+from contextlib import nullcontext
 from pathlib import Path
 
 import click
 from msgspec import to_builtins
 
-from commands.option_types import EXISTING_FOLDER, Choice
-from commands.printing import say_json, say_lines
+from commands.option_types import EXISTING_PATH, STDIO, Choice
+from commands.printing import say, say_json, say_lines
+from storage.backup_file import BackupReader, NoBackupError
 from storage.data_check import DataCheck, check_data_dir
 from storage.errors import StorageError
 from transport.errors import QuorateError
@@ -17,21 +21,53 @@ FORMATS = ("text", "json")
 
 
 class CannotCheckError(QuorateError):
-    """The directory cannot be checked."""
+    """The directory or file cannot be checked."""
 
     exit_code = 2
 
 
 @click.command()
-@click.argument("directory", metavar="DIR", type=EXISTING_FOLDER)
+@click.argument("path", metavar="DIR|FILE", type=EXISTING_PATH)
 @click.option("--format", "form", type=Choice(FORMATS), default=FORMATS[0], help="json for scripts.")
-def check(directory: Path, form: str) -> None:
-    """Check the data directory of a stopped server for damage.
+def check(path: str, form: str) -> None:
+    """Check a stopped server's data directory, or a backup, for damage.
 
     It checks all checksums, the order of the log, and whether the files belong together, and prints one line per fault.
     The exit code is 0 if there is none, 1 if there are some, and 2 if DIR cannot be checked, because it is not a data
     directory or a running server uses it.
+
+    A backup FILE (- for stdin) is read to its end, without a server.  The exit code is 0 if it is whole, 1 if it is
+    damaged, and 2 if it cannot be read or is no backup.
     """
+    if Path(path).is_dir():
+        _check_directory(Path(path), form)
+    else:
+        _check_backup(path, form)
+
+
+def _check_backup(path: str, form: str) -> None:
+    from commands.backup import report_of, summary
+
+    if path == STDIO and sys.stdin is None:
+        raise CannotCheckError("stdin is closed: name the file of the backup")
+    name = "stdin" if path == STDIO else path
+    try:
+        with nullcontext(sys.stdin.buffer) if path == STDIO else Path(path).open("rb") as file:
+            backup = BackupReader(file, name)
+            backup.check()
+    except NoBackupError as error:
+        raise CannotCheckError(str(error)) from None
+    except OSError as error:
+        raise CannotCheckError(f"cannot read {name}: {error.strerror or error}") from None
+    head, report = backup.head, report_of(path, backup)
+    if form == "json":
+        say_json(report | {"made_at": head.made_at, "release": head.release}, indent=2)
+    else:
+        when = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(head.made_at))
+        say(f"{name} is sound: {summary(report)}, from cluster {head.cluster_id[:8]} at {when}")
+
+
+def _check_directory(directory: Path, form: str) -> None:
     try:
         result = check_data_dir(directory.absolute())
     except StorageError as error:

@@ -1,4 +1,4 @@
-"""The command `install-service`: a user, and the unit and configuration of deploy/systemd."""
+"""The command `install-service`: a user, and the units and configuration of deploy/systemd."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from transport.keys import load_cluster, to_text
 TOP: Final = Path(__file__).resolve().parents[1]
 SAMPLES: Final = TOP / "deploy" / "systemd"
 UNIT: Final = Path("/etc/systemd/system/quorate.service")
+BACKUP_UNIT: Final = UNIT.with_name("quorate-backup.service")
 CONFIG: Final = Path("/etc/quorate/quorate.toml")
 KEY: Final = CONFIG.with_name("cluster.key")
 USER: Final = "quorate"
@@ -39,8 +40,9 @@ HOME: Final = "/var/lib/quorate"
 def install_service(**options: Any) -> None:
     """Set up a service of systemd, as root.
 
-    It makes the user quorate, the unit quorate.service, and /etc/quorate/quorate.toml with these options and comments
-    on others.  It starts nothing.  Run again, it renews the unit and keeps the configuration.
+    It makes the user quorate, the units quorate.service and quorate-backup.service, and /etc/quorate/quorate.toml with
+    these options and comments on others.  It starts nothing.  Run again, it renews the units and keeps the
+    configuration.
     """
     given = {name: value for name, value in options.items() if value}
     config = NodeConfig(data_dir=HOME, **given)
@@ -94,7 +96,9 @@ def _install(files: dict[Path, str]) -> None:
         _write(path, text, 0o640, USER)
     # systemd reads quotes as JSON writes them.
     command = " ".join(json.dumps(word, ensure_ascii=False).replace("%", "%%") for word in program)
-    _write(UNIT, (SAMPLES / UNIT.name).read_text("utf-8").replace("/opt/quorate/bin/quorate", command), 0o644, "root")
+    for unit in (UNIT, BACKUP_UNIT):
+        sample = (SAMPLES / unit.name).read_text("utf-8")
+        _write(unit, sample.replace("/opt/quorate/bin/quorate", command), 0o644, "root")
     if Path("/run/systemd/system").exists():  # systemd does not run while an image is built.
         _run("run 'systemctl daemon-reload'", "systemctl", "daemon-reload")
 

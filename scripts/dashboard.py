@@ -11,6 +11,7 @@ Panel = dict[str, Any]
 
 _METRICS: Final = {one.name: one for one in DEFINITIONS}
 _CHOSEN: Final = '{job="$job", instance=~"$instance"}'
+_LAST_BACKUP_MS = f"1000 * max(max_over_time(quorate_backup_timestamp_seconds{_CHOSEN}[25h]))"
 _SOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
 _COLUMNS: Final = 24
 
@@ -106,6 +107,7 @@ ROWS: Final = {
     ],
     "Access": [
         _plot("Certificate expires in", "s", f"quorate_tls_expiry_timestamp_seconds{_CHOSEN} - time()"),
+        _plot("Last backup", "dateTimeFromNow", _LAST_BACKUP_MS, "cluster"),
         _graph("Operators' changes", "ops", "audit_changes"),
     ],
 }

@@ -45,6 +45,10 @@ class BackupError(QuorateError):
     """A backup cannot be made, read or restored; the text is one line for people."""
 
 
+class NoBackupError(BackupError):
+    """A file does not begin as a backup does."""
+
+
 class Head(msgspec.Struct, tag="head", array_like=True, frozen=True, omit_defaults=True):
     """The beginning: which cluster's store this is, and at which revision."""
 
@@ -171,7 +175,7 @@ class BackupReader:
         self._crc = 0
         magic = file.read(len(MAGIC))
         if magic not in (MAGIC, STATE_MAGIC):
-            raise BackupError(f"{name} is no backup of this release: {_why_none(magic)}")
+            raise NoBackupError(f"{name} is no backup of this release: {_why_none(magic)}")
         head = self._block()
         if not isinstance(head, Head):
             raise self._damaged("it has no head")

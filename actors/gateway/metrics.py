@@ -115,6 +115,7 @@ DEFINITIONS: Final = (
         {"route": "the routes of the API, else unmatched", "status": "1xx to 5xx"},
     ),
     Metric("http_streams", "gauge", "Streams of server-sent events that are open."),
+    Metric("backup_timestamp_seconds", "gauge", "When a backup from this server was last stored; 0 after a start."),
     Metric("tls_expiry_timestamp_seconds", "gauge", "When the certificate in use expires; absent without TLS."),
     Metric("tls_failing", "gauge", "1 while the files of TLS are refused, or the certificate is out of date."),
 )

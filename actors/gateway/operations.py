@@ -10,6 +10,7 @@ request is half obeyed.  An operation never raises: whatever goes wrong is a res
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -169,6 +170,7 @@ class Operations:
         self._core = core
         self._leaderless = leaderless
         self._own_samples = own_samples
+        self._backed_up_at = 0.0
         self.table: dict[str, tuple[type[msgspec.Struct], Handler]] = {
             "status": (NoArguments, self._status),
             "releases": (NoArguments, self._releases),
@@ -195,6 +197,7 @@ class Operations:
             "raft.snapshot": (TakeSnapshot, partial(self._ask, "raft")),
             "verify": (Verify, partial(self._ask, "raft")),
             "backup": (BackupRequest, self._backup),
+            "backup.done": (NoArguments, self._backup_done),
             "actors.list": (NoArguments, _report(server.system.actors)),
             "actors.tree": (NoArguments, _report(server.system.tree)),
             "actors.mailboxes": (NoArguments, _report(server.system.mailboxes)),
@@ -322,6 +325,7 @@ class Operations:
         )
         if self._server.tls:
             samples |= tls_samples(self._server.tls)
+        samples["backup_timestamp_seconds"] = [([], self._backed_up_at)]
         samples["audit_changes"] = [([outcome], count) for outcome, count in audit.counts.items()]
         for part in (self._raft_samples, self._gossip_samples, self._storage_samples):
             samples |= await _or_none(part()) or {}
@@ -389,6 +393,11 @@ class Operations:
         if page is None:
             raise OperationError(Code.NOT_FOUND, "this server has no view of the store for this backup")
         return page
+
+    async def _backup_done(self, _arguments: NoArguments, _timeout_s: float) -> Any:
+        """Only the command knows whether the pages have reached a disk."""
+        self._backed_up_at = time.time()
+        return {}
 
     async def _actors_kill(self, arguments: KillArguments, _timeout_s: float) -> Any:
         name, at, incarnation = arguments.target.rpartition("@")

@@ -41,6 +41,7 @@ ROLES: Final[dict[str, Role]] = {
     "read": "read",
     "watch": "read",
     "backup": "read",
+    "backup.done": "read",
     "propose": "write",
     "session.open": "write",
     "session.propose": "write",
@@ -87,7 +88,17 @@ EVERY_KEY: Final = ""
 """The prefix of every key."""
 
 _ABOUT_EVERYTHING: Final = frozenset(
-    {"event.watch", "query.follow", "event.send", "query.send", "info", "backup", "compact", "restore.step"}
+    {
+        "event.watch",
+        "query.follow",
+        "event.send",
+        "query.send",
+        "info",
+        "backup",
+        "backup.done",
+        "compact",
+        "restore.step",
+    }
 )
 _RANKS: Final[tuple[Role, ...]] = ("read", "write", "operate")
 

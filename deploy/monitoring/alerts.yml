@@ -142,6 +142,15 @@ groups:
           summary: "{{ $labels.job }} uses over 80% of its quota"
           description: Delete keys, or raise --quota on every server.
 
+      # A server forgets its backups when it restarts, so this looks back. Fit both times to your schedule.
+      - alert: QuorateBackupMissing
+        expr: time() - max by (job) (max_over_time(quorate_backup_timestamp_seconds[25h])) > 25 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has had no backup for 25 hours"
+          description: Start `quorate backup --every`, or read its errors (journalctl -u quorate-backup).
+
       - alert: QuorateRequestsSlow
         expr: histogram_quantile(0.99, rate(quorate_gateway_request_seconds_bucket[5m])) > 1
         for: 10m

@@ -56,6 +56,7 @@ HEALTHY = {
     "quorate_store_bytes": "90x30",
     "quorate_store_quota_bytes": "0x30",
     "quorate_store_full": "0x30",
+    "quorate_backup_timestamp_seconds": "0x30",
     "quorate_rate_limited_total": "7x30",
     "quorate_loop_lag_seconds": "0.01x30",
     'quorate_actor_restarts_total actor="raft"': "1x20 0x9",
@@ -86,6 +87,7 @@ FAULTS = [
     ("DiskSlow", "a", 'quorate_storage_commit_seconds_bucket file="raft.db",le="0.1"', "0+90x30"),
     ("StoreFull", "ab", "quorate_store_full", "0x29 1"),
     ("StoreNearQuota", "ab", "quorate_store_quota_bytes", "100x30"),
+    ("BackupMissing", "ab", "quorate_backup_timestamp_seconds", "-90000+0x30"),  # the clock begins at 0
     ("RequestsSlow", "a", 'quorate_gateway_request_seconds_bucket le="0.1"', "0+90x30"),
     ("RequestsFailing", "a", "quorate_gateway_unknown_outcomes_total", "0+9x30"),
     ("ClientsLimited", "a", "quorate_rate_limited_total", "0+1x30"),
@@ -97,6 +99,8 @@ FAULTS = [
     ("CertificateFailing", "a", "quorate_tls_failing", "1x30"),
     ("ChangesDenied", "a", 'quorate_audit_changes_total outcome="denied"', "0x29 1"),
     ("", "", "", ""),
+    ("", "a", "quorate_backup_timestamp_seconds", "-90000+0x30"),  # backups come from the other server
+    ("", "ab", "quorate_backup_timestamp_seconds", "0 -90000+0x29"),  # restarts after a backup
     ("", "a", "up", "1x29 0"),  # a restart
     ("", "ab", "quorate_raft_quorum", "1x29 0"),  # an election
 ]

@@ -110,6 +110,9 @@ def test_three_hosts(boot):
 
     two.sh("systemctl stop quorate; quorate check /var/lib/quorate; systemctl start quorate")
 
+    one.sh("systemctl enable --now quorate-backup")
+    wait_until("a backup", lambda: "3 keys" in one.run("quorate check /var/lib/quorate-backup/*.backup").out)
+
     three.sh("quorate leave")
     three.becomes("ActiveState", "inactive")
     assert [machine.show("NRestarts") for machine in machines] == ["0"] * 3

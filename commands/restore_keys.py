@@ -28,7 +28,7 @@ from quorate.errors import StoreFull
 from storage.backup_file import BackupError, BackupReader, Head, Pair
 from storage.etcd_protocol import EtcdError, KeyValue, LeaseLeasesRequest, LeaseLeasesResponse, ResponseHeader
 from storage.keys import all_key_bytes, key_bytes
-from storage.keyspace import PLAUSIBLE_US, Keyspace, first_head, key_value, record_of
+from storage.keyspace import PLAUSIBLE_US, Keyspace, first_head, is_lock, key_value, record_of
 from storage.kv_protocol import STORE_FULL, encode
 from storage.staging import STAGING_LEVEL, Begin, Mode, StorePlan
 from storage.store_draft import PART_KEYS_MAX, Records
@@ -55,7 +55,9 @@ class Survey:
         for pairs in backup.pairs():
             self.parts += len([*_cuts(pairs)])
             renumbered += [
-                (kv.create_revision, kv.key) for _, _, kv in _leased(backup, pairs) if not kv.lease or _is_lock(kv)
+                (kv.create_revision, kv.key)
+                for _, _, kv in _leased(backup, pairs)
+                if not kv.lease or is_lock(kv.key, kv.lease)
             ]
         self.places = {key: place for place, (_, key) in enumerate(sorted(renumbered), 1)}
         """The leased keys that get new revisions, in their old order."""
@@ -130,7 +132,7 @@ def _parts(file: BinaryIO, survey: Survey, plan: StorePlan, alive: set[int]) -> 
         records = [head + value for head, (_, value) in zip(heads, pairs, strict=True)]
         leases, left_out = {}, set()
         for at, ttl_ms, kv in _leased(backup, pairs):
-            if kv.lease in alive and _is_lock(kv):
+            if kv.lease in alive and is_lock(kv.key, kv.lease):
                 left_out.add(at)
                 continue
             if kv.key in survey.places:
@@ -150,11 +152,6 @@ def _leased(backup: BackupReader, pairs: list[Pair]) -> Iterator[tuple[int, int,
         if key in backup.ttls_ms:
             head = backup.heads[at] if backup.heads else first_head(0)
             yield at, backup.ttls_ms[key], key_value(key_bytes(key), head + value)
-
-
-def _is_lock(kv: KeyValue) -> bool:
-    """The locks and elections of both APIs name a key after its lease."""
-    return kv.key.endswith((b"/%x" % kv.lease, b"/%016x" % kv.lease))
 
 
 def _cuts(pairs: list[Pair]) -> Iterator[range]:

@@ -113,6 +113,11 @@ def leases_in(keys: Sequence[bytes], records: Sequence[bytes]) -> dict[bytes, in
     return {key: lease for key, record in pairs if record[0] == _IS_FULL and (lease := _FULL.unpack_from(record)[-1])}
 
 
+def is_lock(key: bytes, lease: int) -> bool:
+    """The locks and elections of both APIs name a key after its lease."""
+    return key.endswith((b"/%x" % lease, b"/%016x" % lease))
+
+
 def is_whole(record: bytes) -> bool:
     """Whether these bytes have a whole head."""
     return bool(record) and record[0] <= _IS_WIDE and len(record) >= _HEAD_BYTES[record[0]]
@@ -258,6 +263,19 @@ class Keyspace:
         # One revision is left out, so that a watch from the next one is compacted too.
         self.load(max(revision, self.revision + 2), ())
         self.leases.seed_ids(str(wall_us))
+
+    def renumber_locks(self) -> None:
+        """Give the keys of locks new revisions, in their old order.
+
+        A lost history may have passed a lock on. The guards of all its holders would hold again with the old revisions.
+        """
+        keys = (key for key, lease in self.leases.of_key.items() if is_lock(key, lease.id))
+        locks = [key_value(key, record) for key in keys if (record := self.records.get(key))]
+        locks.sort(key=lambda kv: (kv.create_revision, kv.key))
+        for revision, kv in enumerate(locks, self.revision + 1):
+            kv.create_revision = kv.mod_revision = revision
+            kv.lease = self.leases.of_key[kv.key].id  # a record of level 1 does not name it
+        self.load(self.revision + len(locks), locks)
 
     def lease(self, lease_id: int) -> Lease | None:
         """A lease that has not ended. `leases` also has ended ones whose keys are not all removed yet."""

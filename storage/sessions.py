@@ -254,6 +254,7 @@ class SessionMachine(StateMachine):
             self._note_use()
             keys = self._inner.keyspace
             keys.begin_history(wall_us, keys.revision)
+            keys.renumber_locks()
             for lease in keys.leases:
                 if lease.ends_ms > keys.time_ms:
                     keys.leases.retire(lease, keys.time_ms)

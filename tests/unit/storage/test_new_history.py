@@ -89,6 +89,24 @@ def test_a_lease_lasts_one_more_ttl_and_is_not_renewed() -> None:
     assert not store.keyspace.record(b"held")
 
 
+@pytest.mark.parametrize("level", [1, 3])
+def test_locks_keep_their_order_and_lose_their_tokens(level: int) -> None:
+    """The waiter may have followed the holder in the lost history. Other leased keys keep their revisions."""
+    store = new_store(level)
+    waiter, holder = granted(store), granted(store)
+    leases = {f"lock/a/{holder:x}": holder, f"lock/a/{waiter:016x}": waiter, "service": holder}
+    for key, lease in leases.items():
+        store.apply(encode(Put(key, b"v", lease)))
+    store.at_cluster_level(3)
+    SessionMachine(store).recovered(NOW_US)
+    keys = restarted(store).keyspace
+    found = [key_value(b"", keys.record(key.encode()) or b"") for key in leases]
+
+    assert [kv.create_revision for kv in found] == [kv.mod_revision for kv in found] == [NOW_US + 1, NOW_US + 2, 4]
+    assert {key.decode(): lease.id for key, lease in keys.leases.of_key.items()} == leases
+    assert keys.revision == NOW_US + 2
+
+
 @pytest.mark.parametrize(("level", "head_bytes"), [(2, 33), (3, 21)])
 @pytest.mark.parametrize("revision", [2**32 - 3, NOW_US])
 def test_large_revisions_have_the_same_records_in_a_batch(level: int, head_bytes: int, revision: int) -> None:

@@ -29,6 +29,7 @@ LINES = [
 ]
 README_WORDS = 1_100
 OPTIONS_OF_OTHERS = {"--initial-cluster", "--preload", "--threads", "--wait", "--workers"}  # etcd, Patroni, gunicorn
+OPTIONS_OF_OTHERS |= {"--config-file", "--bump-revision", "--mark-compacted", "--now"}  # etcd, etcdutl, systemctl
 
 
 def programs(page: str) -> list[str]:

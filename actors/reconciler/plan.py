@@ -2,7 +2,8 @@
 
 The rules, in the order in which they get the one change of a pass:
 
-1. Servers that have left, or are leaving, are removed at once.
+1. Servers that have left, or are leaving, are removed at once.  If one leaves because it is stopping, and the rest
+   would have no quorum, silent voters lose their votes first.
 2. A server whose address or name has changed is updated in place; its id is the same.
 3. An alive member that is not in the configuration is added as a standby.  If a server that is gone still has its
    address or its name, that one is removed first.  So is the standby that failed first, if there is no room.
@@ -50,7 +51,8 @@ class Policy:
     """What an operator decides about the configuration.  The leader's policy counts; all servers should have the same.
 
     voters_max: at most so many servers vote.
-    voters_min: no failed or stopping server loses its vote if fewer would vote then.
+    voters_min: no failed or stopping server loses its vote if fewer would vote then, unless a stopping one could
+        not leave otherwise.
     stable_s: how long a standby must have been healthy before it gets a vote.
     lost_s: how long a voter must have failed, or been silent, before it loses its vote.
     dead_s: how long a server must have failed before it is removed; infinity for never.
@@ -101,6 +103,7 @@ class History:
     unknown_since: dict[str, float] = field(factory=dict)
     """Servers of the configuration that gossip does not know."""
     silent_since: dict[str, float] = field(factory=dict)
+    stopping_since: dict[str, float] = field(factory=dict)
 
 
 @frozen
@@ -125,6 +128,7 @@ class Cluster:
             s.id: history.unknown_since.get(s.id, now) for s in servers if s.id not in self.members
         }
         history.silent_since = {s.id: history.silent_since.get(s.id, now) for s in servers if self.is_silent(s)}
+        history.stopping_since = {s.id: history.stopping_since.get(s.id, now) for s in self.stopping_voters}
 
     # --- one server ---
 
@@ -210,8 +214,8 @@ class Cluster:
 
     def doubtful_voters(self, standby: ServerView) -> list[ServerView]:
         """The voters that are not up, or have not answered since this standby came: it may be their replacement."""
-        here_s = self.now - self.history.healthy_since[standby.id]
-        return [v for v in self.voters if not self.is_local(v) and not (self.is_up(v) and is_heard(v, here_s))]
+        since = self.history.healthy_since[standby.id]
+        return [voter for voter in self.voters if not self._has_answered(voter, since)]
 
     def why_needed(self, server: ServerView) -> str:
         """Why the cluster cannot do without this server or its vote; "" when it can.
@@ -231,6 +235,17 @@ class Cluster:
             return f"refused: only {up_rest} of the {len(rest)} voters left would be up"
         return ""
 
+    def is_needed_despite_stop(self, server: ServerView) -> bool:
+        """Whether it is a stopping voter, and no majority of the others has answered since that is known.
+
+        A voter that was killed just before the stop still seems to be up.
+        """
+        since = self.history.stopping_since.get(server.id)
+        if since is None or self.is_local(server):
+            return False
+        rest = [voter for voter in self.voters if voter.id != server.id]
+        return sum(self._has_answered(voter, since) for voter in rest) * 2 <= len(rest)
+
     def why_not_promote(self, standby: ServerView) -> str:
         """Why the cluster should not depend on one more vote, this server's; "" when it can."""
         votes = len(self.voters) + 1
@@ -242,6 +257,9 @@ class Cluster:
 
     def _is_heard(self, server: ServerView) -> bool:
         return is_heard(server, self.policy.heard_s)
+
+    def _has_answered(self, server: ServerView, since: float) -> bool:
+        return self.is_local(server) or (self.is_up(server) and is_heard(server, self.now - since))
 
     def _stable_s(self) -> float:
         is_fresh = self.now - self.history.leading_since < FRESH_LEADER_FACTOR * self.policy.stable_s
@@ -327,9 +345,18 @@ def _apply_rules(cluster: Cluster) -> tuple[dict[Configure, str], dict[str, str]
 def _departures(cluster: Cluster) -> Proposals:
     for server in cluster.view.servers:
         status = cluster.status(server.id)
-        if status in _GONE and not cluster.is_local(server):
+        if status == Status.LEAVING and cluster.is_needed_despite_stop(server):
+            yield from _make_way(cluster, server)
+        elif status in _GONE and not cluster.is_local(server):
             why = "removing: it has left" if status == Status.LEFT else "removing: it is leaving"
             yield _unless_needed(cluster, "remove", server, why)
+
+
+def _make_way(cluster: Cluster, leaver: ServerView) -> Proposals:
+    """Take the votes of silent servers, even below `--min-voters`: the leaver ends soon, and the quorum with it."""
+    yield None, leaver.id, "waiting: too few of the other voters have answered since it began to stop"
+    for voter in filter(cluster.is_silent, cluster.voters):
+        yield _unless_needed(cluster, "demote", voter, f"demoting: it is down, and {leaver.name} has to leave")
 
 
 def _updates(cluster: Cluster) -> Proposals:

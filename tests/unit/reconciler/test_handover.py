@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from actors.reconciler.handover import NOTICE_S, TOGETHER_S, VOTE_WAIT_S, Handover, StopNotices
 from actors.reconciler.messages import StopNotice
-from tests.unit.reconciler.stage import LATER_S, NOW, Stage, member, policy
+from tests.unit.reconciler.stage import LATER_S, NOW, Stage, member, policy, server, view
 
 
 def step_of(stage: Stage, stopping: str, *, leaves: bool = False, after_s: float = TOGETHER_S) -> str:
@@ -82,6 +82,27 @@ def test_a_server_leaves_only_if_another_stays_and_there_is_a_quorum() -> None:
     stage = Stage("abcde")
     stage.become("failed", *"cde")
     assert step_of(stage, "b", leaves=True) == "stop"
+
+
+def test_a_dead_voter_makes_way_for_one_that_leaves_on_stop() -> None:
+    """A plain `leave` can be refused, since its server stays.  A stopping server would take the quorum with it."""
+    stage = Stage("abc")
+    stage.become("failed", "c")
+    stage.members["b"] = member("b", "leaving")
+    assert changes_for(stage, "") == []
+    assert changes_for(stage, "b") == ["demote c", "remove b"]
+
+
+@pytest.mark.parametrize(("heard_s_ago", "is_removed"), [(0.4, False), (0.1, True)])
+def test_a_server_leaves_once_the_rest_has_answered_since_its_stop(heard_s_ago: float, is_removed: bool) -> None:
+    """The third voter may have been killed just before."""
+    stage = Stage("abc")
+    assert changes_for(stage, "b") == []
+    stage.members["b"] = member("b", "leaving")
+    later = view(server("a"), server("b"), server("c", heard=heard_s_ago))
+    decision = stage.planner.plan(NOW + 0.3, stage.members.values(), later, "b")
+    assert (decision.change is not None) == is_removed
+    assert decision.look_again
 
 
 def test_a_notice_ends_with_its_process() -> None:

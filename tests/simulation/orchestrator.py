@@ -31,6 +31,7 @@ from transport.client.protocol import Response
 
 STEPS: Final = 3
 SIZES: Final = (1, 2, 3, 3, 4, 5, 7)
+MIXED_REPLACEMENTS: Final = 5
 PAUSE_MAX_S: Final = 2.0
 PATIENCE_S: Final = 60.0
 """For one probe, or for the votes to settle."""
@@ -52,10 +53,12 @@ class PlatformRun(Simulation):
         self._group: list[GuardedProcess] = []
         """The servers that the platform wants to run, oldest first."""
         self._lives: dict[str, Lifecycle] = {}
+        self._may_kill = True
+        """False from a kill until the next server is ready.  Two kills in a row can take half of the votes."""
         self.prudence = ExactPrudence(self)
         hosts = self._stream("hosts")
         self._signals_within_s = hosts.choice((0.02, 0.3, 1.0))
-        self._hosts_vanish = hosts.random() < 0.3
+        self._hosts_vanish = hosts.random() < 0.5
         """A killed server's host goes with it, so no refused connection tells the others."""
         unnoticed_s = self.weather.timing.election_max_s if self._hosts_vanish else 0.0
         self._availability = Availability(self, PAUSE_MAX_S + unnoticed_s)
@@ -92,10 +95,10 @@ class PlatformRun(Simulation):
             client.start()
         for _ in range(STEPS):
             self._choices.choice(self._possible_steps())()
-            if self._choices.random() < 0.3:
-                self._rest()
+            if self._choices.random() < 0.2:
+                self._pass(self._choices.uniform(0.0, 2 * self.weather.policy.lost_s))
             self._await_ready(self._group)
-        self._rest()
+        self._await(Invariant.VOTES, partial(why_votes_are_wrong, self))
 
     def _calm(self) -> None:
         """Replaced servers stay away; the others have to agree and serve."""
@@ -124,21 +127,37 @@ class PlatformRun(Simulation):
                 partial(self._replace, starts_first=False, kills=True),
                 partial(self._replace, starts_first=False, kills=False),
                 self._restart_each,
+                *[self._churn] * 4,
             ]
+            if self._leaves_on_stop:
+                steps += [self._replace_and_shrink] * 2
         return steps
 
     def _replace(self, *, starts_first: bool, kills: bool) -> None:
         """Replace each server by one with a new name and an empty disk."""
         self._begin(f"replacement, {'start' if starts_first else 'stop'} first, {'SIGKILL' if kills else 'SIGTERM'}")
         for old in self._in_some_order():
-            if starts_first:
-                self._add(1)
-            self._stop([old], kills=kills)
-            if not starts_first:
-                self._add(1)
-        if starts_first and kills:
-            # No probe can know of a kill at once, so a next step that began with a stop would be a second failure.
-            self._rest()
+            self._replace_one(old, starts_first=starts_first, kills=kills)
+
+    def _churn(self) -> None:
+        """Replace servers back to back, each in a way of its own."""
+        self._begin("mixed replacements")
+        for _ in range(MIXED_REPLACEMENTS):
+            starts_first, kills = self._choices.random() < 0.7, self._choices.random() < 0.7
+            self._replace_one(self._in_some_order()[0], starts_first=starts_first, kills=kills)
+
+    def _replace_and_shrink(self) -> None:
+        """Scale down to one server before the cluster can know of the kill that ended a replacement."""
+        self._begin("replacement, then scaling down")
+        self._replace_one(self._in_some_order()[0], starts_first=True, kills=True)
+        self._scale_to(1)
+
+    def _replace_one(self, old: GuardedProcess, *, starts_first: bool, kills: bool) -> None:
+        if starts_first:
+            self._add(1)
+        self._stop([old], kills=kills and self._may_kill)
+        if not starts_first:
+            self._add(1)
 
     def _surge(self) -> None:
         """Start several new servers, up to a whole new group, then stop as many old ones at once."""
@@ -150,7 +169,9 @@ class PlatformRun(Simulation):
     def _scale(self) -> None:
         """Go to another size; without --leave-on-stop, not below --min-voters."""
         least = 1 if self._leaves_on_stop else self.weather.policy.voters_min
-        size = self._choices.choice([size for size in SIZES if least <= size != len(self._group)])
+        self._scale_to(self._choices.choice([size for size in SIZES if least <= size != len(self._group)]))
+
+    def _scale_to(self, size: int) -> None:
         at_once = self._choices.choice((1, 2, max(SIZES)))
         self._begin(f"scaling {'up' if size > len(self._group) else 'down'}")
         while missing := size - len(self._group):
@@ -164,7 +185,7 @@ class PlatformRun(Simulation):
         self._begin("rolling restart")
         kills = self._choices.random() < 0.3
         for process in self._in_some_order():
-            self._stop([process], kills=kills)
+            self._stop([process], kills=kills and self._may_kill)
             self._pass(self._choices.choice((0.1, 1.0, 4.0)))
             self._start([process])
 
@@ -176,9 +197,6 @@ class PlatformRun(Simulation):
         self._pass(1.0)
         self._start(group)
         self._availability.expect()
-
-    def _rest(self) -> None:
-        self._await(Invariant.VOTES, partial(why_votes_are_wrong, self))
 
     def _begin(self, step: str) -> None:
         self.count(f"platform: {step}")
@@ -202,6 +220,7 @@ class PlatformRun(Simulation):
             self.clock.later(self._choices.uniform(0.2, 0.6), life.start)
             self._note(process, "is started")
         self._await_ready(processes)
+        self._may_kill = True
 
     def _await_ready(self, processes: Sequence[GuardedProcess]) -> None:
         self._await(Invariant.READINESS, partial(self._probe, processes))
@@ -214,6 +233,7 @@ class PlatformRun(Simulation):
 
     def _stop(self, processes: Sequence[GuardedProcess], *, kills: bool = False) -> None:
         """Send a signal to servers, and wait until they have ended."""
+        self._may_kill &= not kills
         within_s = self._signals_within_s if len(processes) > 1 else 0.0
         for process in processes:
             self._group.remove(process)

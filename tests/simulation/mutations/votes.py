@@ -7,10 +7,11 @@ from unittest.mock import patch
 
 from attrs import evolve
 
+from actors.raft.messages import ServerView
 from actors.reconciler import admission, plan
 from actors.reconciler.admission import Admission
 from actors.reconciler.handover import Handover, StopNotices
-from actors.reconciler.plan import Cluster
+from actors.reconciler.plan import Cluster, Policy, Proposals
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()
@@ -22,32 +23,38 @@ def a_stopping_voter_ends_at_once() -> Patch:
     return patch.object(Handover, "_may_lose_vote", return_value=False)
 
 
-@MUTATIONS.row(14, scenario="platform")
+@MUTATIONS.row(14, scenario="platform", seed=1)
 def stop_notices_are_ignored() -> Patch:
     """a leader counts on servers that have said that they stop"""
     return patch.object(StopNotices, "stopping", return_value=set())
 
 
-@MUTATIONS.row(14, scenario="platform", seed=2)
+@MUTATIONS.row(14, scenario="platform", seed=7)
 def nobody_leaves_on_stop() -> Patch:
     """--leave-on-stop does nothing"""
     original = Handover.next
     return patch.object(Handover, "next", lambda self, *seen: original(evolve(self, leaves=False), *seen))
 
 
-@MUTATIONS.row(14, scenario="platform")
+@MUTATIONS.row(14, scenario="platform", seed=4)
 def lost_voters_keep_their_votes() -> Patch:
     """a dead voter of an odd cluster loses its vote only to a standby"""
     return patch.object(plan, "_lost_votes", return_value=[])
 
 
-@MUTATIONS.row(15, scenario="platform", seed=2)
+@MUTATIONS.row(14, scenario="platform", seed=7)
+def a_dead_voter_blocks_a_leave_on_stop() -> Patch:
+    """a dead voter keeps one of three votes while the cluster is scaled down"""
+    return patch.object(plan, "_make_way", return_value=[])
+
+
+@MUTATIONS.row(15, scenario="platform")
 def a_standby_is_ready_without_its_vote() -> Patch:
     """a new server is ready as soon as it has caught up"""
     return patch.object(Admission, "_judge", return_value="")
 
 
-@MUTATIONS.row(15, scenario="platform", seed=2)
+@MUTATIONS.row(15, scenario="platform")
 def a_standby_is_ready_beside_a_dead_voter() -> Patch:
     """a standby beyond --max-voters is ready whether the voters answer or not"""
     return patch.object(admission, "is_heard", return_value=True)
@@ -63,3 +70,15 @@ def only_voters_are_ready() -> Patch:
 def a_vote_is_added_beside_a_dead_voter() -> Patch:
     """a standby gets a fourth vote while one of three voters does not answer"""
     return patch.object(Cluster, "doubtful_voters", return_value=[])
+
+
+@MUTATIONS.row(15, scenario="platform", seed=2)
+def a_fifth_vote_is_added_beside_a_silent_voter() -> Patch:
+    """a standby gets a fifth vote, and is ready, while one of four voters does not answer"""
+    original = plan._candidate
+
+    def candidate(cluster: Cluster, standby: ServerView, *, is_full: bool) -> Proposals:
+        with patch.object(Policy, "has_spare_vote", return_value=False):
+            return list(original(cluster, standby, is_full=is_full))
+
+    return patch.object(plan, "_candidate", candidate)

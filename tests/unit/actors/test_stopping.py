@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from actors.app import STORE
 from actors.config import NodeConfig
 from actors.gateway.messages import Finish, OperatorRequest
 from actors.gossip.member import Member
@@ -102,5 +103,5 @@ async def stop(*, takes_s: float) -> tuple[list[str], float]:
         me.log.clear()
         other.log = me.log
         began = me.loop.time()
-        await Stopping(me.system, Identity("me", "me", ME, 1), NodeConfig("data", profile="wan")).run()
+        await Stopping(me.system, Identity("me", "me", ME, 1, app=STORE), NodeConfig("data", profile="wan")).run()
         return list(me.log), me.loop.time() - began

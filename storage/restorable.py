@@ -42,6 +42,12 @@ class StagingMachine(SessionMachine):
         super().__init__(inner)
         self._staging = Staging()
 
+    @property
+    def staged_bytes(self) -> int:
+        """The size of the parts of a restore in progress."""
+        upload = self._staging.upload
+        return 0 if upload is None else sum(map(len, upload.parts))
+
     def advance(self, time_ms: int) -> None:
         """Move the log's time, which also ends an abandoned restore."""
         super().advance(time_ms)

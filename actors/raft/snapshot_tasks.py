@@ -26,7 +26,7 @@ from storage.raft_messages import (
     SnapshotStage,
     SnapshotStaged,
 )
-from storage.restorable import RestorableMachine
+from storage.restorable import RestorableMachine, StagingMachine
 from storage.state_machine import StateMachine, fault_of, snapshot_of
 from transport.logs import logger
 from transport.wire import Json
@@ -207,7 +207,14 @@ class SnapshotMaker:
                 return
             if size + entries * ENTRY_OVERHEAD_BYTES < (last.size if last else 0) // 2:
                 return
+            if self._is_mostly_staged(size + entries * ENTRY_OVERHEAD_BYTES):
+                return
         self.make()
+
+    def _is_mostly_staged(self, log_bytes: int) -> bool:
+        """Whether a snapshot would mostly copy the parts of a restore from the log, and so free little."""
+        machine = self._applier.machine
+        return isinstance(machine, StagingMachine) and machine.staged_bytes > log_bytes // 2
 
     def tick(self) -> None:
         """Begin a snapshot that is old or frees much room, also while nothing is applied."""

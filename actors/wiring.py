@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from types import ModuleType
 
-    from actors.gateway.rate_limit import RateLimit
+    from actors.gateway.admission import Admission
     from actors.gateway.server_interface import Server
     from actors.gateway.store_guard import StoreGuard
     from actors.gossip.actor import Process
@@ -88,8 +88,6 @@ class Wiring:
     process: Process
     on_escalate: Callable[[str], None]
     links: LinksActor | None = None
-    rate: RateLimit | None = None
-    """One for all ports."""
     replays: Replays | None = None
 
     def root(self, *, found_cluster: bool) -> Supervisor:
@@ -106,10 +104,6 @@ class Wiring:
 
     def edge(self) -> Supervisor:
         """The actors that serve clients and people."""
-        if self.server.config.rate_limit:
-            from actors.gateway.rate_limit import RateLimit
-
-            self.rate = RateLimit(self.server.config.rate_limit, monotonic)
         children = [ChildSpec("events", self._events), ChildSpec("gateway", self._gateway)]
         if self.server.config.monitor_port:
             children.insert(1, ChildSpec("console", self._console))
@@ -199,7 +193,16 @@ class Wiring:
     def _gateway(self, context: Context) -> Actor:
         from actors.gateway.actor import Gateway
 
-        return Gateway(context, server=self.server, keyring=self.keyring, rate=self.rate, guard=self._guard)
+        return Gateway(context, server=self.server, keyring=self.keyring, rate=self._admission.rate, guard=self._guard)
+
+    @cached_property
+    def _admission(self) -> Admission:
+        """One for all ports, which outlives the restarts of their actors."""
+        from actors.gateway.admission import Admission
+        from actors.gateway.rate_limit import RateLimit
+
+        per_s = self.server.config.rate_limit
+        return Admission(self.server.tokens, RateLimit(per_s, monotonic) if per_s else None)
 
     @cached_property
     def _guard(self) -> StoreGuard | None:
@@ -214,13 +217,12 @@ class Wiring:
         return HttpActor(
             context,
             address=address,
-            tokens=self.server.tokens,
+            admission=self._admission,
             names=self.server.config.http_hosts,
             tls=self.server.tls,
-            rate=self.rate,
         )
 
     def _etcd(self, context: Context) -> Actor:
         from actors.gateway.etcd.actor import EtcdActor
 
-        return EtcdActor(context, self.server, self.rate)
+        return EtcdActor(context, self.server, self._admission)

@@ -4,6 +4,7 @@
 - requests.py: requests about data: who gets them, and when they are sent again; traced.py: their spans
 - watches.py, questions.py: questions that wait for a change
 - etcd_store.py: etcd's requests as commands and queries of the store
+- admission.py: who calls, with which rights, how often and for how long, at every port
 - permissions.py: the operations and keys that a client's role allows
 - store_guard.py: refusing the store's requests where a program's own state machine runs
 - rate_limit.py, compactor.py: --rate-limit and --compact-after

@@ -18,7 +18,7 @@ from actors.runtime.actor import Context, Died, Sender, handles
 from transport.wire import Json
 
 if TYPE_CHECKING:
-    from actors.gateway.rate_limit import RateLimit
+    from actors.gateway.admission import Admission
     from actors.gateway.server_interface import Server
 
 _missing: ImportError | None = None
@@ -35,15 +35,15 @@ class EtcdActor(HttpActor):
     backlog = 1_024
     """Pools of JSON clients open hundreds of connections at once."""
 
-    def __init__(self, context: Context, server: Server, rate: RateLimit | None = None) -> None:
+    def __init__(self, context: Context, server: Server, admission: Admission) -> None:
         config = server.config
         names = (*config.http_hosts, config.etcd_advertised.partition("://")[2])
-        super().__init__(context, config.etcd, server.tokens, names, server.tls)
+        super().__init__(context, config.etcd, admission, names, server.tls)
         if config.http_address is not None:
             self._watched = []
-        self._services = Services(Backend(context, server.identity), server.tokens, rate)
-        self._json = JsonApi(self._services, self._admission, self._address, names)
-        self._grpc = GrpcApi(self._services, self._admission) if _missing is None else None
+        self._services = Services(Backend(context, server.identity), admission)
+        self._json = JsonApi(self._services, self._connections, self._address, names)
+        self._grpc = GrpcApi(self._services, self._connections) if _missing is None else None
         if _missing is not None:
             log.info("etcd: without %s, %s", _missing.name, NO_EXTRA)
 

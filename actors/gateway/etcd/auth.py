@@ -6,9 +6,11 @@ when its entry leaves the file.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote
 
+from actors.gateway.admission import Admission, Reason
+from actors.gateway.admission import Caller as BaseCaller
 from actors.gateway.etcd import errors
 from actors.gateway.etcd import messages as m
 from actors.gateway.etcd.errors import EtcdError
@@ -17,7 +19,17 @@ from actors.gateway.permissions import EVERY_KEY, keys_in
 from storage.keys import key_bytes
 
 if TYPE_CHECKING:
+    from asyncio import BaseTransport
+
     from actors.gateway.http.tokens import Grant, Role, Tokens
+
+_ERRORS: Final = {
+    Reason.NO_TOKEN: errors.NO_TOKEN,
+    Reason.UNKNOWN_TOKEN: errors.BAD_TOKEN,
+    Reason.FORBIDDEN: errors.DENIED,
+    Reason.OVER_RATE: errors.TOO_MANY_REQUESTS,
+    Reason.IN_DOUBT: errors.TIMED_OUT,
+}
 
 
 def end_of(prefix: bytes) -> bytes:
@@ -26,42 +38,29 @@ def end_of(prefix: bytes) -> bytes:
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
 
 
-class Caller:
-    """The client of one call.  Each check looks its token up, so a stream ends when the token is taken back.
+class Caller(BaseCaller):
+    """The client of one call of etcd's API.  needs_leader: it wants an error from a server that knows no leader."""
 
-    tokens: None if everybody may do everything.  needs_leader: it wants an error from a server that knows no leader.
-    """
-
-    __slots__ = ("_token", "_tokens", "needs_leader")
-
-    def __init__(self, tokens: Tokens | None, token: str, needs_leader: bool = False) -> None:
-        self._tokens = tokens
-        self._token = token
+    def __init__(
+        self, admission: Admission, token: str, needs_leader: bool = False, transport: BaseTransport | None = None
+    ) -> None:
+        super().__init__(admission, f"Bearer {unquote(token)}" if token and " " not in token else token, transport)
         self.needs_leader = needs_leader
 
-    def grant(self) -> Grant | None:
-        """What its token allows; None where none is needed.  Raises EtcdError without a valid one."""
-        if self._tokens is None:
-            return None
-        if not self._token:
-            raise EtcdError(*errors.NO_TOKEN)
-        grant = self._tokens.grant(self._token if " " in self._token else f"Bearer {unquote(self._token)}")
-        if grant is None:
-            raise EtcdError(*errors.BAD_TOKEN)
-        return grant
+    def error(self, reason: Reason, why: str) -> EtcdError:
+        """etcd's own error: its clients recognize the text."""
+        return EtcdError(*_ERRORS[reason])
 
     def admit(self, needs: Needs) -> None:
         """Check what a method needs whatever its request is.  Handlers `check` the keys."""
-        if self._tokens is not None and needs is not Needs.NOTHING and (grant := self.grant()):
+        if self.admission.tokens is not None and needs is not Needs.NOTHING:
             role: Role = "write" if needs in (Needs.WRITE, Needs.WRITE_ALL) else "read"
-            if grant.refusal(role, [EVERY_KEY] if needs in (Needs.READ_ALL, Needs.WRITE_ALL) else []):
-                raise EtcdError(*errors.DENIED)
+            self.require(role, [EVERY_KEY] if needs in (Needs.READ_ALL, Needs.WRITE_ALL) else [])
 
     def check(self, role: Role, *requests: Any) -> None:
         """Raise EtcdError unless it has this role for all keys of these requests to the store."""
-        grant = self.grant()
-        if grant is not None and any(grant.refusal(role, keys_in(request)) for request in requests):
-            raise EtcdError(*errors.DENIED)
+        if self.admission.tokens is not None:
+            self.require(role, [key for request in requests for key in keys_in(request)])
 
 
 class Auth:

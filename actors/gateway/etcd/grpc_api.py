@@ -17,26 +17,26 @@ from actors.gateway.etcd.grpc.connection import Call, GrpcConnection
 from actors.gateway.etcd.grpc_codec import Codec
 from actors.gateway.etcd.json_api import LATE, PAIRS_PER_TURN, SHORT_BYTES_MAX, UNSENT
 from actors.gateway.etcd.methods import METHODS, Kind, Method, Needs
+from actors.gateway.etcd.services import WAITING, Services
 from actors.gateway.http.openapi import BODY_TIMEOUT_S
 from actors.gateway.requests import SMALL_ANSWER_BYTES
 from storage.etcd_protocol import TOO_LARGE, RangeResponse
 from transport.text import shortened
 
 if TYPE_CHECKING:
-    from actors.gateway.etcd.services import Services
-    from actors.gateway.http.actor import Admission
+    from actors.gateway.etcd.auth import Caller
+    from actors.gateway.http.actor import Connections
 
 _PREFIX_BYTES: Final = 5
 """Before each message: whether it is compressed, and its length."""
-_WAITING: Final = frozenset({"Watch/Watch", "Lock/Lock", "Election/Campaign", "Election/Observe"})
 
 
 class GrpcApi:
     """The calls of all connections to one server."""
 
-    def __init__(self, services: Services, admission: Admission) -> None:
+    def __init__(self, services: Services, port: Connections) -> None:
         self._services = services
-        self._admission = admission
+        self._port = port
         self._connections: WeakSet[GrpcConnection] = WeakSet()
         self._codecs: dict[Method, Codec] = {}
         for method in METHODS:
@@ -67,7 +67,7 @@ class GrpcApi:
 
     async def _serve(self, call: Call) -> None:
         connection = call.connection
-        connection.is_refused |= self._admission.heard(connection.transport)
+        connection.is_refused |= self._port.heard(connection.transport)
         if connection.is_refused:
             connection.go_away()
             raise EtcdError(errors.UNAVAILABLE, "quorate: this server has too many connections: try another")
@@ -76,23 +76,22 @@ class GrpcApi:
         if method is None:
             raise EtcdError(errors.UNIMPLEMENTED, f"quorate: unknown method {shortened(path.decode('latin-1'))}")
         token = (get(b"token") or get(b"authorization", b"")).decode("latin-1")
-        self._services.admit(method, token, transport=connection.transport)
-        if self._calls >= (limits.WAITING_CALLS_MAX if method.name in _WAITING else limits.CALLS_MAX):
+        caller = self._services.admit(method, token, get(b"hasleader") == b"true", connection.transport)
+        if self._calls >= (limits.WAITING_CALLS_MAX if method.name in WAITING else limits.CALLS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         self._calls += 1
         try:
             answer = self._unary if method.kind is Kind.UNARY else self._stream
-            await answer(call, method, token, get(b"hasleader") == b"true")
+            with caller:
+                await answer(call, method, caller)
         finally:
             self._calls -= 1
 
-    async def _unary(self, call: Call, method: Method, token: str, needs_leader: bool) -> None:
+    async def _unary(self, call: Call, method: Method, caller: Caller) -> None:
         codec, unsent = self._codecs[method], self._services.unsent
         bytes_max = SHORT_BYTES_MAX if method.needs is Needs.NOTHING else limits.MESSAGE_BYTES_MAX
         request = codec.decode(await self._only_message(call, bytes_max))
-        answering: Awaitable[Any] = self._services.answer(
-            method, request, token, needs_leader, call.connection.transport
-        )
+        answering: Awaitable[Any] = self._services.answer(method, request, caller)
         if trace := self._services.trace:
             answering = trace(method, call.headers.get(b"traceparent", b"").decode("latin-1"), answering)
         message = await _encode(codec, await answering)
@@ -105,9 +104,9 @@ class GrpcApi:
             with unsent.sending(len(message)):
                 await call.send(message)
 
-    async def _stream(self, call: Call, method: Method, token: str, needs_leader: bool) -> None:
+    async def _stream(self, call: Call, method: Method, caller: Caller) -> None:
         requests = self._requests(call, method)
-        async with aclosing(self._services.stream(method, requests, token, needs_leader)) as responses:
+        async with aclosing(self._services.stream(method, requests, caller)) as responses:
             async for response in responses:
                 await call.send(self._codecs[method].encode(response))
 

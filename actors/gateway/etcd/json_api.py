@@ -24,8 +24,9 @@ from actors.gateway.etcd.cluster import API_VERSION
 from actors.gateway.etcd.errors import EtcdError
 from actors.gateway.etcd.json_codec import decode, dumps, plain
 from actors.gateway.etcd.methods import METHODS, Kind, Method, Needs
-from actors.gateway.http.actor import ABOUT_THE_SERVER, Admission
+from actors.gateway.http.actor import ABOUT_THE_SERVER, Connections
 from actors.gateway.http.api import STREAMS_MAX, ask_for_body
+from actors.gateway.http.callers import drop_unread
 from actors.gateway.http.guard import ApiError, check_request
 from actors.gateway.http.metrics import CONTENT_TYPE, UNMATCHED, HttpCounts, exposition
 from actors.gateway.http.openapi import BODY_TIMEOUT_S
@@ -66,10 +67,10 @@ _BRACES: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|[{}]', re.DOTALL)
 class JsonApi:
     """The handlers of one server.  bound, names: the hosts that requests may be meant for."""
 
-    def __init__(self, services: Services, admission: Admission, bound: Address, names: Collection[str]) -> None:
+    def __init__(self, services: Services, connections: Connections, bound: Address, names: Collection[str]) -> None:
         self.is_stopping = False
         self._services = services
-        self._admission = admission
+        self._connections = connections
         self._bound = bound
         self._names = frozenset(map(str.lower, names))
         self._counts = HttpCounts()
@@ -85,7 +86,7 @@ class JsonApi:
         """Answer any request.  aiohttp's router and middlewares would add to the cost of every call."""
         path = request.path
         handler = self._routes.get((request.method, path))
-        is_over = self._admission.heard(request.transport)
+        is_over = self._connections.heard(request.transport)
         response: web.StreamResponse
         try:
             check_request(request, self._bound, self._names)
@@ -116,23 +117,22 @@ class JsonApi:
         )
 
     async def _unary(self, method: Method, request: web.BaseRequest) -> web.StreamResponse:
-        token, needs_leader = _metadata(request)
-        transport = request.transport
-        self._services.admit(method, token, transport=transport)
-        body = await _body(request, SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX)
-        answering: Awaitable[Any] = self._services.answer(
-            method, decode(method.request, body), token, needs_leader, transport
-        )
-        if trace := self._services.trace:
-            answering = trace(method, request.headers.get("traceparent", ""), answering)
-        body = await _encode(await answering)
+        with self._services.admit(method, *_metadata(request), request.transport) as caller:
+            body = await _body(request, SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX)
+            answering: Awaitable[Any] = self._services.answer(method, decode(method.request, body), caller)
+            if trace := self._services.trace:
+                answering = trace(method, request.headers.get("traceparent", ""), answering)
+            body = await _encode(await answering)
         response = web.Response(body=body, headers=_HEADERS)
         if len(body) > SMALL_BYTES:
             if self._services.unsent.is_full:
                 raise EtcdError(*(errors.TOO_MANY_REQUESTS if method.response is RangeResponse else UNSENT))
-            with self._services.unsent.sending(len(body)), suppress(ConnectionError):
-                await response.prepare(request)
-                await response.write_eof()
+            try:
+                with caller, self._services.unsent.sending(len(body)), suppress(ConnectionError):
+                    await response.prepare(request)
+                    await response.write_eof()
+            except EtcdError:
+                drop_unread(request)
         return response
 
     async def _stream(self, method: Method, request: web.BaseRequest) -> web.StreamResponse:
@@ -143,15 +143,16 @@ class JsonApi:
         response = web.StreamResponse(headers={**_HEADERS, "X-Accel-Buffering": "no"})
         self._counts.streams += 1
         try:
-            async with aclosing(
-                self._services.stream(method, _requests(method, request), *_metadata(request))
-            ) as stream:
-                async for message in stream:
-                    await response.prepare(request)
-                    await response.write(dumps({"result": plain(message)}) + b"\n")
+            with self._services.admit(method, *_metadata(request), request.transport) as caller:
+                async with aclosing(self._services.stream(method, _requests(method, request), caller)) as stream:
+                    async for message in stream:
+                        await response.prepare(request)
+                        await response.write(dumps({"result": plain(message)}) + b"\n")
         except EtcdError as error:
             if not response.prepared:
                 raise
+            if error.code in (errors.UNAUTHENTICATED, errors.PERMISSION_DENIED):
+                drop_unread(request)
             status = HTTPStatus(_STATUS.get(error.code, 500))
             end = {"grpc_code": error.code, "http_code": status, "message": error.message, "http_status": status.phrase}
             await response.write(dumps({"error": end}) + b"\n")
@@ -178,7 +179,7 @@ class JsonApi:
         return web.Response(body=dumps(health), status=503 if reason else 200, headers=_HEADERS)
 
     async def _metrics(self, request: web.BaseRequest) -> web.Response:
-        Caller(self._services.tokens, *_metadata(request)).admit(Needs.TOKEN)
+        Caller(self._services.admission, *_metadata(request), request.transport).admit(Needs.TOKEN)
         samples = await self._services.backend.ask("metrics", {}) | self._counts.samples()
         return web.Response(body=exposition(samples), headers={**_HEADERS, "Content-Type": CONTENT_TYPE})
 

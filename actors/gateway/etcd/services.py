@@ -20,13 +20,12 @@ from actors.gateway.etcd.watch import Watches
 from actors.gateway.http.watch import Unsent
 from actors.gateway.requests import SMALL_ANSWER_BYTES
 from transport import tracing
-from transport.audit import ANONYMOUS, DENIED, OK, REFUSED, UNKNOWN, Change
+from transport.audit import DENIED, OK, REFUSED, UNKNOWN, Change
 from transport.links.port import peer_host
 
 if TYPE_CHECKING:
+    from actors.gateway.admission import Admission
     from actors.gateway.etcd.backend import Backend
-    from actors.gateway.http.tokens import Tokens
-    from actors.gateway.rate_limit import RateLimit
 
 _COUNTED: Final = (
     "KV/",
@@ -39,15 +38,16 @@ _COUNTED: Final = (
     "Election/Leader",
 )
 """The methods that a rate limit counts."""
+WAITING: Final = frozenset({"Watch/Watch", "Lock/Lock", "Election/Campaign", "Election/Observe"})
+"""The methods that wait for other clients."""
 
 
 class Services:
     """etcd's services on one server.  A call that fails raises EtcdError.  Cancel a call when its client has gone."""
 
-    def __init__(self, backend: Backend, tokens: Tokens | None, rate: RateLimit | None = None) -> None:
-        self._rate = rate
+    def __init__(self, backend: Backend, admission: Admission) -> None:
+        self.admission = admission
         self.backend = backend
-        self.tokens = tokens
         self.unsent = Unsent(SMALL_ANSWER_BYTES)
         """What waits for slow readers.  Watches count their events; transports count other responses."""
         self.keys = Keys(backend)
@@ -55,7 +55,7 @@ class Services:
         self.watches = Watches(backend, self.unsent)
         self.locks = Locks(backend, self.leases, self.unsent)
         self.cluster = Cluster(backend)
-        self.auth = Auth(tokens)
+        self.auth = Auth(admission.tokens)
         self._handlers = {method: attrgetter(method.handler)(self) for method in METHODS if method.handler}
         self.trace: Callable[[Method, str, Awaitable[Any]], Awaitable[Any]] | None = None
         if tracing.is_on():
@@ -63,34 +63,25 @@ class Services:
 
             self.trace = trace
 
-    async def answer(
-        self,
-        method: Method,
-        request: Any,
-        token: str = "",
-        needs_leader: bool = False,
-        transport: BaseTransport | None = None,
-    ) -> Any:
+    async def answer(self, method: Method, request: Any, caller: Caller) -> Any:
         """The response to a unary call."""
-        caller = self.admit(method, token, needs_leader, transport)
-        if self._rate and method.name.startswith(_COUNTED):
-            grant = caller.grant()
-            if not self._rate.take(grant.name if grant else peer_host(transport)):
+        if self.admission.rate and method.name.startswith(_COUNTED):
+            try:
+                caller.count()
+            except EtcdError as error:
                 if method in CHANGES:
-                    _change(method, caller, transport, request).log(DENIED, errors.TOO_MANY_REQUESTS[1])
-                raise EtcdError(*errors.TOO_MANY_REQUESTS)
+                    _change(method, caller, request).log(DENIED, error.message)
+                raise
+        caller.is_under_way = method.name not in WAITING
         answering = self._handlers[method](request, caller)
         if method in CHANGES or (type(request) is AlarmRequest and request.action.value):
-            answering = _audited(_change(method, caller, transport, request), answering)
+            answering = _audited(_change(method, caller, request), answering)
         response = await answering
         self.backend.sign(response.header)
         return response
 
-    async def stream(
-        self, method: Method, requests: AsyncIterator[Any], token: str = "", needs_leader: bool = False
-    ) -> AsyncGenerator[Any]:
+    async def stream(self, method: Method, requests: AsyncIterator[Any], caller: Caller) -> AsyncGenerator[Any]:
         """The responses of a streaming call.  Take the next when the client has room, and close it in the end."""
-        caller = self.admit(method, token, needs_leader)
         async with aclosing(self._handlers[method](requests, caller)) as responses:
             async for response in responses:
                 self.backend.sign(response.header)
@@ -99,8 +90,8 @@ class Services:
     def admit(
         self, method: Method, token: str, needs_leader: bool = False, transport: BaseTransport | None = None
     ) -> Caller:
-        """The checks that need no request.  A transport may make them before it reads one."""
-        caller = Caller(self.tokens, token, needs_leader)
+        """The checks that need no request.  A transport reads and answers the call inside `with` of the result."""
+        caller = Caller(self.admission, token, needs_leader, transport)
         try:
             caller.admit(method.needs)
             if method.instead:
@@ -109,16 +100,13 @@ class Services:
                 raise EtcdError(*errors.NO_LEADER)
         except EtcdError as error:
             if method in CHANGES:
-                _change(method, caller, transport).log(_outcome(error), error.message)
+                _change(method, caller).log(_outcome(error), error.message)
             raise
         return caller
 
 
-def _change(method: Method, caller: Caller, transport: BaseTransport | None, request: Any = None) -> Change:
-    try:
-        grant = caller.grant()
-    except EtcdError:
-        grant = None
+def _change(method: Method, caller: Caller, request: Any = None) -> Change:
+    transport = caller.transport
     details: dict[str, object] = {"revision": getattr(request, "revision", 0)}
     if type(request) is AlarmRequest:
         details = {"alarm": f"{request.action.name}:{request.alarm.name}"}
@@ -126,7 +114,7 @@ def _change(method: Method, caller: Caller, transport: BaseTransport | None, req
         details = {"target": f"{request.targetID:016x}"}
     if certificate := transport and transport.get_extra_info("peercert"):
         details["certificate"] = dict(pair for part in certificate["subject"] for pair in part).get("commonName")
-    return Change(method.name, f"token:{grant.name}" if grant else ANONYMOUS, "etcd", peer_host(transport), details)
+    return Change(method.name, caller.who, "etcd", peer_host(transport), details)
 
 
 async def _audited(change: Change, answering: Awaitable[Any]) -> Any:

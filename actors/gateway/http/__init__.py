@@ -4,7 +4,7 @@
 - port.py: the check whether HTTP can listen
 - tls.py, certificates.py: TLS on a connection, and its files
 - openapi.py: the OpenAPI document, which also names the parameters of each route
-- guard.py, tokens.py: the checks that each request passes
+- guard.py, callers.py: the checks that each request passes; tokens.py: the file of tokens
 - preconditions.py: If-Match and If-None-Match
 - watch.py: watches as server-sent events, and the limit for unsent responses
 - metrics.py: metrics as Prometheus' text

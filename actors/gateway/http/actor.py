@@ -21,13 +21,12 @@ from aiohttp.typedefs import Handler
 from aiohttp.web import AppRunner, BaseRunner, Request, StreamResponse
 from msgspec import Struct
 
-from actors.gateway.http.app import limit_rate, make_app
+from actors.gateway.admission import Admission
+from actors.gateway.http.app import make_app
 from actors.gateway.http.guard import request_log
 from actors.gateway.http.port import why_not_served
-from actors.gateway.http.tokens import Tokens
 from actors.gateway.http.watch import ended_stream, is_event_source
 from actors.gateway.messages import Finish
-from actors.gateway.rate_limit import RateLimit
 from actors.runtime.actor import Actor, Context, Sender, handles
 from transport.address import parse_address
 from transport.forks import mark
@@ -57,7 +56,7 @@ IDLE_S: Final = 75.0
 log = logger("quorate.http")
 
 
-class Admission:
+class Connections:
     """Counts the connections of one port, whatever they speak.  protocol: makes that of an accepted connection."""
 
     def __init__(self, api: str, protocol: Callable[[], asyncio.BaseProtocol], connections_max: int) -> None:
@@ -94,7 +93,7 @@ class Admission:
         """Note that a connection has sent a request.  Returns whether it is beyond the limit, and has to be closed."""
         return transport is not None and self._silent.pop(transport, False)
 
-    def connections(self) -> list[asyncio.Transport]:
+    def transports(self) -> list[asyncio.Transport]:
         """Those that are open."""
         self._forget_closed()
         return [*self._open]
@@ -133,14 +132,14 @@ class Admission:
 class _NewConnection(asyncio.Protocol):
     """A connection that is accepted or refused once it is made."""
 
-    def __init__(self, admission: Admission) -> None:
-        self._admission = admission
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Hand the connection to the API's protocol, or answer 503 and close it."""
         # Not when asyncio makes the protocol: it makes several before it counts their connections.
         writer = cast("asyncio.Transport", transport)
-        protocol = self._admission.let_in(writer)
+        protocol = self._connections.let_in(writer)
         if protocol is not None:
             transport.set_protocol(protocol)
             protocol.connection_made(transport)
@@ -161,7 +160,7 @@ class Look(Struct, frozen=True):
 
 
 class HttpActor(Actor):
-    """Serves HTTP at `address` (HOST:PORT).  tokens: None if no request needs one.  names: those of --http-host."""
+    """Serves HTTP at `address` (HOST:PORT).  admission: None admits every request.  names: those of --http-host."""
 
     api = "HTTP"
     backlog = 32
@@ -171,30 +170,26 @@ class HttpActor(Actor):
         self,
         context: Context,
         address: str,
-        tokens: Tokens | None = None,
+        admission: Admission | None = None,
         names: tuple[str, ...] = (),
         tls: Certificates | None = None,
-        rate: RateLimit | None = None,
     ) -> None:
         super().__init__(context)
         self._names = names
-        self._rate = rate
-        self._tokens = tokens
+        self._admission = admission or Admission()
         self._address = parse_address(address)
         self._runner: BaseRunner | None = None
         self._listener: asyncio.Server | None = None
-        self._admission = Admission(self.api, self._make_protocol, connections_max())
+        self._connections = Connections(self.api, self._make_protocol, connections_max())
         self._tls = tls
         self._handshakes = ThreadPoolExecutor(1, "tls")
-        self._watched = [files for files in (tokens, tls) if files is not None]
+        self._watched = [files for files in (self._admission.tokens, tls) if files is not None]
         """Of two actors with the same files, one watches them."""
 
     def _make_runner(self, shutdown_timeout: float, **options: Any) -> BaseRunner:
-        app = make_app(self.context.ref("gateway"), self._address, self._tokens, self._names)
+        app = make_app(self.context.ref("gateway"), self._address, self._admission, self._names)
         app.on_response_prepare.append(self._close_if_stopping)
-        app.middlewares.insert(0, self._admission.answer)
-        if self._rate:
-            app.middlewares.append(limit_rate(self._rate, self._tokens))
+        app.middlewares.insert(0, self._connections.answer)
         return AppRunner(app, shutdown_timeout=shutdown_timeout, **options)
 
     def _make_protocol(self) -> asyncio.BaseProtocol:
@@ -205,10 +200,10 @@ class HttpActor(Actor):
     def _acceptor(self) -> Callable[[], asyncio.BaseProtocol]:
         """What makes the protocol of each new socket."""
         if (tls := self._tls) is None:
-            return self._admission
+            return self._connections
         from actors.gateway.http.tls import TlsConnection
 
-        return lambda: TlsConnection(self._admission(), tls.context, self._handshakes)
+        return lambda: TlsConnection(self._connections(), tls.context, self._handshakes)
 
     async def on_start(self) -> None:
         """Listen.  Raises HttpError, for the person who starts the server, if that is impossible."""
@@ -252,7 +247,7 @@ class HttpActor(Actor):
             await asyncio.sleep(0)  # accepts the connections that the system has completed
             self._listener.close()
             self._listener = None
-        if self._admission.connections():
+        if self._connections.transports():
             await asyncio.sleep(0.05)  # for requests that are on their way
         return Json(None)
 
@@ -269,6 +264,6 @@ class HttpActor(Actor):
         if self._runner is not None:
             await self._runner.cleanup()
             self._runner = None
-        for transport in self._admission.connections():
+        for transport in self._connections.transports():
             transport.abort()
         self._handshakes.shutdown(wait=False, cancel_futures=True)

@@ -16,12 +16,13 @@ from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Handler
 
 from actors.events.stream import CURSOR
+from actors.gateway.http.callers import CALLER
 from actors.gateway.http.guard import ApiError
 from actors.gateway.http.metrics import CONTENT_TYPE, HttpCounts, exposition
 from actors.gateway.http.openapi import BODY_TIMEOUT_S, DOCUMENT, INTEGER_MAX, TTL_S
 from actors.gateway.http.preconditions import ABSENT, MATCH, NONE_MATCH, Preconditions, command_of, tag_of
-from actors.gateway.http.tokens import Tokens
 from actors.gateway.http.watch import Unsent, WatchStream, ended_stream, is_event_source
+from actors.gateway.permissions import EVERY_KEY
 from actors.gateway.request_limits import TIMEOUT_MAX_S
 from actors.gateway.watches import WATCH
 from actors.runtime.actor import AskError, MailboxFull, Ref
@@ -74,9 +75,8 @@ def json_response(value: Any, status: int = 200, headers: dict[str, str] | None 
 class HttpApi:
     """The handlers of one server."""
 
-    def __init__(self, gateway: Ref, counts: HttpCounts, unsent: Unsent, tokens: Tokens | None) -> None:
+    def __init__(self, gateway: Ref, counts: HttpCounts, unsent: Unsent) -> None:
         self._gateway = gateway
-        self._tokens = tokens
         self._counts = counts
         self._unsent = unsent
 
@@ -121,8 +121,8 @@ class HttpApi:
             command = parse_txn(await _body(request))
         except TransactionError as error:
             raise ApiError(400, Code.BAD_REQUEST, f"no transaction: {error}") from None
-        if self._tokens is not None:
-            self._tokens.check_keys(request, keys_of(command))
+        if request[CALLER].grant() is not None:
+            request[CALLER].require("write", keys_of(command))
         fault = fault_of(command)
         if fault is not None:
             raise _failure(fault)
@@ -255,7 +255,7 @@ class HttpApi:
     async def info(self, request: web.Request) -> web.Response:
         """Answer with the details of this server; commands of event handlers are for tokens that may write all keys."""
         report = await self._ask(request, "info", {})
-        if self._tokens is not None and not self._tokens.is_for_all(request, "write"):
+        if not request[CALLER].may("write", [EVERY_KEY]):
             report["event_handlers"].pop("commands", None)
         return json_response(report)
 
@@ -267,7 +267,7 @@ class HttpApi:
             "recent": True,
         }
         page = await self._ask(request, "event.watch", asked)
-        if self._tokens is not None and not self._tokens.is_for_all(request, "read"):
+        if not request[CALLER].may("read", [EVERY_KEY]):
             # These have content of users, which a token for some keys may not read.
             page["entries"] = [event for event in page["entries"] if event["event"] not in ("user", "query")]
         return json_response(page)
@@ -299,6 +299,8 @@ class HttpApi:
     async def _ask(self, request: web.Request, op: str, payload: Any, *, timeout_s: float | None = None) -> Any:
         timeout_s = _timeout_s(request) if timeout_s is None else timeout_s
         message = Request(0, op, encode_payload(payload), round(timeout_s * 1000), tracing.parents.get())
+        if op == "propose":
+            request[CALLER].is_under_way = True
         try:
             # A little longer: the gateway answers at the deadline, and says how the request ended.
             answer: Response = await self._gateway.ask(message, timeout_s=timeout_s + 0.5)

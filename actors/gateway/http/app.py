@@ -1,6 +1,6 @@
 """The HTTP application: its routes, and what every request passes on its way to a handler (api.py).
 
-A request is counted, checked (guard.py, tokens.py) and searched for parameters and headers that its path does not take.
+A request is counted, checked (guard.py, callers.py) and searched for parameters and headers its path does not take.
 The parameters of each path stand in the OpenAPI document.  Every error is answered as JSON.
 """
 
@@ -12,15 +12,15 @@ from typing import Final
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
+from actors.gateway.admission import Admission, Caller, Denied
 from actors.gateway.http.api import HttpApi, continue_later, json_response
+from actors.gateway.http.callers import CALLER, admit, drop_unread, error_of
 from actors.gateway.http.guard import ApiError, check_request
 from actors.gateway.http.metrics import HttpCounts
 from actors.gateway.http.openapi import PATHS
 from actors.gateway.http.page_files import add_page
 from actors.gateway.http.preconditions import MATCH, NONE_MATCH
-from actors.gateway.http.tokens import Tokens
 from actors.gateway.http.watch import Unsent
-from actors.gateway.rate_limit import RateLimit
 from actors.runtime.actor import Ref
 from storage.kv_protocol import VALUE_BYTES_MAX
 from transport import tracing
@@ -35,6 +35,8 @@ _HEADERS: Final = {
     429: {"Retry-After": "1"},
     503: {"Retry-After": "1"},
 }
+
+_BEGUN: Final = web.RequestKey("begun", web.StreamResponse)
 
 _KEY: Final = "/v1/kv/{key}"
 _KEY_ROUTE: Final = "/v1/kv/{key:(?s:.+)}"
@@ -61,18 +63,21 @@ _REFUSED_HEADERS: Final = {
 """Headers that are refused, with the reason: a client that sends one relies on it."""
 
 
-def make_app(gateway: Ref, bound: Address, tokens: Tokens | None = None, names: Iterable[str] = ()) -> web.Application:
+def make_app(
+    gateway: Ref, bound: Address, admission: Admission | None = None, names: Iterable[str] = ()
+) -> web.Application:
     """The application that serves the API at `bound` by asking `gateway`.
 
-    tokens: None if no request needs one.  names: further ones that requests may be meant for (guard.py).
+    admission: None admits every request.  names: further ones that requests may be meant for (guard.py).
     """
+    admission = admission or Admission()
     counts = HttpCounts()
     unsent = Unsent()
-    api = HttpApi(gateway, counts, unsent, tokens)
+    api = HttpApi(gateway, counts, unsent)
     app = web.Application(
         middlewares=[
             counts.count,
-            _errors_as_json(bound, frozenset(map(str.lower, names)), tokens),
+            _errors_as_json(bound, frozenset(map(str.lower, names)), admission),
             unsent.send,
             _check_parameters_and_headers,
         ],
@@ -109,22 +114,9 @@ def make_app(gateway: Ref, bound: Address, tokens: Tokens | None = None, names: 
     router.add_get("/v1/openapi.json", api.document)
     add_page(app)
     app.on_response_prepare.append(_keep_from_caches)
+    if admission.tokens is not None:
+        app.on_response_prepare.append(_note_begun)
     return app
-
-
-def limit_rate(rate: RateLimit, tokens: Tokens | None) -> Middleware:
-    """Answer 429 to a client that is over its rate.  It comes after the check of the token."""
-
-    @web.middleware
-    async def answer(request: web.Request, handler: Handler) -> web.StreamResponse:
-        path, is_upkeep = request.path, request.method in ("PUT", "DELETE")
-        if path.startswith(("/v1/kv", "/v1/txn")) or (path.startswith("/v1/leases") and not is_upkeep):
-            grant = tokens.grant(request.headers.get("Authorization", "")) if tokens else None
-            if not rate.take(grant.name if grant else request.remote):
-                raise ApiError(429, "rate_limited", rate.why)
-        return await handler(request)
-
-    return answer
 
 
 def _with_methods(handler: Handler) -> Handler:
@@ -170,7 +162,11 @@ async def _keep_from_caches(_request: web.Request, response: web.StreamResponse)
     response.headers.setdefault("Cache-Control", "no-store")
 
 
-def _errors_as_json(bound: Address, names: Collection[str], tokens: Tokens | None) -> Middleware:
+async def _note_begun(request: web.Request, response: web.StreamResponse) -> None:
+    request[_BEGUN] = response
+
+
+def _errors_as_json(bound: Address, names: Collection[str], admission: Admission) -> Middleware:
     """Check the request and its token, and answer every error as JSON, aiohttp's own too."""
 
     @web.middleware
@@ -179,9 +175,16 @@ def _errors_as_json(bound: Address, names: Collection[str], tokens: Tokens | Non
             check_request(request, bound, names)
             if request.match_info.http_exception and request.path.startswith(("/v3", "/version")):
                 raise ApiError(404, "not_found", "etcd's API has a port of its own: `start --etcd HOST:PORT` opens it")
-            if tokens is not None:
-                tokens.check(request)
-            return await handler(request)
+            with Caller(admission, request.headers.get("Authorization", ""), request.transport) as caller:
+                request[CALLER] = caller
+                admit(request, caller)
+                return await handler(request)
+        except Denied as denied:
+            if _BEGUN not in request:
+                return _as_json(request, error_of(denied))
+            # The status is sent already.  The client learns the reason when it connects again.
+            drop_unread(request)
+            return request[_BEGUN]
         except (ApiError, web.HTTPException) as error:
             return _as_json(request, error)
 

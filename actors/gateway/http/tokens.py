@@ -20,16 +20,13 @@ from __future__ import annotations
 import asyncio
 import hmac
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from hashlib import sha256
-from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, Literal
 
 import msgspec
-from aiohttp import web
 
-from actors.gateway.http.guard import ApiError
 from actors.gateway.permissions import missing_right
 from transport.audit import ANONYMOUS, OK, REFUSED, Change
 from transport.errors import QuorateError
@@ -42,10 +39,6 @@ Role = Literal["read", "write"]
 TOKENS_MAX: Final = 1_000
 """Each request's token is compared with all of them, so that the time it takes tells nothing."""
 
-OPEN: Final = frozenset({"/health", "/ready", "/v1/openapi.json", "/"})
-"""Routes that need no token.  The status page is one, as it shows nothing without the API."""
-
-PAGE: Final = "/page/"
 _SCHEME: Final = "bearer "
 
 _ADVICE: Final = {".role`": ": a role is read or write", "`$.token`": ": write [[token]] above each"}
@@ -84,6 +77,7 @@ class Tokens:
     def __init__(self, grants: Iterable[Grant], path: Path | None = None) -> None:
         self._path = path
         self._read = self._seen = state_of(path)
+        self.on_change: Callable[[], None] = lambda: None
         self._take(grants)
         self.fault = ""
         """Why the present content of the file is not used; "" if it is."""
@@ -122,12 +116,10 @@ class Tokens:
         Change("tokens.reload", ANONYMOUS, "file", details=details).log(REFUSED if self.fault else OK)
 
     def _take(self, grants: Iterable[Grant]) -> None:
-        self._grants = [(bytes.fromhex(grant.sha256), grant) for grant in grants]
-
-    @property
-    def grants(self) -> list[Grant]:
-        """Those in force."""
-        return [grant for _, grant in self._grants]
+        self.grants = list(grants)
+        """Those in force.  Each reading of the file makes a new list."""
+        self._grants = [(bytes.fromhex(grant.sha256), grant) for grant in self.grants]
+        self.on_change()
 
     def grant(self, header: str) -> Grant | None:
         """What the token of an Authorization header allows; None for an unknown token."""
@@ -138,35 +130,6 @@ class Tokens:
             if hmac.compare_digest(known, digest):
                 found = grant
         return found
-
-    def check(self, request: web.Request) -> None:
-        """Raise ApiError, 401 or 403, for a request that its token does not allow."""
-        resource = request.match_info.route.resource
-        route = resource.canonical if resource is not None else ""
-        if not (route in OPEN or route.startswith(PAGE)):
-            self._allow(request, *_needs(request, route))
-
-    def check_keys(self, request: web.Request, keys: Iterable[str]) -> None:
-        """The same for keys in the body: the token must allow to write all of them."""
-        self._allow(request, "write", keys)
-
-    def is_for_all(self, request: web.Request, role: Role) -> bool:
-        """Whether a request may read, or write, every key."""
-        grant = self.grant(request.headers.get("Authorization", ""))
-        return grant is not None and not grant.refusal(role, [""])
-
-    def _allow(self, request: web.Request, role: Role, keys: Iterable[str]) -> None:
-        grant = self.grant(request.headers.get("Authorization", ""))
-        if grant is None:
-            given = "Authorization" in request.headers
-            raise ApiError(
-                HTTPStatus.UNAUTHORIZED,
-                "unauthorized",
-                "this server does not know the bearer token" if given else "give a token: Authorization: Bearer TOKEN",
-            )
-        refusal = grant.refusal(role, keys)
-        if refusal:
-            raise ApiError(HTTPStatus.FORBIDDEN, "forbidden", refusal)
 
 
 def read_grants(path: Path) -> list[Grant]:
@@ -203,20 +166,3 @@ def _with_plain_roles(tables: dict[str, Any]) -> dict[str, Any]:
         if isinstance(entry, dict) and isinstance(entry.get("role"), str):
             entry["role"] = entry["role"].lower()
     return tables
-
-
-def _needs(request: web.Request, route: str) -> tuple[Role, list[str]]:
-    """The role that a request needs, and the keys or prefixes that it is about.
-
-    The keys of a transaction are in its body, which is read later: see `check_keys`.
-    """
-    role: Role = "read" if request.method in ("GET", "HEAD") else "write"
-    if "key" in request.match_info:
-        return role, [request.match_info["key"]]
-    if route in ("/v1/kv", "/v1/watch"):
-        return role, [request.query.get("key", request.query.get("prefix", ""))]
-    if route.startswith("/v1/leases"):
-        return role, [""]
-    if role == "read" or route == "/v1/txn":
-        return role, []
-    return role, [""]

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from actors.gateway.http.actor import IDLE_S, Admission, HttpActor
+from actors.gateway.http.actor import IDLE_S, Connections, HttpActor
 from tests.ports import free_ports
 from tests.unit.runtime.stage import Stage
 from tests.unit.runtime.virtual_time import story
@@ -103,7 +103,7 @@ async def test_a_connection_that_says_nothing_ends(monkeypatch: pytest.MonkeyPat
 def test_a_flood_does_not_have_all_connections_looked_at_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
     """A full port would spend a millisecond on each newcomer."""
     monkeypatch.setattr("actors.gateway.http.actor.monotonic", lambda: 1.0)
-    held, admission = Mock(**{"fileno.return_value": 7}), Admission("HTTP", asyncio.Protocol, 200)
+    held, connections = Mock(**{"fileno.return_value": 7}), Connections("HTTP", asyncio.Protocol, 200)
     for _ in range(250):
-        assert admission.let_in(Mock(get_extra_info=lambda _: held)) is not None
+        assert connections.let_in(Mock(get_extra_info=lambda _: held)) is not None
     assert held.fileno.call_count == 200

@@ -17,9 +17,11 @@ from aiohttp.test_utils import TestServer
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from actors.gateway.admission import Admission
 from actors.gateway.http.app import make_app
+from actors.gateway.http.callers import OPEN
 from actors.gateway.http.openapi import PATHS
-from actors.gateway.http.tokens import OPEN, Grant, TokenFileError, Tokens, read_grants
+from actors.gateway.http.tokens import Grant, TokenFileError, Tokens, read_grants
 from actors.runtime.actor import Ref
 from commands.root import root
 from commands.tokens import append
@@ -45,7 +47,7 @@ TOKENS = Tokens([grant(ALL, "write"), grant(READER, "read"), grant(SHOP, "write"
 async def guarded() -> AsyncIterator[Http]:
     """The API that asks for tokens."""
     gateway = Gateway()
-    app = make_app(cast("Ref", gateway), parse_address("127.0.0.1:7947"), TOKENS)
+    app = make_app(cast("Ref", gateway), parse_address("127.0.0.1:7947"), Admission(TOKENS))
     async with TestServer(app) as server, ClientSession() as session:
         yield Http(gateway, server, session)
 

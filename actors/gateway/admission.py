@@ -1,0 +1,164 @@
+"""Admission of clients at every port: who calls, with which rights, how often, and for how long.
+
+A server has one `Admission`.  HTTP, etcd's JSON and gRPC make a `Caller` for each call and serve the call inside
+`with caller:`.  When the tokens change, each open call is judged again, and ends if it has lost its rights.
+
+Quorate's own port needs no object for a call.  A key file's rights come with each request and never change, and
+removing a key closes its connections (transport/links/entrance.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from enum import Enum, auto
+from os.path import commonprefix
+from typing import TYPE_CHECKING, Any, Self
+
+from transport.audit import ANONYMOUS
+from transport.links.port import peer_host
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from actors.gateway.http.tokens import Grant, Role, Tokens
+    from actors.gateway.rate_limit import RateLimit
+
+
+class Reason(Enum):
+    """Why a call is refused or ended.  Each API has its own status for these."""
+
+    NO_TOKEN = auto()
+    UNKNOWN_TOKEN = auto()
+    FORBIDDEN = auto()
+    OVER_RATE = auto()
+    IN_DOUBT = auto()
+    """The caller lost its rights while its write was on the way to the log."""
+
+
+class Denied(Exception):  # noqa: N818
+    """A call is refused or ended."""
+
+    def __init__(self, reason: Reason, why: str) -> None:
+        super().__init__(why)
+        self.reason = reason
+
+
+class Admission:
+    """The rules that all ports of a server share.  tokens: None if no call needs one."""
+
+    def __init__(self, tokens: Tokens | None = None, rate: RateLimit | None = None) -> None:
+        self.tokens = tokens
+        self.rate = rate
+        self.open_calls: dict[Caller, asyncio.Task[Any]] = {}
+        """The calls that depend on a token, and the tasks that serve them."""
+        if tokens is not None:
+            tokens.on_change = self._review
+
+    def _review(self) -> None:
+        for caller, task in self.open_calls.items():
+            # A second cancellation would interrupt a call that is leaving the queue of a lock.
+            if not task.cancelling() and caller.has_lost_rights():
+                task.cancel()
+
+
+class Caller:
+    """The client of one call.  authorization: the header of that name, or ""."""
+
+    is_under_way = False
+    """Set when the request is passed on to the store.  From then on a write cannot be called back."""
+
+    _grant: Grant | None = None
+    _found_in: list[Grant] | None = None
+
+    # What the call has relied on.  A stream may name any number of keys, so only their common prefix is kept.
+    _admitted_by: Grant | None = None
+    _role: Role = "read"
+    _prefix: tuple[str, ...] = ()
+    _ended_by: tuple[Reason, str] | None = None
+
+    def __init__(self, admission: Admission, authorization: str, transport: asyncio.BaseTransport | None) -> None:
+        self.admission = admission
+        self.transport = transport
+        self._authorization = authorization
+
+    @property
+    def client(self) -> str:
+        """The name under which limits count it: its token, or else its IP address."""
+        grant = self._find_grant()
+        return f"token:{grant.name}" if grant else peer_host(self.transport)
+
+    @property
+    def who(self) -> str:
+        """Its name in the audit log."""
+        return self.client if self._find_grant() else ANONYMOUS
+
+    def grant(self) -> Grant | None:
+        """What its token allows now; None where no token is needed.  Raises without a valid token."""
+        if self.admission.tokens is None:
+            return None
+        if grant := self._find_grant():
+            return grant
+        if self._authorization:
+            raise self.error(Reason.UNKNOWN_TOKEN, "this server does not know the bearer token")
+        raise self.error(Reason.NO_TOKEN, "give a token: Authorization: Bearer TOKEN")
+
+    def may(self, role: Role, keys: Iterable[str]) -> bool:
+        """Whether it has this role for all of these keys or prefixes."""
+        grant = self.grant()
+        return grant is None or not grant.refusal(role, keys)
+
+    def require(self, role: Role, keys: Iterable[str] = ()) -> None:
+        """Raise unless it has this role for these keys or prefixes.  The call ends if it loses the role later."""
+        if (grant := self.grant()) is None:
+            return
+        keys = tuple(keys)
+        if why := grant.refusal(role, keys):
+            raise self.error(Reason.FORBIDDEN, why)
+        self._admitted_by = grant
+        if role == "write":
+            self._role = role
+        keys += self._prefix
+        self._prefix = (commonprefix(keys),) if len(keys) > 1 else keys  # noqa: RUF071 - keys are no paths
+
+    def count(self) -> None:
+        """Count the call against --rate-limit, and raise if its client is over it."""
+        rate = self.admission.rate
+        if rate and not rate.take(self.client):
+            raise self.error(Reason.OVER_RATE, rate.why)
+
+    def error(self, reason: Reason, why: str) -> Exception:
+        """The exception for a refusal.  An API with errors of its own overrides this."""
+        return Denied(reason, why)
+
+    def has_lost_rights(self) -> bool:
+        """Judge the call by the present tokens, and keep the reason if it has to end."""
+        before, now = self._admitted_by, self._find_grant()
+        if before is None:
+            return False
+        if now is None:
+            self._ended_by = Reason.UNKNOWN_TOKEN, f"the token {before.name} was removed"
+        elif now.refusal(self._role, before.prefixes) and (why := now.refusal(self._role, self._prefix)):
+            self._ended_by = Reason.FORBIDDEN, why
+        return self._ended_by is not None
+
+    def __enter__(self) -> Self:
+        """Like `asyncio.timeout`: the block is cancelled when the rights are lost, and then raises the refusal."""
+        if self.admission.tokens is not None and (task := asyncio.current_task()):
+            self.admission.open_calls[self] = task
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, _error: object, _traceback: object) -> None:
+        task = self.admission.open_calls.pop(self, None)
+        if task and self._ended_by and task.uncancel() == 0 and kind is asyncio.CancelledError:
+            reason, why = self._ended_by
+            if self.is_under_way and self._role == "write":
+                reason, why = Reason.IN_DOUBT, f"{why}; the write may or may not have been done"
+            raise self.error(reason, why) from None
+
+    def _find_grant(self) -> Grant | None:
+        """The token is hashed once, and again only after the file has changed."""
+        tokens = self.admission.tokens
+        if tokens is not None and self._found_in is not tokens.grants:
+            self._found_in = tokens.grants
+            self._grant = tokens.grant(self._authorization) if self._authorization else None
+        return self._grant

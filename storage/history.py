@@ -30,6 +30,8 @@ SPARED_MS = 1_000
 that no watcher had time to read. Their records were in memory before, too."""
 SPARED_WINDOWS = 4
 """At most so many times CHANGES_MAX removals are spared."""
+_COUNTED_AT_ONCE = 32_768
+"""So many spared removals begin to count in one period: making their tombstones holds the server up."""
 _NONE = -1
 CHANGE_BYTES = 100
 """About what a change takes beside the record before it."""
@@ -74,9 +76,9 @@ class History:
         self._period = 0
         """0 until the time is known."""
         self._spared = self._spared_bytes = 0
-        """The removals of this period and of the one before."""
+        """The removals that do not count yet."""
         self._spared_before = 0, 0
-        """The share of the period before."""
+        """The share of earlier periods."""
 
     def advance(self, time_ms: int) -> None:
         """Drop what was kept only for a while."""
@@ -84,6 +86,8 @@ class History:
         if period == self._period:
             return
         count, size = self._spared_before if period == self._period + 1 else (self._spared, self._spared_bytes)
+        if count > _COUNTED_AT_ONCE:
+            count, size = _COUNTED_AT_ONCE, size * _COUNTED_AT_ONCE // count
         self._spared_before = self._spared, self._spared_bytes = self._spared - count, self._spared_bytes - size
         self._period = period
         self.views.expire(time_ms)

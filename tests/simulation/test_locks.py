@@ -36,7 +36,7 @@ def _ends_too_soon(store: KeyValueStore, time_ms: int) -> None:
     store.time_ms = store._keys.time_ms = time_ms
 
 
-def _keys_stay(leases: Leases, lease: Lease, most: int) -> list[bytes]:
+def _keys_stay(leases: Leases, lease: Lease, most: int, **_: bool) -> list[bytes]:
     _take_keys(leases, lease, most)
     return []
 

@@ -19,7 +19,15 @@ from commands.printing import is_terminal, say, say_lines
 from quorate.errors import StoreFull
 from storage import kv_protocol as store
 from storage.keys import key_bytes, prefix_span
-from storage.kv_json import TransactionError, answer_report, fault_of, pair_report, parse_txn, update_report
+from storage.kv_json import (
+    TooManyOperationsError,
+    TransactionError,
+    answer_report,
+    fault_of,
+    pair_report,
+    parse_txn,
+    update_report,
+)
 from transport.client.errors import ClientError, OutcomeUnknown
 from transport.client.protocol import LINEARIZABLE, STALE
 from transport.errors import QuorateError
@@ -207,6 +215,8 @@ def transact(remote: Remote, file: BinaryIO) -> None:
         )
     try:
         command = parse_txn(text)
+    except TooManyOperationsError as error:
+        raise QuorateError(str(error)) from None
     except TransactionError as error:
         raise click.UsageError(f"{file.name} is not a transaction: {error}") from None
     fault = fault_of(command)

@@ -17,6 +17,7 @@ from typing import Any, get_args
 import msgspec
 
 from storage.kv_protocol import (
+    TXN_OPS_MAX,
     Answered,
     Change,
     Compare,
@@ -38,6 +39,10 @@ from transport.text import decoded_text, escaped, odd_character, shortened
 
 class TransactionError(ValueError):
     """The JSON is not a transaction; the text says why."""
+
+
+class TooManyOperationsError(TransactionError):
+    """The transaction is beyond the store's limit."""
 
 
 class _Value(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -103,6 +108,8 @@ class _Txn(msgspec.Struct, forbid_unknown_fields=True):
     otherwise: list[_Put | _Delete | _Get] = []
 
 
+_FAULT_CHARS_MAX = 1_000
+"""The decoder quotes an unknown field, however long it is."""
 _decode = msgspec.json.Decoder(_Txn).decode
 
 
@@ -117,7 +124,10 @@ def parse_txn(text: bytes) -> bytes:
     try:
         parsed = _decode(content)
     except (ValueError, RecursionError) as error:
-        raise TransactionError(_explained(escaped(str(error)), content)) from None
+        raise TransactionError(_explained(escaped(str(error)[:_FAULT_CHARS_MAX]), content)) from None
+    for part in (parsed.when, parsed.then, parsed.otherwise):
+        if len(part) > TXN_OPS_MAX:
+            raise TooManyOperationsError(f"{len(part)} keys at once; the limit is 1 to {TXN_OPS_MAX}")
     when = [one.made() for one in parsed.when]
     try:
         return txn(when, [one.made() for one in parsed.then], [one.made() for one in parsed.otherwise])

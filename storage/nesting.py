@@ -14,7 +14,7 @@ from transport.decoding import UNDECODABLE
 DEPTH_MAX: Final = 512
 """The deepest transaction that etcd allows has under 400 levels. Each level takes at least one byte."""
 
-_FLAT: Final = (b"\x93\xa3put", b"\x94\xa3put", b"\x93\xa8put_many", b"\x97\xa5e.put")
+FLAT: Final = (b"\x93\xa3put", b"\x94\xa3put", b"\x93\xa8put_many", b"\x97\xa5e.put")
 """How puts begin that have no unknown field, in which anything could be nested."""
 _CONTAINERS: Final = (list, tuple, dict)
 _NO_CONTAINERS: Final = bytes(byte for byte in range(256) if not (0x80 <= byte <= 0x9F or 0xDC <= byte <= 0xDF))
@@ -23,7 +23,7 @@ _NO_CONTAINERS: Final = bytes(byte for byte in range(256) if not (0x80 <= byte <
 
 def may_be_too_deep(command: bytes) -> bool:
     """Whether a command has more than DEPTH_MAX levels, or could have and is malformed. All servers agree on that."""
-    if command.startswith(_FLAT) or len(command.translate(None, _NO_CONTAINERS)) <= DEPTH_MAX:
+    if command.startswith(FLAT) or len(command.translate(None, _NO_CONTAINERS)) <= DEPTH_MAX:
         return False
     try:
         level: list[Any] = [msgspec.msgpack.decode(command)]

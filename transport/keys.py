@@ -18,7 +18,7 @@ from contextlib import suppress
 from enum import StrEnum
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 import zmq
@@ -53,7 +53,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
     """
 
     role: Role
-    prefixes: tuple[str, ...]
+    prefixes: Annotated[tuple[str, ...], msgspec.Meta(max_length=PREFIXES_BYTES_MAX)]
     proof: str
 
     def __repr__(self) -> str:

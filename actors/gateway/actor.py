@@ -15,11 +15,13 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from actors.app import STORE
 from actors.gateway.audit import CHANGES, details_of, log_answer, only_stages
 from actors.gateway.leaderless import Leaderless
-from actors.gateway.messages import Continue, Finish, Forward, Forwarded, OperatorRequest, Tick
+from actors.gateway.messages import Continue, Finish, Forward, Forwarded, OperatorRequest, Resume, Tick
 from actors.gateway.metrics import gateway_samples
 from actors.gateway.operations import Operations
+from actors.gateway.pacing import Backlog, Pace
 from actors.gateway.permissions import why_refused
 from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.requests import (
@@ -35,6 +37,7 @@ from actors.gateway.requests import (
     ToRaft,
     refusal,
 )
+from actors.gateway.screening import UNSCREENED_BYTES_MAX, why_too_large
 from actors.gateway.watches import WATCH, WATCH_KEYS_FROM, Watches
 from actors.gossip.messages import MemberChanged
 from actors.keyring.keyring import Keyring
@@ -101,6 +104,9 @@ class Gateway(Actor):
         self._raft = context.ref("raft")
         self._commits: dict[tuple[Sender, int], Change | None] = {}
         """Commits of restores whose audit line waits for their answer, by sender and request."""
+        self._backlog = Backlog(Pace(context.now), self._limits.pending_bytes_max)
+        self._resumes = False
+        """Whether a `Resume` is on its way."""
         self._ticking = False
         self._continues = False
         """Whether a `Continue` is on its way, with which more requests are answered."""
@@ -116,8 +122,55 @@ class Gateway(Actor):
     # --- data -------------------------------------------------------------------------------------------------------
 
     @handles(Request)
-    def on_request(self, msg: Request, sender: Sender, role: str = "all") -> None:
-        """From a client whose key file has this role, or from the HTTP actor."""
+    def on_request(self, msg: Request, sender: Sender) -> None:
+        """From a client with all rights, or from the actors of HTTP and etcd's API, which have checked it."""
+        if sender.routing_id and (len(msg.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.lines):
+            self._pace(msg, sender, partial(self._take, msg, sender))
+        else:
+            self._take(msg, sender)
+
+    @handles(LimitedRequest)
+    def on_limited(self, msg: LimitedRequest, sender: Sender) -> None:
+        """From a client whose key file says what it may do."""
+        if len(msg.request.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.lines:
+            self._pace(msg.request, sender, partial(self._take_limited, msg, sender))
+        else:
+            self._take_limited(msg, sender)
+
+    @handles(Resume)
+    def on_resume(self, msg: Resume, sender: Sender) -> None:
+        """Take the large requests whose turn has come."""
+        self._resumes = False
+        self._backlog.resume()
+        self._resume_later()
+
+    def _resume_later(self) -> None:
+        if self._backlog.lines and not self._resumes:
+            self._resumes = True
+            self.context.after(min(self._backlog.wait_s(), self._limits.tick_s), Resume())
+
+    def _pace(self, request: Request, sender: Sender, take: Callable[[], None]) -> None:
+        work = partial(self._screen, request, sender, take, self.context.boot_now())
+        if self._stopping.is_set():
+            work()
+        elif not self._backlog.add(sender.routing_id, work, len(request.payload)):
+            self.context.reply(sender, refusal(request.id, OVERLOADED))
+        self._resume_later()
+
+    def _screen(self, request: Request, sender: Sender, take: Callable[[], None], came_at: float) -> None:
+        if self.context.boot_now() - came_at > max(request.timeout_ms / 1000, self._limits.tick_s):
+            self.context.reply(sender, refusal(request.id, OVERLOADED))
+            return
+        try:
+            code, why = Code.TOO_LARGE, why_too_large(request, self._limits, is_store=self._app == STORE)
+        except ValueError as error:
+            code, why = Code.BAD_REQUEST, f"a {request.op} request that does not decode: {error}"
+        if why:
+            self.context.reply(sender, refusal(request.id, code, why))
+        else:
+            take()
+
+    def _take(self, msg: Request, sender: Sender, role: str = "all") -> None:
         if self._stopping.is_set():
             log_answer(self._change_of(msg, sender, role), NO_GATEWAY)
             self.context.reply(sender, Response(msg.id, NO_GATEWAY, b"", _STOPPING))
@@ -133,9 +186,7 @@ class Gateway(Actor):
             request = OperatorRequest(msg.op, msg.payload, msg.timeout_ms, is_audited=True)
             self._operate(request, sender, msg.id, self._change_of(msg, sender, role))
 
-    @handles(LimitedRequest)
-    def on_limited(self, msg: LimitedRequest, sender: Sender) -> None:
-        """From a client whose key file says what it may do."""
+    def _take_limited(self, msg: LimitedRequest, sender: Sender) -> None:
         request, grant = msg.request, msg.grant
         if not self._keyring.has_granted(grant):
             why = "this server's key has not made the limits of the key file: it was changed, or is of another cluster"
@@ -148,7 +199,7 @@ class Gateway(Actor):
                 change.log(DENIED)
             self.context.reply(sender, Response(request.id, Code.REFUSED, b"", why))
         else:
-            self.on_request(request, sender, grant.role)
+            self._take(request, sender, grant.role)
 
     @handles(Forward)
     def on_forward(self, msg: Forward, sender: Sender) -> None:
@@ -209,6 +260,7 @@ class Gateway(Actor):
     def on_finish(self, msg: Finish, sender: Sender) -> None:
         """The server stops: take no new requests of clients.  Other gateways are answered until the end."""
         self._stopping.set()
+        self._backlog.resume(everything=True)
         self._finishing.append(sender)
         self._core.finish(self.context.boot_now(), msg.within_s)
         self._watches.tick(inf)  # each gets its revision, and goes on at another server

@@ -66,3 +66,8 @@ class Tick(Struct, frozen=True):
 @message("gateway.continue")
 class Continue(Struct, frozen=True):
     """From the gateway to itself: there were more requests to end than one turn may."""
+
+
+@message("gateway.resume", urgent=True)
+class Resume(Struct, frozen=True):
+    """The gateway's timer for large requests that wait for their client's turn (pacing.py)."""

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final, Generic, TypeVar
 import msgspec
 from msgspec import Struct
 
-from transport.decoding import UNDECODABLE, Decode, decoder
+from transport.decoding import UNDECODABLE, Decode, array_length, decoder
 from transport.keys import Grant
 from transport.wire import (
     CLIENT,
@@ -86,6 +86,9 @@ OVER_RATE: Final = b"\xc3"
 LEASE_UPKEEP: Final = b"\x92\xa5renew", b"\x92\xa6revoke"
 """How the commands begin that renew and end a lease. No rate limit holds them up."""
 
+_Name = Annotated[str, msgspec.Meta(max_length=1_024)]
+"""Names are escaped for the log, which would take seconds for megabytes."""
+
 
 @message(REQUEST, retry=False)
 class Request(Struct, frozen=True, array_like=True):
@@ -96,11 +99,11 @@ class Request(Struct, frozen=True, array_like=True):
     """
 
     id: int
-    op: str
+    op: _Name
     payload: bytes
     timeout_ms: int
-    traces: tuple[str, ...] = ()
-    user: str = ""
+    traces: Annotated[tuple[str, ...], msgspec.Meta(max_length=1_024)] = ()
+    user: _Name = ""
     for_store: bool | None = None
 
 
@@ -167,10 +170,6 @@ This and the other limits of sessions are part of the state machine: servers wit
 state.
 """
 
-_SHORT_ARRAY: Final = 0x90
-_ARRAY_LENGTH_BYTES: Final = {0xDC: 2, 0xDD: 4}
-"""The size of the length of MessagePack's longer arrays, by their first byte."""
-
 ANSWERED_BEFORE: Final = 0
 """In place of a result: the client has acknowledged the answer before. Not applied (again)."""
 
@@ -236,17 +235,10 @@ def encode_commands(commands: SessionCommands) -> bytes:
 def numbers_of(payload: bytes | memoryview) -> Numbers:
     """The sequences of the commands in a payload, at a fraction of the cost of decoding those. Raises ValueError."""
     raw = _decode_raw(payload)
-    return Numbers(raw.session, raw.first, raw.first + _length(memoryview(raw.commands)))
-
-
-def _length(array: memoryview) -> int:
-    """How many items an array in MessagePack has, from its first bytes."""
-    kind = array[0]
-    if kind & 0xF0 == _SHORT_ARRAY:
-        return kind & 0x0F
-    if kind not in _ARRAY_LENGTH_BYTES:
+    count = array_length(memoryview(raw.commands))
+    if count is None:
         raise ValueError("the commands of a session are an array")
-    return int.from_bytes(array[1 : 1 + _ARRAY_LENGTH_BYTES[kind]], "big")
+    return Numbers(raw.session, raw.first, raw.first + count)
 
 
 def encode_outcomes(outcomes: Sequence[Outcome]) -> bytes:

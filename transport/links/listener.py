@@ -272,6 +272,8 @@ _NOBLOCK = int(zmq.NOBLOCK)
 _NOBLOCK_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _SOURCE_FD = 2
 """ZMQ_SRCFD, for which pyzmq has no name: the connection that a frame came from."""
+_BATCH_BYTES = 4 << 20
+"""A batch ends with the frame that exceeds this: each is copied several times before the loop goes on."""
 _CALM_MS = 20
 """After so long without an event no more are to come."""
 _EVENTS_MAX = 4_096
@@ -473,6 +475,7 @@ class Listener:
     def _read_batch(self) -> bool:
         """Read a batch; True when there is nothing more."""
         recv = self._socket.recv
+        room = _BATCH_BYTES
         try:
             for _ in range(self._limits.batch_frames):
                 routing_id = recv(_NOBLOCK)
@@ -488,6 +491,9 @@ class Listener:
                 # Cheaper than a read in vain, which makes an exception.
                 if not zmq_poll(self._readable, 0):
                     return True
+                room -= len(part)
+                if room < 0:
+                    break
         except zmq.Again:
             return True
         except zmq.ZMQError as error:

@@ -19,12 +19,18 @@ from msgspec import Struct
 from msgspec.structs import astuple, fields
 
 from actors.gateway.etcd.errors import INVALID_ARGUMENT, EtcdError
+from actors.gateway.screening import VALUES_MAX
+from storage.etcd_protocol import NESTED_OPS_MAX, TOO_LARGE, TOO_MANY_OPS, TxnRequest
 
 _Convert = Callable[[Any], Any]
 
 _URL_SAFE: Final = str.maketrans("-_", "+/", "\r\n=")
 _SIGNED: Final = range(-1 << 63, 1 << 63)
 _UNSIGNED: Final = range(1 << 64)
+_NESTING: Final = frozenset(
+    {"compare", "success", "failure", "kvs", "filters", "request_txn", "requestTxn", "create_request", "createRequest"}
+)
+"""The fields of requests that are lists, or lead to one."""
 
 dumps: Final = msgspec.json.Encoder().encode
 _loads: Final = msgspec.json.Decoder().decode
@@ -32,8 +38,14 @@ _loads: Final = msgspec.json.Decoder().decode
 
 def decode(kind: type[Struct], body: bytes) -> Any:
     """The request in a body; an empty body is an empty request.  Raises EtcdError."""
+    # A comma or a bracket comes before each value, and base64 has none.
+    if len(body) > VALUES_MAX and sum(map(body.count, (b",", b"[", b"{"))) > VALUES_MAX:
+        raise EtcdError(*(TOO_MANY_OPS if kind is TxnRequest else TOO_LARGE))
     try:
-        return _read_message(kind, _loads(body or b"{}"))
+        given = _loads(body or b"{}")
+        if len(body) > NESTED_OPS_MAX:
+            _check_lists(given)
+        return _read_message(kind, given)
     except (ValueError, RecursionError) as error:
         raise EtcdError(INVALID_ARGUMENT, f"quorate: the body is no {kind.__name__}: {error}") from None
 
@@ -62,6 +74,21 @@ def _writer(kind: Any) -> _Convert | None:
     if issubclass(kind, IntEnum):
         return lambda member: member.name
     return str if kind is int else None
+
+
+def _check_lists(given: Any) -> None:
+    """Refuse too many operations before any is converted."""
+    items, messages = 0, [given]
+    while messages:
+        if type(message := messages.pop()) is dict:
+            for name in _NESTING.intersection(message):
+                if type(value := message[name]) is list:
+                    items += len(value)
+                    messages += value
+                else:
+                    messages.append(value)
+        if items > NESTED_OPS_MAX:
+            raise EtcdError(*TOO_MANY_OPS)
 
 
 def _read_message(kind: type, given: Any) -> Any:

@@ -1,0 +1,94 @@
+"""Gives each client a share of the event loop for decoding its large requests.
+
+A request within all limits may still take milliseconds to decode, and a client can send hundreds at once.  So the time
+is measured, and the client's next large request waits for three times as long.  Ordinary requests cost more to carry
+out than that, and lose nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Hashable
+from typing import Final, TypeVar
+from weakref import WeakValueDictionary
+
+T = TypeVar("T")
+
+UNPACED_BYTES_MAX: Final = 512
+"""Shorter requests are decoded at once."""
+SHARE: Final = 0.25
+_BURST_S: Final = 0.01
+_CHARGE_MAX_S: Final = 0.5
+"""A longer time says that the whole process stood still."""
+_CLIENTS_MAX: Final = 4_096
+
+
+class Pace:
+    """Knows when each client's next turn is."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._paid_at: dict[Hashable, float] = {}
+        self._lines: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+
+    def wait_s(self, client: Hashable) -> float:
+        """The time until a client's turn."""
+        paid_at = self._paid_at.get(client)
+        return 0.0 if paid_at is None else max(0.0, paid_at - _BURST_S - self._clock())
+
+    def run(self, client: Hashable, work: Callable[[], T]) -> T:
+        """Do the work now, and charge the client for it, also if it raises."""
+        began = self._clock()
+        try:
+            return work()
+        finally:
+            charge_s = min((self._clock() - began) / SHARE, _CHARGE_MAX_S)
+            self._paid_at[client] = max(self._paid_at.pop(client, began), began) + charge_s
+            if len(self._paid_at) > _CLIENTS_MAX:
+                del self._paid_at[next(iter(self._paid_at))]
+
+    async def decode(self, client: Hashable, decode: Callable[[bytes], T], body: bytes) -> T:
+        """Decode a body in the client's turn."""
+        if len(body) <= UNPACED_BYTES_MAX:
+            return decode(body)
+        if not self.wait_s(client) and client not in self._lines:
+            return self.run(client, lambda: decode(body))
+        async with self._lines.setdefault(client, asyncio.Lock()):
+            await asyncio.sleep(self.wait_s(client))
+            return self.run(client, lambda: decode(body))
+
+
+class Backlog:
+    """The same for an actor, whose handlers cannot wait.  Each client's work is done in the order in which it came."""
+
+    def __init__(self, pace: Pace, bytes_max: int) -> None:
+        self._pace = pace
+        self._room = bytes_max
+        self.lines: dict[Hashable, deque[tuple[Callable[[], None], int]]] = {}
+
+    def add(self, client: Hashable, work: Callable[[], None], size: int) -> bool:
+        """Do the work, now or later.  False if it would have to wait, and there is no room."""
+        size += UNPACED_BYTES_MAX  # an empty request takes memory too
+        if client not in self.lines and not self._pace.wait_s(client):
+            self._pace.run(client, work)
+        elif size > self._room:
+            return False
+        else:
+            self._room -= size
+            self.lines.setdefault(client, deque()).append((work, size))
+        return True
+
+    def wait_s(self) -> float:
+        """The time until `resume` has work to do."""
+        return min(map(self._pace.wait_s, self.lines))
+
+    def resume(self, *, everything: bool = False) -> None:
+        """Do the work whose turn has come."""
+        for client, line in [*self.lines.items()]:
+            while line and (everything or not self._pace.wait_s(client)):
+                work, size = line.popleft()
+                self._room += size
+                self._pace.run(client, work)
+            if not line:
+                del self.lines[client]

@@ -1,0 +1,44 @@
+"""Holders and watchers of both APIs live through proclaims, kills, compaction, bulk deletes, restores and recovery.
+
+A lock has at most one valid holder, tokens only rise, and no lease id repeats. Each watcher is told every change once,
+and gets an error only when the store begins another history. The story is in lifetime/acts.py.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from storage.etcd_protocol import VISITS_MAX
+from tests.chaos.lifetime.acts import Size, live
+from tests.chaos.lifetime.mutants import MUTANTS, MUTATED, mutated
+from tests.chaos.story import rounds_wanted
+from tests.support.cluster import Cluster
+from tests.support.patient import PATIENT
+
+pytestmark = pytest.mark.chaos
+
+SHORT = Size(rounds=1, restored_servers=1, bulk_keys=1_024)
+LONG = Size(rounds=max(2, rounds_wanted()), restored_servers=3, bulk_keys=VISITS_MAX + 1_024)
+
+
+async def test_no_program_is_misled(cluster: Cluster, seed: int) -> None:
+    """Each act once. Backups are restored into a single server."""
+    cluster.program = PATIENT
+    await live(cluster, seed, SHORT)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600 * LONG.rounds)
+async def test_no_program_is_misled_history_after_history(cluster: Cluster, seed: int) -> None:
+    """Each round goes on from the restored cluster of the one before, and a bulk delete takes several steps."""
+    await live(cluster, seed, LONG)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", MUTANTS)
+async def test_the_short_story_fails_without_a_safeguard(cluster: Cluster, seed: int, name: str) -> None:
+    """It fails with the promise that the safeguard keeps."""
+    cluster.program = MUTATED
+    with mutated(name), pytest.raises(ExceptionGroup) as failure:
+        await live(cluster, seed, SHORT)
+    assert failure.group_contains(AssertionError, match=MUTANTS[name].caught_as), failure.value.exceptions

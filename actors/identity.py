@@ -15,6 +15,7 @@ class Identity:
     cluster_id: "" until a member of the cluster has answered this server.  It is set once and never replaced, since two
         clusters never merge.
     app: the name of the state machine (actors/app.py), the same on all servers of a cluster.
+    level: the cluster's (storage/levels.py), as Raft last knew it; 0 until this server has heard of a cluster.
     """
 
     id: str
@@ -24,6 +25,7 @@ class Identity:
     tags: Mapping[str, str] = field(factory=dict)
     cluster_id: str = ""
     app: str = ""
+    level: int = 0
     _listeners: list[Callable[[str], None]] = field(factory=list, init=False, repr=False)
 
     def adopt_cluster(self, cluster_id: str) -> bool:

@@ -48,7 +48,7 @@ from storage.kv_protocol import (
     txn_fault,
 )
 from storage.leases import TTL_MAX_MS, TTL_MIN_MS
-from transport.client.errors import BadRequest, ClientError, NotFound, RequestFailed, TooLarge
+from transport.client.errors import BadRequest, ClientError, NotFound, Refused, RequestFailed, TooLarge
 from transport.client.protocol import ForStore, Stale
 from transport.limits import COMMAND_BYTES_MAX
 from transport.text import counted, is_utf8, shortened
@@ -420,6 +420,8 @@ def _result(encoded: bytes, kind: type[T]) -> T:
 def _error(failed: Failed) -> ClientError:
     if failed.is_over_quota:
         return StoreFull(STORE_FULL)
+    if failed.is_denied:
+        return Refused(failed.message)
     if failed.code == "conflict":
         return Conflict(failed.message, failed.revision)
     if failed.code == "compacted":

@@ -18,6 +18,7 @@ State machines:
 - staging.py, restorable.py: a backup on its way through the log; replacing a program's own state by it
 - restorable_store.py, store_draft.py: replacing the keys of the store by a backup; the store as it will then be
 - kv.py, kv_protocol.py, kv_json.py, kv_snapshot.py, quota.py: the key-value store
+- lease_rights.py: what a token or a limited key file may do with leases
 - nesting.py: the limit on how deeply its commands are nested
 - etcd_protocol.py, etcd_rules.py, etcd_kv.py, etcd_txn.py: etcd's requests to the same store
 - keyspace.py, keys.py: its state, with a record for each key; keys as bytes and as text

@@ -42,6 +42,8 @@ from storage.kv_protocol import (
     KvResult,
     Leased,
     LeaseOf,
+    Limited,
+    LimitedQuery,
     List,
     ListDown,
     Op,
@@ -66,6 +68,7 @@ from storage.kv_protocol import (
     txn_fault,
 )
 from storage.kv_snapshot import read_snapshot, write_snapshot
+from storage.lease_rights import refusal
 from storage.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
 from storage.nesting import DEPTH_MAX, may_be_too_deep
 from storage.read_views import LIST_VIEWS_MAX
@@ -89,7 +92,7 @@ class KeyValueStore(StateMachine):
         self._etcd = EtcdKv(self._keys, self._end_now)
         self.time_ms = 0
         self.at_cluster_level(1)
-        self._handlers: dict[type, Callable[[Any], KvResult | KeyChanges]] = {
+        self._handlers: dict[type, Callable[[Any], KvResult | KeyChanges | etcd.Result]] = {
             Put: self._put,
             PutMany: self._put_many,
             Delete: self._delete,
@@ -101,6 +104,8 @@ class KeyValueStore(StateMachine):
             Renew: self._renew,
             Revoke: self._revoke,
             LeaseOf: self._lease_of,
+            Limited: self._limited,
+            LimitedQuery: self._limited_query,
             Get: self._get,
             List: self._list,
             ListDown: self._list,
@@ -331,6 +336,20 @@ class KeyValueStore(StateMachine):
         return Failed("conflict", f"key {shown(key)} was not changed: {why}", revision)
 
     # --- leases -------------------------------------------------------------------------------------------------------
+
+    def _limited(self, limited: Limited) -> KvResult | KeyChanges | etcd.Result:
+        command: Any = limited.request
+        result = refusal(self._keys, limited) or (self._handlers.get(type(command)) or self._etcd.apply)(command)
+        match command, result:
+            case (Grant(), Leased(lease=lease)) | (_, etcd.LeaseGrantResponse(ID=lease)):
+                self._keys.leases.set_owner(lease, limited.rights)
+        return result
+
+    def _limited_query(self, limited: LimitedQuery) -> KvResult | etcd.Result:
+        if refused := refusal(self._keys, limited):
+            return refused
+        query = limited.request
+        return self._lease_of(query) if isinstance(query, LeaseOf) else self._etcd.read(query)
 
     def _grant(self, command: Grant) -> KvResult:
         if not TTL_MIN_MS <= command.ttl_ms <= TTL_MAX_MS:

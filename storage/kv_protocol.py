@@ -17,6 +17,7 @@ import msgspec
 from storage import etcd_protocol as etcd
 from storage.keys import KEY_BYTES_MAX as KEY_BYTES_MAX
 from storage.keys import Span, key_bytes, prefix_span, span_of
+from storage.leases import Rights
 from transport.decoding import UNDECODABLE, Decode, decoder
 from transport.limits import COMMAND_BYTES_MAX
 
@@ -139,6 +140,13 @@ class Revoke(msgspec.Struct, tag="revoke", array_like=True, frozen=True, gc=Fals
     lease: int
 
 
+class Limited(msgspec.Struct, tag="limited", array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """Carry out a command that uses leases, if these rights allow it (lease_rights.py)."""
+
+    request: Command | etcd.Command
+    rights: Rights
+
+
 # --- queries ----------------------------------------------------------------------------------------------------------
 
 
@@ -189,6 +197,13 @@ class LeaseOf(msgspec.Struct, tag="lease", array_like=True, frozen=True, gc=Fals
     """Ask for a lease."""
 
     lease: int
+
+
+class LimitedQuery(msgspec.Struct, tag="limited_list", array_like=True, frozen=True, gc=False):
+    """Ask for a lease, if these rights allow it."""
+
+    request: LeaseOf | etcd.LeaseTimeToLiveRequest
+    rights: Rights
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
@@ -267,11 +282,17 @@ class Failed(msgspec.Struct, tag="failed", array_like=True, frozen=True, gc=Fals
         """Whether it is the result of `OVER_QUOTA`."""
         return self.code == "bad_request" and STORE_FULL in self.message
 
+    @property
+    def is_denied(self) -> bool:
+        """Whether the client has no right to a lease. Clients of earlier releases could not decode a new code."""
+        return self.code == "bad_request" and self.message.endswith(FOREIGN_LEASE)
+
 
 Command: TypeAlias = Put | PutMany | Delete | Cas | PutIf | DeleteIf | Txn | Grant | Renew | Revoke
 COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     1: (Put, PutMany, Delete, Cas, PutIf, DeleteIf, Txn, Grant, Renew, Revoke),
     2: get_args(etcd.Command),
+    3: (Limited,),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (levels.py)."""
 Query: TypeAlias = Get | List | ListDown | Watch | ChangesIn | LeaseOf
@@ -279,12 +300,13 @@ KvResult: TypeAlias = Changed | Found | Leased | Answered | Page | Changes | Fai
 
 encode = msgspec.msgpack.Encoder().encode
 # Not wrapped by `decoder`, since every server decodes every write. Callers have to catch all of UNDECODABLE.
-decode_command = msgspec.msgpack.Decoder(Command | etcd.Command).decode
-decode_query = msgspec.msgpack.Decoder(Query | etcd.Query).decode
+decode_command = msgspec.msgpack.Decoder(Command | etcd.Command | Limited).decode
+decode_query = msgspec.msgpack.Decoder(Query | etcd.Query | LimitedQuery).decode
 
 decode_result: Decode[KvResult] = decoder(KvResult)
 """The result of a command or query. Raises ValueError when the bytes are none."""
 
+FOREIGN_LEASE: Final = "has an owner or keys outside the prefixes of this token or key file: use a lease of your own"
 STORE_FULL: Final = "the store is full: delete keys, or raise --quota; nothing was changed"
 OVER_QUOTA: Final = encode(["txn", [], [[STORE_FULL]], []])
 """Stands in the log for a refused command (quota.py). No release knows this operation, so each refuses it and quotes
@@ -319,8 +341,8 @@ def is_long(query: bytes) -> bool:
             return not 0 < request.limit <= _FEW_KEYS or bool(request.sort_order or request.revision or asked.revision)
         case etcd.TxnRequest():
             return any(getattr(part, "range_end", b"") for part in etcd.parts_of(asked))
-        case etcd.LeaseTimeToLiveRequest():
-            return asked.keys
+        case etcd.LeaseTimeToLiveRequest(keys=keys) | LimitedQuery(etcd.LeaseTimeToLiveRequest(keys=keys)):
+            return keys
         case _:
             return isinstance(asked, etcd.LeaseLeasesRequest)
 

@@ -9,7 +9,8 @@ Layout:
 - the length of the rest, and in MessagePack: the log's time, the last id of a lease, the leases, the last compaction
 - a CRC-32 of all before it
 
-That is QKV4. Level 3 writes QKV5, whose rest is a triple: that of QKV4, the deletes in progress, and the tombstones.
+That is QKV4. Level 3 writes QKV5, whose rest has that of QKV4, the deletes in progress, the tombstones, and the
+owners of leases.
 Level 1 (levels.py) writes QKV3, which has each key as its text (keys.py), and no compaction.
 """
 
@@ -25,7 +26,7 @@ from storage.errors import BadSnapshotError
 from storage.history import History, KeyChange
 from storage.keys import all_key_bytes, key_bytes, key_text
 from storage.keyspace import Keyspace, Sweep, is_whole
-from storage.leases import LeaseRow, Leases
+from storage.leases import LeaseRow, Leases, OwnerRow
 from storage.sorted_map import SortedMap
 from storage.tombstones import Tombstones
 from transport.decoding import Decode, decoder
@@ -39,7 +40,7 @@ _CHANGE = Struct(">QIII")
 _REST = Struct(">I")
 
 _Rest = tuple[int, int, list[LeaseRow], int]
-_ThirdRest = tuple[_Rest, list[Sweep], Tombstones | None]
+_ThirdRest = tuple[_Rest, list[Sweep], Tombstones | None, list[OwnerRow]]
 _FirstRest = tuple[int, int, list[tuple[int, int, int, list[str]]]]
 
 _decode_rest: Decode[_Rest] = decoder(_Rest)
@@ -57,9 +58,9 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
     rest = keys.time_ms, keys.leases.last_id, keys.leases.rows(), keys.compacted
     sizes = keys.revision, len(keys.records), len(changes)
     if keys.finishes_steps:
-        header, sweeps = _HEADER.pack(_THIRD_MAGIC, *sizes), [*keys.sweeps]
+        header, sweeps, owners = _HEADER.pack(_THIRD_MAGIC, *sizes), [*keys.sweeps], keys.leases.owner_rows()
         tombstones = keys.history.tombstones_before_tail() if with_history else lambda: None
-        return chunks_of(_pieces(header, records, changes, lambda: (rest, sweeps, tombstones())))
+        return chunks_of(_pieces(header, records, changes, lambda: (rest, sweeps, tombstones(), owners)))
     if keys.has_versions:
         return chunks_of(_pieces(_HEADER.pack(_MAGIC, *sizes), records, changes, lambda: rest))
     if keys.has_spelled_keys:
@@ -89,10 +90,10 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     if not stream.is_at_end():
         raise BadSnapshotError("there is more behind the end of the snapshot")
     keys.history = History(changes[0].revision - 1 if changes else revision, changes)
-    (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, tombstones = _rest(rest, magic)
+    (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, tombstones, owners = _rest(rest, magic)
     keys.history.tombstones = tombstones or keys.history.tombstones
     keys.loaded_bytes = keys.records.size()
-    keys.leases = Leases(last_id, rows)
+    keys.leases = Leases(last_id, rows, owners)
     return keys
 
 
@@ -148,12 +149,12 @@ def _rest(encoded: bytes, magic: bytes) -> _ThirdRest:
         if magic == _THIRD_MAGIC:
             return _decode_third_rest(encoded)
         if magic == _MAGIC:
-            return _decode_rest(encoded), [], None
+            return _decode_rest(encoded), [], None, []
         time_ms, last_id, rows = _decode_first_rest(encoded)
     except ValueError as error:
         raise BadSnapshotError(f"the leases of the snapshot do not decode: {error}") from error
     leases = [(lease, ttl, ends, all_key_bytes(texts)) for lease, ttl, ends, texts in rows]
-    return (time_ms, last_id, leases, -1), [], None
+    return (time_ms, last_id, leases, -1), [], None, []
 
 
 def _size(record: bytes | None) -> int:

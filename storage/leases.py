@@ -6,11 +6,13 @@ They end by the log's time (actors/raft/turn.py), so at the same entry on every 
 from __future__ import annotations
 
 import heapq
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from itertools import islice
 
 from attrs import define, field
+from msgspec import Struct
 
 LEASES_MAX = 65_536
 TTL_MIN_MS = 1_000
@@ -24,8 +26,21 @@ _FIRST_IDS = range(1 << 44, (1 << 52) - (1 << 44))
 """Where the ids of a history may begin: above those of earlier releases, which count from 1, and so far below 2**52
 that they stay exact in JavaScript after etcd's API has added 2**52."""
 
+_FEW_KEYS = 32
+
 LeaseRow = tuple[int, int, int, list[bytes]]
 """(id, ttl_ms, the log's time at which it ends, its keys). The ttl_ms of a retired lease is negated."""
+
+
+class Rights(Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
+    """A token or a limited key file, and the prefixes of the keys that it may use."""
+
+    client: str
+    prefixes: tuple[bytes, ...]
+
+
+OwnerRow = tuple[Rights, list[int]]
+"""A client, and the ids of the leases that it was granted."""
 
 
 @define
@@ -38,17 +53,38 @@ class Lease:
     keys: dict[bytes, None] = field(factory=dict)
     is_retired: bool = False
     """Whether it is of a lost history, and cannot be renewed."""
+    owner: Rights | None = None
+    _outside: dict[tuple[bytes, ...], int] | None = field(default=None, init=False, eq=False)
+    """How many keys are outside some prefixes, so that a large lease is not searched for each put."""
+
+    def is_within(self, prefixes: tuple[bytes, ...]) -> bool:
+        """Whether each of its keys begins with one of these prefixes."""
+        if len(self.keys) <= _FEW_KEYS:
+            return all(key.startswith(prefixes) for key in self.keys)
+        self._outside = self._outside or {}
+        if prefixes not in self._outside:
+            self._outside[prefixes] = sum(not key.startswith(prefixes) for key in self.keys)
+        return not self._outside[prefixes]
+
+    def count(self, key: bytes, step: int) -> None:
+        """Note that a key was attached (1) or detached (-1)."""
+        if self._outside:
+            for prefixes in self._outside:
+                if not key.startswith(prefixes):
+                    self._outside[prefixes] += step
 
 
 class Leases:
     """All leases of a store."""
 
-    def __init__(self, last_id: int = 0, rows: Iterable[LeaseRow] = ()) -> None:
+    def __init__(self, last_id: int = 0, rows: Iterable[LeaseRow] = (), owners: Iterable[OwnerRow] = ()) -> None:
         self.last_id = last_id
         self.next: Lease | None = None
         """The lease that ends next."""
         self.of_key: dict[bytes, Lease] = {}
         """The lease of each key that hangs on one."""
+        self.held: Counter[str] = Counter()
+        """How many leases each client owns."""
         self._leases: dict[int, Lease] = {}
         self._ends: list[tuple[int, int]] = []
         """A heap of (when, id). Renewals leave ends in it that no longer hold."""
@@ -56,6 +92,9 @@ class Leases:
             self._add(Lease(lease_id, abs(ttl_ms), ends_ms, is_retired=ttl_ms < 0))
             for key in keys:
                 self.attach(key, lease_id)
+        for owner, ids in owners:
+            for lease_id in ids:
+                self.set_owner(lease_id, owner)
 
     def __len__(self) -> int:
         return len(self._leases)
@@ -82,6 +121,11 @@ class Leases:
     def grant(self, ttl_ms: int, now_ms: int, lease_id: int = 0) -> Lease:
         """A new lease, with this id, which is free, or with a new one."""
         return self._add(Lease(lease_id or self.new_id(), ttl_ms, now_ms + ttl_ms))
+
+    def set_owner(self, lease_id: int, owner: Rights) -> None:
+        """Note the client that a new lease was granted to."""
+        self._leases[lease_id].owner = owner
+        self.held[owner.client] += 1
 
     def renew(self, lease: Lease, now_ms: int) -> None:
         """Have a lease begin anew."""
@@ -119,6 +163,10 @@ class Leases:
             del self.of_key[key], lease.keys[key]
         if not lease.keys:
             del self._leases[lease.id]
+            if lease.owner:
+                self.held[lease.owner.client] -= 1
+                if not self.held[lease.owner.client]:
+                    del self.held[lease.owner.client]
             self._find_next()
         return keys
 
@@ -128,6 +176,7 @@ class Leases:
         lease = self._leases.get(lease_id)
         if lease is not None:
             lease.keys[key] = None
+            lease.count(key, 1)
             self.of_key[key] = lease
 
     def detach_all(self, keys: Iterable[bytes]) -> None:
@@ -141,10 +190,19 @@ class Leases:
         lease = self.of_key.pop(key, None)
         if lease is not None:
             del lease.keys[key]
+            lease.count(key, -1)
 
     def rows(self) -> list[LeaseRow]:
         """All leases, for a snapshot."""
         return [(one.id, -one.ttl_ms if one.is_retired else one.ttl_ms, one.ends_ms, list(one.keys)) for one in self]
+
+    def owner_rows(self) -> list[OwnerRow]:
+        """All owners, for a snapshot."""
+        ids: dict[Rights, list[int]] = {}
+        for lease in self:
+            if lease.owner:
+                ids.setdefault(lease.owner, []).append(lease.id)
+        return [*ids.items()]
 
     def _add(self, lease: Lease) -> Lease:
         self._leases[lease.id] = lease

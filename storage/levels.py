@@ -36,6 +36,7 @@ NEW_AT: Final = {
         "large deletes that outlast a server",
         "restoring a program's own state",
         "rising revisions after a recovery",
+        "leases within prefixes",
     ),
 }
 """What users gain with each level, as `status` says it."""

@@ -85,6 +85,8 @@ def _adds(command: bytes) -> bool:
     """As in etcd, a put in either branch of a transaction counts."""
     try:
         decoded = kv.decode_command(command)
+        if isinstance(decoded, kv.Limited):
+            decoded = decoded.request
         if isinstance(decoded, etcd.TxnRequest):
             return any(isinstance(part, _ADDING) for part in etcd.parts_of(decoded))
     except (etcd.EtcdError, *UNDECODABLE):

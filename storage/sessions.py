@@ -6,7 +6,7 @@ clock, and are in the snapshot.
 1. A sequence that was applied is answered with the result that it had then, until the client has acknowledged it.
 2. A sequence that the client has acknowledged is never applied, even if it was not before.
 3. Only its commands use a session. Beyond `sessions_max` sessions, or `results_bytes_max` of remembered results, the
-   least recently used one expires.
+   least recently used one expires. If one limited key file has more than half of either, it is one of that file's.
 4. A command of a session that has expired is not applied: nothing could tell whether it was before.
 5. A session whose client acknowledges nothing takes no more than `sequences_max` commands and `session_bytes_max`.
 6. An exception of a program's own state machine is the command's outcome, unless it depends on the machine. Those, and
@@ -15,6 +15,7 @@ clock, and are in the snapshot.
 
 from __future__ import annotations
 
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, repeat
 from math import ceil
@@ -26,7 +27,7 @@ from attrs import frozen
 
 from storage.chunk_stream import ChunkStream, chunks_of
 from storage.digests import compared_outcome, compared_state_of
-from storage.envelope import EXPIRED, MALFORMED, MANY, OPEN, RAW, SESSION, unwrap_queries
+from storage.envelope import EXPIRED, MALFORMED, MANY, MARK_BYTES, OPEN, RAW, SESSION, unwrap_queries
 from storage.errors import BadSnapshotError
 from storage.kv import PUT_RESULT_BYTES, KeyValueStore
 from storage.kv_protocol import asks_much, is_long
@@ -144,14 +145,23 @@ class SessionLimits:
     sequences_max: int = SEQUENCES_MAX
 
 
+class _Share:
+    """The sessions of one limited key file, the least recently used first, and their size."""
+
+    def __init__(self) -> None:
+        self.names: OrderedDict[bytes, None] = OrderedDict()
+        self.size = 0
+
+
 class _Session:
     """What is remembered of one session: the outcomes from the first unacknowledged sequence on."""
 
-    __slots__ = ("acknowledged", "outcomes", "size")
+    __slots__ = ("acknowledged", "outcomes", "share", "size")
 
     def __init__(self, acknowledged: int = 1, outcomes: dict[int, bytes | Failure] | None = None) -> None:
         self.acknowledged = acknowledged
         self.outcomes = outcomes or {}
+        self.share: _Share | None = None
         self.size = sum(map(_cost, self.outcomes.values()))
 
     def forget_below(self, sequence: int) -> None:
@@ -189,6 +199,8 @@ class SessionMachine(StateMachine):
         """By id, the least recently used first."""
         self._size = 0
         """The size of all sessions."""
+        self._shares: defaultdict[bytes, _Share] = defaultdict(_Share)
+        """By the key file's mark."""
 
     def _use(self, inner: StateMachine) -> None:
         self._inner = inner
@@ -235,7 +247,7 @@ class SessionMachine(StateMachine):
             return None
 
     def at_cluster_level(self, level: int) -> None:
-        """Allow as many sessions as the level does. All else about sessions is the same at each level."""
+        """Allow as many sessions as the level does."""
         limits, self._level = self._limits, level
         self._sessions_max = limits.sessions_max if level >= 2 else min(limits.sessions_max, FIRST_SESSIONS_MAX)
         if isinstance(self._inner, Levelled):
@@ -282,6 +294,9 @@ class SessionMachine(StateMachine):
         together = self._apply_together(session, batch) if len(batch.commands) >= _TOGETHER_FROM else None
         outcomes = together or self._apply_once(session, batch.first, batch.commands)
         self._size += session.size - before
+        if session.share is not None:
+            session.share.names.move_to_end(batch.session)
+            session.share.size += session.size - before
         if self._size > self._limits.results_bytes_max or len(self._sessions) > self._sessions_max:
             self._expire()
         return SESSION + _encode(outcomes)
@@ -384,6 +399,9 @@ class SessionMachine(StateMachine):
             self._timed.time_ms = time_ms
         self._sessions = {name: _Session(acknowledged, outcomes) for name, acknowledged, outcomes in records}
         self._size = sum(session.size for session in self._sessions.values())
+        self._shares.clear()
+        for name in self._sessions:
+            self._add_to_share(name)
 
     def _is_outcome(self, error: Exception) -> bool:
         return self._store is None and not depends_on_machine(error)
@@ -393,12 +411,20 @@ class SessionMachine(StateMachine):
         if self.on_use is not None:
             self.on_use()
 
-    def _open(self, nonce: bytes) -> bytes:
+    def _open(self, nonce: bytes, mark: bytes) -> bytes:
         self._last_number += 1
-        name = self._last_number.to_bytes(_NUMBER_BYTES, "big") + nonce
+        name = mark + self._last_number.to_bytes(_NUMBER_BYTES - len(mark), "big") + nonce
         self._sessions[name] = _Session()
+        self._add_to_share(name)
         self._expire()
         return name
+
+    def _add_to_share(self, name: bytes) -> None:
+        if any(mark := name[:MARK_BYTES]):
+            session = self._sessions[name]
+            session.share = self._shares[mark]
+            session.share.names[name] = None
+            session.share.size += session.size
 
     def _apply_alone(self, command: bytes) -> bytes:
         """Apply a command that belongs to no session."""
@@ -413,8 +439,9 @@ class SessionMachine(StateMachine):
                 if not self._is_outcome(error):
                     raise
                 raise CommandError(fault_of(error)) from error
-        if kind == OPEN and len(command) == 1 + NONCE_BYTES:
-            return OPEN + self._open(command[1:])
+        nonce, mark = command[1 : 1 + NONCE_BYTES], command[1 + NONCE_BYTES :]
+        if kind == OPEN and len(nonce) == NONCE_BYTES and (not mark or (len(mark) == MARK_BYTES and self._level >= 3)):
+            return OPEN + self._open(nonce, mark)
         return MALFORMED + b"the command is in no envelope of this release"
 
     def _apply_together(self, session: _Session, batch: SessionCommands) -> list[bytes] | None:
@@ -468,8 +495,23 @@ class SessionMachine(StateMachine):
         while len(self._sessions) > self._sessions_max or (
             self._size > limits.results_bytes_max and len(self._sessions) > 1
         ):
-            oldest = next(iter(self._sessions))
-            self._size -= self._sessions.pop(oldest).size
+            oldest = next(iter(self._first_to_expire()))
+            session = self._sessions.pop(oldest)
+            self._size -= session.size
+            if session.share is not None:
+                del session.share.names[oldest]
+                session.share.size -= session.size
+                if not session.share.names:
+                    del self._shares[oldest[:MARK_BYTES]]
+
+    def _first_to_expire(self) -> Iterable[bytes]:
+        """The sessions of the key file that has most of what is short; all sessions if none has."""
+        are_too_many = len(self._sessions) > self._sessions_max
+        for share in self._shares.values():
+            part, whole = (len(share.names), len(self._sessions)) if are_too_many else (share.size, self._size)
+            if 2 * part > whole:
+                return share.names
+        return self._sessions
 
 
 def _answer_order(envelope: bytes, queries: Sequence[bytes]) -> Iterable[tuple[int, int]]:

@@ -247,6 +247,7 @@ class RaftActor(Actor):
         if self._disk.error or core.is_halted:
             self._mind_disk()
         self._turn.take()
+        self._identity.level = core.state.cluster_level
         leadership = core.state.engine.term, core.state.leader, core.leader.is_established
         if self._awaiting:
             self._wake(everybody=leadership != self._reported)

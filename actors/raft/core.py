@@ -402,6 +402,7 @@ class RaftCore:
     # --- the log --------------------------------------------------------------------------------------------------
 
     def _on_levelled(self, take: Callable[[str, Any], None], sender: str, message: LevelAppend | LevelChunk) -> None:
+        self.state.leaders_level = message.level
         is_known = message.level <= self.state.known_level
         if not is_known:
             self.follower.on_foreign_level(sender, message.level)

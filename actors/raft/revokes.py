@@ -10,7 +10,7 @@ from typing import cast
 from storage.envelope import SESSION
 from storage.etcd_protocol import LeaseRevokeRequest
 from storage.kv import KeyValueStore
-from storage.kv_protocol import Revoke, decode_command
+from storage.kv_protocol import Limited, Revoke, decode_command
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine
 from transport.client.protocol import decode_commands
@@ -62,5 +62,5 @@ def _revoked_in(envelope: bytes) -> Iterator[int]:
     for command in commands:
         with suppress(*UNDECODABLE):
             match decode_command(command):
-                case Revoke(lease) | LeaseRevokeRequest(lease):
+                case Revoke(lease) | LeaseRevokeRequest(lease) | Limited(Revoke(lease) | LeaseRevokeRequest(lease)):
                     yield lease

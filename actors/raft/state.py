@@ -191,6 +191,8 @@ class RaftState:
     """When the event arrived that is being handled, in seconds of a monotonic clock."""
     known_level: int
     """The highest level of a cluster that this release knows (storage/levels.py)."""
+    leaders_level: int = 0
+    """The level that a leader last named. A server that catches up has not reached it in its own log."""
     snapshot: SnapshotSave | None = None
     """The last one, without its chunks: those are on disk only."""
     leader: str | None = None
@@ -219,6 +221,12 @@ class RaftState:
     def configuration(self) -> Configuration:
         """The configuration in force."""
         return self.configurations.latest
+
+    @property
+    def cluster_level(self) -> int:
+        """The highest level that this server knows its cluster to have; 0 before it has heard of one."""
+        latest = self.configurations.latest
+        return max(self.leaders_level, latest.level if latest.servers or self.leader else 0)
 
     @property
     def is_fresh(self) -> bool:

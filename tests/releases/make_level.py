@@ -65,6 +65,7 @@ class Author:
                 lambda: ["e.renew", self._pick(self._leases)],
                 lambda: ["e.revoke", self._pick(self._leases)],
             ],
+            3: [self._limited] * 4,
         }
         self._makers = [make for since, makers in by_level.items() if since <= level for make in makers]
 
@@ -105,6 +106,12 @@ class Author:
     def _operation(self) -> Plain:
         plain: Plain = self._pick((["put", self._key(), self._value()], ["delete", self._key()], ["get", self._key()]))
         return plain
+
+    def _limited(self) -> Plain:
+        lease, prefix = self._pick(self._leases), self._pick("abd")
+        commands = [[name, lease] for name in ("renew", "revoke", "e.renew", "e.revoke")]
+        commands += [["grant", 5_000], ["e.grant", 5], ["put", prefix, b"", lease], self._etcd_txn()]
+        return ["limited", self._pick(commands), [prefix, [prefix.encode()]]]
 
     def _seldom(self) -> bool:
         return self.rng.random() < 0.2
@@ -216,6 +223,8 @@ def main(level: int, folder: Path) -> None:
     if level > 1:
         at_level_2(run)
     if level > 2:
+        marked_session = b"\x02" + bytes(8) + b"key"
+        steps.append((time_ms, marked_session, machine.apply(marked_session)))
         run(0, ["e.raise", 1 << 51])
         for _ in range(3):
             run(0, ["put", "wide", b""])

@@ -16,6 +16,9 @@ from transport.client.protocol import LEASE_UPKEEP
 CLIENTS_MAX: Final = 16_384
 """Beyond these, the client that was quiet for longest is forgotten, and begins with a full bucket."""
 
+_FREE: Final = (*LEASE_UPKEEP, *(b"\x93\xa7limited" + start for start in LEASE_UPKEEP))
+"""How renewals and revokes begin, alone and with their client's rights."""
+
 
 class RateLimit:
     """A token bucket for each client, which holds the calls of one second."""
@@ -42,7 +45,7 @@ class RateLimit:
 
     def share(self, client: Hashable, calls: Sequence[bytes], *, whole: bool) -> range:
         """The positions of the commands or queries of one request that are carried out now."""
-        free = [call.startswith(LEASE_UPKEEP) for call in calls]
+        free = [call.startswith(_FREE) for call in calls]
         counted = free.count(False)
         taken = self.take(client, counted, whole=whole)
         if taken == counted or (whole and any(free)):

@@ -13,6 +13,7 @@ from actors.gateway.etcd import errors
 from actors.gateway.etcd import messages as m
 from actors.gateway.etcd.backend import CATCH_UP_S, Backend, number_of
 from actors.gateway.etcd.errors import EtcdError
+from actors.gateway.etcd.methods import Needs
 from actors.gateway.request_limits import TIMEOUT_MAX_S
 from storage.etcd_protocol import RangeRequest, ResponseHeader, RevisionsRequest
 from transport.client.protocol import encode_payload
@@ -72,8 +73,10 @@ class Cluster:
             isLearner=status["node"] in status["standbys"],
         )
 
-    async def alarm(self, request: m.AlarmRequest, _caller: Caller) -> m.AlarmResponse:
+    async def alarm(self, request: m.AlarmRequest, caller: Caller) -> m.AlarmResponse:
         """List this server's alarms: NOSPACE for a full disk or store, CORRUPT for a diverged log or store."""
+        if request.action is not m.AlarmAction.GET:
+            caller.admit(Needs.WRITE_ALL)
         status = await self._backend.ask("status", {})
         raised = {kind for name, kind in _ALARMS.items() if status[name] and request.alarm in (m.AlarmType.NONE, kind)}
         if request.action is m.AlarmAction.ACTIVATE or (request.action is m.AlarmAction.DEACTIVATE and raised):

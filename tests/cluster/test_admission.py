@@ -1,0 +1,191 @@
+"""Every rule of admission at every port.  A rule that leaves a port out says why."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
+
+import pytest
+
+from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Guarded, Http, Json, Native, Refusal
+from tests.support.waiting import DEADLINE_S, PERIOD_S
+
+pytestmark = pytest.mark.cluster
+
+ENDS_WITHIN_S = 12
+"""Enough for a busy machine, and less than the 15 s after which a waiting call wakes up by itself."""
+
+RULES = []
+
+
+def rule(*doors, **settings):
+    """Add a rule for these ports, or for all, on a server with these settings."""
+
+    def add(story):
+        for door in doors or DOORS:
+            RULES.append(pytest.param(story, door, settings, id=f"{story.__name__}-{door.__name__}"))
+
+    return add
+
+
+@asynccontextmanager
+async def refused(word):
+    """The block must end with this refusal."""
+    with pytest.raises(Refusal, match=word):
+        async with asyncio.timeout(ENDS_WITHIN_S):
+            yield
+
+
+async def opened(server, stream):
+    """A stream after its first answer."""
+    await anext(await server.stack.enter_async_context(aclosing(stream)))
+    return stream
+
+
+async def until_keys(server, prefix, count):
+    """Wait until so many keys have this prefix."""
+    while len((await server.kv.list(prefix)).items) != count:  # noqa: ASYNC110
+        await asyncio.sleep(PERIOD_S)
+
+
+# --- rights and rate ---
+
+
+@rule()
+async def roles_and_prefixes_hold(server, connect):
+    """A refused write changes nothing."""
+    shop, viewer = await connect("shop", "write", "shop/"), await connect("viewer", "read")
+    await shop.put("shop/a", b"1")
+
+    for call in (shop.put("till", b"2"), shop.get("till"), anext(shop.watch("till")), viewer.put("shop/a", b"2")):
+        async with refused("forbidden"):
+            await call
+    assert [await viewer.get("shop/a"), await viewer.get("till")] == [b"1", b"0"]
+
+
+@rule(rate_limit=1)
+async def a_client_over_its_rate_leaves_the_others_theirs(server, connect):
+    """A token has one rate for all ports.  Quorate's own client waits instead of failing."""
+    greedy, other = await connect("greedy"), await connect("other")
+    server.node._wiring._admission.rate._now = lambda: 0.0
+    await greedy.get("till")
+
+    if isinstance(greedy, Native):
+        with pytest.raises(Exception, match="--rate-limit"):
+            await greedy.client.kv.get("till", timeout_s=1.0)
+    else:
+        for door in WITH_TOKENS:
+            async with refused("rate"):
+                await (await server.connect(door, "greedy")).get("till")
+    assert await other.get("till") == b"0"
+
+
+# --- for how long ---
+
+
+@rule()
+async def a_watch_ends_when_its_client_is_locked_out(server, connect):
+    """It gets no later value."""
+    viewer = await connect("viewer", "read")
+    waiting = asyncio.ensure_future(anext(await opened(server, viewer.watch("till"))))
+
+    await viewer.lock_out()
+    await server.kv.put("till", "secret")
+
+    async with refused("unknown"):
+        await waiting
+
+
+@rule(*WITH_TOKENS)
+async def narrowing_ends_only_what_is_no_longer_allowed(server, connect):
+    """A key file's rights cannot be changed."""
+    shop = await connect("shop")
+    own, foreign = await opened(server, shop.watch("shop/a")), await opened(server, shop.watch("till"))
+
+    await server.allow("shop", "read", "shop/")
+
+    async with refused("forbidden"):
+        await anext(foreign)
+    await server.kv.put("shop/a", "1")
+    assert await anext(own) == b"1"
+
+
+@rule(Native, Json, Grpc)
+async def a_wait_for_a_lock_ends_when_its_client_is_locked_out(server, connect):
+    """HTTP has no locks.  A native client's place in the queue ends with its lease."""
+    await (await server.connect(Json, "holder")).lock("job")
+    worker = await connect("worker")
+    waiting = asyncio.create_task(worker.lock("job"))
+    await until_keys(server, "lock/", 2)
+
+    await worker.lock_out()
+
+    async with refused("unknown"):
+        await waiting
+    if not isinstance(worker, Native):
+        await until_keys(server, "lock/", 1)
+
+
+@rule(Json, Grpc)
+async def an_observer_ends_with_its_token(server, connect):
+    """The other ports follow an election by a watch."""
+    await server.kv.put("job/1", "leader")
+    viewer = await connect("viewer", "read")
+    leaders = await opened(server, viewer.stream("election/observe", name=b"job"))
+
+    await viewer.lock_out()
+
+    async with refused("unknown"):
+        await anext(leaders)
+
+
+async def until_admitted(server):
+    """Wait until a call is open."""
+    while not server.node._wiring._admission.open_calls:  # noqa: ASYNC110
+        await asyncio.sleep(PERIOD_S)
+
+
+@rule(Http)
+async def a_wait_for_events_ends_with_its_token(server, connect):
+    """etcd's API has no events.  Here the server notices the changed file by itself."""
+    viewer = await connect("viewer", "read")
+    cursor = (await viewer.call("GET", "/v1/events"))["cursor"]
+    waiting = asyncio.create_task(viewer.call("GET", f"/v1/events?cursor={cursor}&wait=30&timeout=40"))
+    await until_admitted(server)
+
+    server.rights.clear()
+    server.write_tokens()
+
+    async with refused("unknown"):
+        await waiting
+
+
+@rule(*WITH_TOKENS)
+async def a_write_that_is_under_way_ends_in_doubt(server, connect):
+    """A refusal would say that nothing was changed.  At the native port the connection is cut, which says nothing."""
+    writer = await connect("writer")
+    await writer.put("till", b"1")
+    arrived = asyncio.Event()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("actors.gateway.requests.GatewayCore.request", lambda *_: arrived.set())
+        waiting = asyncio.create_task(writer.put("till", b"2"))
+        await arrived.wait()
+
+        await writer.lock_out()
+
+        async with refused("in doubt"):
+            await waiting
+
+
+# --- the test ---
+
+
+@pytest.mark.parametrize(("story", "door", "settings"), RULES)
+async def test_every_rule_holds_at_every_port(tmp_path, caplog, story, door, settings):
+    """No rule is kept by way of a crash."""
+    server = Guarded(tmp_path)
+    async with server.stack, asyncio.timeout(DEADLINE_S):
+        await server.start(**settings)
+        await story(server, partial(server.connect, door))
+    assert not [record for record in caplog.records if record.exc_info]

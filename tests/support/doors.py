@@ -1,0 +1,254 @@
+"""A guarded server inside the test, and one small client for each of its four APIs.
+
+All clients have the same methods, and raise `Refusal` with the same words: "unknown", "forbidden", "rate", "in doubt".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from base64 import b64decode
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
+from hashlib import sha256
+
+from aiohttp import ClientSession
+from google.protobuf.json_format import MessageToDict, Parse
+from grpclib import GRPCError
+from grpclib.client import Channel, StreamStreamMethod
+
+from actors.gateway.etcd import errors as etcd
+from actors.gateway.etcd.grpc.schema import messages_of
+from actors.gateway.etcd.methods import METHODS
+from quorate import Client, KeyValue, Node, NodeConfig
+from tests.etcd.servers import encode
+from tests.ports import free_ports
+from tests.support.command import run
+from tests.support.waiting import DEADLINE_S
+from transport import keys
+from transport.client import errors
+
+HOST = "127.0.0.1"
+
+
+class Refusal(Exception):  # noqa: N818
+    """The server has refused or ended a call."""
+
+
+class Guarded:
+    """A node with a cluster key and tokens.  Each token's secret is its name."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        self.stack = AsyncExitStack()
+        self.port = free_ports(3)
+        self.native, self.http, self.etcd = (f"{HOST}:{self.port + offset}" for offset in range(3))
+        self.rights = {}
+
+    async def start(self, **settings):
+        """Start the node.  `kv` is its store, with all rights."""
+        key, tokens = self.folder / "key", self.folder / "tokens"
+        keys.save(key, keys.generate())
+        self.write_tokens()
+        config = NodeConfig(
+            self.folder / "data",
+            bind=self.native,
+            http=self.http,
+            etcd=self.etcd,
+            key_file=key,
+            http_tokens=tokens,
+            **settings,
+        )
+        self.node = await self.stack.enter_async_context(Node(config))
+        self.kv = KeyValue(self.node)
+        await self.kv.put("till", "0")
+
+    def write_tokens(self):
+        """Write `rights` to the file, without telling the node."""
+        entries = [
+            f'[[token]]\nname="{name}"\nsha256="{sha256(name.encode()).hexdigest()}"\n'
+            f'role="{role}"\nprefixes={json.dumps(prefixes)}\n'
+            for name, (role, prefixes) in self.rights.items()
+        ]
+        (self.folder / "tokens").write_text("".join(entries))
+
+    async def allow(self, name, role, *prefixes):
+        """Add a token, or change its rights."""
+        self.rights[name] = role, prefixes or ("",)
+        self.write_tokens()
+        await self.node.reload()
+
+    async def connect(self, door, name, role="write", *prefixes):
+        """A client of one API, with a token or key file that has these rights."""
+        await self.allow(name, role, *prefixes)
+        client = door(self, name)
+        await client.open()
+        return client
+
+
+class Door:
+    """A client.  `watch` yields None once it is open, and then each new value."""
+
+    def __init__(self, server, name):
+        self.server, self.name = server, name
+
+    async def lock_out(self):
+        """Do what an operator does to end this client's access."""
+        del self.server.rights[self.name]
+        self.server.write_tokens()
+        await self.server.node.reload()
+
+    async def _session(self, address):
+        session = ClientSession(f"http://{address}", headers={"Authorization": f"Bearer {self.name}"})
+        return await self.server.stack.enter_async_context(session)
+
+
+class Native(Door):
+    """Quorate's own port."""
+
+    async def open(self):
+        text = keys.limited_client(keys.load(self.server.folder / "key"), *self.server.rights[self.name])
+        client = Client(self.server.native, key=keys.parse(text.encode(), self.name), timeout_s=DEADLINE_S)
+        self.client = await self.server.stack.enter_async_context(client)
+
+    async def lock_out(self):
+        old, new = (str(self.server.folder / name) for name in ("key", "new"))
+        keys.save(new, keys.generate())
+        for step in ((new, "--key", old), ("--finish", "--key", new)):
+            done = await asyncio.to_thread(run, "keys", "rotate", *step, "--address", self.server.native)
+            assert done.code == 0, done
+
+    async def put(self, key, value):
+        with self.refusals():
+            await self.client.kv.put(key, value)
+
+    async def get(self, key):
+        with self.refusals():
+            return (await self.client.kv.get(key)).value
+
+    async def watch(self, key):
+        with self.refusals():
+            updates = await self.client.kv.watch(key)
+            yield None
+            async for update in updates:
+                yield update.changes[0].value
+
+    async def lock(self, name):
+        with self.refusals():
+            async with self.client.lock(name):
+                pass
+
+    @contextmanager
+    def refusals(self):
+        try:
+            yield
+        except errors.TurnedAway as error:
+            raise Refusal("unknown") from error
+        except errors.Refused as error:
+            raise Refusal("forbidden") from error
+
+
+class Http(Door):
+    """The HTTP API."""
+
+    async def open(self):
+        self.session = await self._session(self.server.http)
+
+    @asynccontextmanager
+    async def request(self, method, path, body=None):
+        async with self.session.request(method, path, data=body) as response:
+            if not response.ok:
+                words = {401: "unknown", 403: "forbidden", 429: "rate", 504: "in doubt"}
+                raise Refusal(words.get(response.status) or await response.text())
+            yield response
+
+    async def call(self, method, path, body=None):
+        async with self.request(method, path, body) as response:
+            return await response.json()
+
+    async def put(self, key, value):
+        await self.call("PUT", f"/v1/kv/{key}", value)
+
+    async def get(self, key):
+        return (await self.call("GET", f"/v1/kv/{key}"))["value"].encode()
+
+    async def watch(self, key):
+        async with self.request("GET", f"/v1/watch?key={key}") as response:
+            yield None
+            async for line in response.content:
+                if line.startswith(b"data:"):
+                    for change in json.loads(line[5:]).get("changes", ()):
+                        yield change["value"].encode()
+        # Like a browser, it learns why the stream has ended when it connects again.
+        async with self.request("GET", f"/v1/watch?key={key}"):
+            pass
+
+
+class Etcd(Door):
+    """etcd's API.  Requests and answers are dictionaries, spelled as in its JSON."""
+
+    async def call(self, path, **request):
+        (answer,) = [answer async for answer in self.stream(path, **request)]
+        return answer
+
+    async def put(self, key, value):
+        await self.call("kv/put", key=key.encode(), value=value)
+
+    async def get(self, key):
+        return b64decode((await self.call("kv/range", key=key.encode()))["kvs"][0]["value"])
+
+    async def watch(self, key):
+        async with aclosing(self.stream("watch", create_request={"key": key.encode()})) as answers:
+            async for answer in answers:
+                if answer.get("canceled"):
+                    raise self.refusal(answer["cancel_reason"].rpartition("= ")[2])
+                yield None if answer.get("created") else b64decode(answer["events"][0]["kv"]["value"])
+
+    async def lock(self, name):
+        await self.call("lock/lock", name=f"lock/{name}".encode())
+
+    def refusal(self, message):
+        words = {
+            etcd.BAD_TOKEN[1]: "unknown",
+            etcd.DENIED[1]: "forbidden",
+            etcd.TOO_MANY_REQUESTS[1]: "rate",
+            etcd.TIMED_OUT[1]: "in doubt",
+        }
+        return Refusal(words.get(message, message))
+
+
+class Json(Etcd):
+    """etcd's API as JSON."""
+
+    async def open(self):
+        self.session = await self._session(self.server.etcd)
+
+    async def stream(self, path, **request):
+        async with self.session.post(f"/v3/{path}", data=encode(request)) as response:
+            async for line in response.content:
+                answer = json.loads(line)
+                if "error" in answer:
+                    raise self.refusal(answer.get("message") or answer["error"]["message"])
+                yield answer.get("result", answer)
+
+
+class Grpc(Etcd):
+    """etcd's API as gRPC."""
+
+    async def open(self):
+        self.channel = await self.server.stack.enter_async_context(Channel(HOST, self.server.port + 2))
+
+    async def stream(self, path, **request):
+        route = next(method.route for method in METHODS if method.path == path)
+        asked, answered = messages_of(route)
+        method = StreamStreamMethod(self.channel, route, asked, answered)
+        try:
+            async with method.open(metadata={"token": self.name}) as call:
+                await call.send_message(Parse(encode(request), asked()), end=True)
+                async for answer in call:
+                    yield MessageToDict(answer, preserving_proto_field_name=True)
+        except GRPCError as error:
+            raise self.refusal(error.message) from None
+
+
+WITH_TOKENS = (Http, Json, Grpc)
+DOORS = (Native, *WITH_TOKENS)

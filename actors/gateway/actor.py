@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from actors.app import STORE
-from actors.gateway.audit import CHANGES, details_of, log_answer, only_stages
+from actors.gateway.audit import details_of, log_answer, only_stages
 from actors.gateway.leaderless import Leaderless
 from actors.gateway.messages import Continue, Finish, Forward, Forwarded, OperatorRequest, Resume, Tick
 from actors.gateway.metrics import gateway_samples
@@ -25,10 +25,7 @@ from actors.gateway.pacing import Backlog, Pace
 from actors.gateway.permissions import why_refused
 from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.requests import (
-    DATA,
-    NO_LEADER,
     NOT_LEADER,
-    OVERLOADED,
     SMALL_ANSWER_BYTES,
     UNREAD,
     Answer,
@@ -38,14 +35,15 @@ from actors.gateway.requests import (
     refusal,
 )
 from actors.gateway.screening import UNSCREENED_BYTES_MAX, why_too_large
-from actors.gateway.watches import WATCH, WATCH_KEYS_FROM, Watches
+from actors.gateway.watches import WATCH_KEYS_FROM, Watches
 from actors.gossip.messages import MemberChanged
 from actors.keyring.keyring import Keyring
 from actors.raft.messages import Follow, LeaderChanged, Read, Results, Stirred, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
 from transport import tracing
 from transport.audit import ANONYMOUS, DENIED, Change
-from transport.client.protocol import CHANGES_NOTHING, NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response
+from transport.client.operations import operation
+from transport.client.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response
 from transport.logs import logger
 from transport.text import escaped
 from transport.wire import Json
@@ -57,10 +55,6 @@ if TYPE_CHECKING:
     from actors.gateway.rate_limit import RateLimit
     from actors.gateway.server_interface import Server
     from actors.gateway.store_guard import StoreGuard
-
-LONG_POLLS: Final = frozenset({"monitor", "event.watch", "query.follow"})
-"""Operations that wait for news, and are asked again after each answer.  They are not logged: `monitor` would follow
-its own lines."""
 
 _STOPPING: Final = "the server is stopping: ask another one; nothing was changed"
 _GONE: Final = frozenset({"failed", "left"})
@@ -154,12 +148,12 @@ class Gateway(Actor):
         if self._stopping.is_set():
             work()
         elif not self._backlog.add(sender.routing_id, work, len(request.payload)):
-            self.context.reply(sender, refusal(request.id, OVERLOADED))
+            self.context.reply(sender, refusal(request.id, Code.OVERLOADED))
         self._resume_later()
 
     def _screen(self, request: Request, sender: Sender, take: Callable[[], None], came_at: float) -> None:
         if self.context.boot_now() - came_at > max(request.timeout_ms / 1000, self._limits.tick_s):
-            self.context.reply(sender, refusal(request.id, OVERLOADED))
+            self.context.reply(sender, refusal(request.id, Code.OVERLOADED))
             return
         try:
             code, why = Code.TOO_LARGE, why_too_large(request, self._limits, is_store=self._app == STORE)
@@ -176,11 +170,11 @@ class Gateway(Actor):
             self.context.reply(sender, Response(msg.id, NO_GATEWAY, b"", _STOPPING))
         elif self._guard and self._guard.refuses(msg, is_http=sender.actor == "http"):
             self.context.reply(sender, Response(msg.id, Code.REFUSED, b"", self._guard.why))
-        elif msg.op in DATA:
+        elif (answered_by := operation(msg.op).answered_by) == "raft":
             if msg.op == RESTORE_STEP and not only_stages(msg.payload):
                 self._commits[sender, msg.id] = self._change_of(msg, sender, role)
             self._core.request(self.context.boot_now(), sender, msg)
-        elif msg.op == WATCH:
+        elif answered_by == "watches":
             self._watches.request(self.context.boot_now(), sender, msg)
         else:
             request = OperatorRequest(msg.op, msg.payload, msg.timeout_ms, is_audited=True)
@@ -294,13 +288,13 @@ class Gateway(Actor):
             if isinstance(effect, Answer):
                 if self._commits:
                     log_answer(self._commits.pop((effect.sender, effect.response.id), None), effect.response.code)
-                if effect.response.code == NO_LEADER:
+                if effect.response.code == Code.NO_LEADER:
                     self._leaderless.answer(effect)
                 else:
                     self.context.reply(effect.sender, effect.response)
             elif isinstance(effect, ToRaft):
                 if not self._raft.tell(effect.message):
-                    self._core.refused(now, [item[0] for item in effect.message.batch], OVERLOADED)
+                    self._core.refused(now, [item[0] for item in effect.message.batch], Code.OVERLOADED)
                     is_refused = True
             elif not self.context.ref(self.context.name, effect.address).tell(effect.message) and isinstance(
                 effect.message, Forward
@@ -327,14 +321,14 @@ class Gateway(Actor):
     def on_operation(self, msg: OperatorRequest, sender: Sender) -> None:
         """From another gateway, which has used the one hop, or from this server's console."""
         change = None
-        if msg.op in CHANGES and not msg.is_audited:
+        if operation(msg.op).is_audited and not msg.is_audited:
             via = "server" if sender.address else "console"
             change = Change(msg.op, ANONYMOUS, via, sender.address, details_of(msg.payload))
         self._operate(replace(msg, is_audited=True), sender, 0, change)
 
     def _change_of(self, request: Request, sender: Sender, role: str) -> Change | None:
         """What the audit says of a request.  etcd's API writes its own lines, as it knows its callers."""
-        if request.op not in CHANGES or sender.actor == "etcd":
+        if not operation(request.op).is_audited or sender.actor == "etcd":
             return None
         who = f"key:{role}" if self._keyring.ring else ANONYMOUS
         host = self._server.client_host(sender.routing_id) if sender.routing_id else ""
@@ -362,18 +356,18 @@ class Gateway(Actor):
         finally:
             log_answer(change, answer.code)
             self._operations_running -= 1
-        if request.op not in LONG_POLLS:
+        if not operation(request.op).is_long_poll:  # `monitor` would follow its own lines
             # Without the answer's message, which may name a key or a tag.
             log.debug("%s: %s", escaped(request.op), answer.code)
         response = Response(request_id, answer.code, answer.payload, answer.message)
-        if request.op in CHANGES_NOTHING:
+        if operation(request.op).is_repeatable:
             self._reply_to_read(sender, response)
         else:
             self.context.reply(sender, response)
 
     async def _answer(self, request: OperatorRequest, *, hop: bool) -> Response:
         """The operation's answer.  A long poll ends when the server stops."""
-        if request.op not in LONG_POLLS:
+        if not operation(request.op).is_long_poll:
             return await self._operations.answer(request, hop=hop)
         answering = asyncio.ensure_future(self._operations.answer(request, hop=hop))
         stopping = asyncio.ensure_future(self._stopping.wait())

@@ -1,18 +1,14 @@
-"""Which operations are operators' changes, and what their audit lines say (transport/audit.py)."""
+"""What the audit lines of operators' changes say (transport/audit.py)."""
 
 from __future__ import annotations
 
 from itertools import islice
 from typing import Final
 
-from actors.gateway.permissions import ROLES
 from storage.staging import Commit, decode_step
 from transport.audit import OK, REFUSED, UNKNOWN, VALUE_CHARS_MAX, Change
 from transport.client.protocol import Code, decode_payload
 from transport.wire import WireError
-
-_OF_WRITERS: Final = {"compact", "restore", "restore.step"}
-CHANGES: Final = {op for op, role in ROLES.items() if role == "operate"} - {"monitor"} | _OF_WRITERS
 
 _SHOWN: Final = "actor address force member name peers prune replace revision stage target"
 """Other arguments stay out of the log: that of a rotation is a secret key."""

@@ -55,6 +55,7 @@ from actors.raft.messages import BackupRequest, RaftStatusRequest, TakeSnapshot,
 from actors.reconciler.messages import AdmissionRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
 from transport import audit
+from transport.client.operations import operation
 from transport.client.protocol import Code, Response, encode_payload
 from transport.decoding import decoder
 from transport.errors import QuorateError
@@ -78,10 +79,6 @@ HOP_MARGIN_S: Final = 0.2
 
 ASKED_AT_ONCE: Final = 16
 """How many servers are asked for their release at a time."""
-
-LEADER_ONLY: Final = frozenset({"raft.transfer", "raft.remove", "verify"})
-LEADER_BEST: Final = frozenset({"raft.peers"})
-"""Operations any server can answer, and the leader better: only it knows how far the others are."""
 
 log = logger("quorate.gateway")
 
@@ -222,11 +219,12 @@ class Operations:
                 raise OperationError(Code.BAD_REQUEST, f"this server does not know the operation {op!r}")
             shape, handler = known
             arguments: Any = decoder(shape)(request.payload)
-            if hop and op in LEADER_ONLY | LEADER_BEST:
+            answered_by = operation(op).answered_by
+            if hop and answered_by != "server":
                 answer = await self._ask_leader(request, timeout_s)
                 if answer is not None:
                     return answer
-            if op in LEADER_ONLY and not self._core.leader.is_me:
+            if answered_by == "leader" and not self._core.leader.is_me:
                 why = await self._leaderless.why()
                 raise OperationError(Code.NO_LEADER, f"{op} needs the leader, and this server knows none: {why}")
             return Response(0, Code.OK, encode_payload(await handler(arguments, timeout_s)))
@@ -250,14 +248,15 @@ class Operations:
         leader = self._core.leader
         if leader.is_me or not leader.leader:
             return None
+        needs_leader = operation(request.op).answered_by == "leader"
         gateway = self._context.ref(self._context.name, leader.address)
         try:
             answer: Response = await gateway.ask(request, timeout_s=max(timeout_s - HOP_MARGIN_S, timeout_s / 2))
         except AskError:
-            if request.op in LEADER_ONLY:
+            if needs_leader:
                 raise
             return None
-        return None if answer.code != Code.OK and request.op in LEADER_BEST else answer
+        return None if answer.code != Code.OK and not needs_leader else answer
 
     # --- questions to actors of this server -------------------------------------------------------------------------
 

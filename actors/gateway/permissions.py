@@ -32,74 +32,15 @@ from storage.kv_protocol import (
     decode_command,
     decode_query,
 )
+from transport.client.operations import operation
 from transport.client.protocol import Request, decode_commands
 from transport.decoding import UNDECODABLE, decoder
 from transport.keys import Role
 from transport.text import is_utf8, shortened
 
-ROLES: Final[dict[str, Role]] = {
-    "read": "read",
-    "watch": "read",
-    "backup": "read",
-    "backup.done": "read",
-    "propose": "write",
-    "session.open": "write",
-    "session.propose": "write",
-    "status": "read",
-    "releases": "read",
-    "health": "read",
-    "version": "read",
-    "members": "read",
-    "rtt": "read",
-    "raft.peers": "read",
-    "requests": "read",
-    "metrics": "read",
-    "links": "read",
-    "keys.list": "read",
-    "actors.list": "read",
-    "actors.tree": "read",
-    "actors.mailboxes": "read",
-    "actors.dead_letters": "read",
-    "event.watch": "read",
-    "query.follow": "read",
-    "event.send": "write",
-    "query.send": "write",
-    "info": "write",  # it has the commands of event handlers, and they may have passwords in them
-    "compact": "write",
-    "restore": "write",
-    "restore.step": "write",
-    "monitor": "operate",
-    "tags": "operate",
-    "join": "operate",
-    "leave": "operate",
-    "force_leave": "operate",
-    "raft.transfer": "operate",
-    "raft.remove": "operate",
-    "raft.snapshot": "operate",
-    "verify": "operate",  # it has every server read its whole state
-    "actors.kill": "operate",
-    "keys.step": "operate",
-    "fault.cut": "operate",
-    "fault.heal": "operate",
-    "fault.crash": "operate",
-}
-
 EVERY_KEY: Final = ""
 """The prefix of every key."""
 
-_ABOUT_EVERYTHING: Final = frozenset(
-    {
-        "event.watch",
-        "query.follow",
-        "event.send",
-        "query.send",
-        "info",
-        "backup",
-        "backup.done",
-        "compact",
-        "restore.step",
-    }
-)
 _RANKS: Final[tuple[Role, ...]] = ("read", "write", "operate")
 
 _decode_commands = decoder(list[bytes])
@@ -125,7 +66,7 @@ def missing_right(role: Role, prefixes: Collection[str], wanted: Role, keys: Ite
 
 def why_refused(role: Role, prefixes: Collection[str], request: Request, app: str) -> str:
     """Why a client with these rights may not make a request; "" if it may.  app: the name of the state machine."""
-    wanted = ROLES.get(request.op, "operate")
+    wanted = operation(request.op).role
     if request.op == "restore.step" and app != STORE:
         wanted = "operate"  # it passes by the rules in a program's `apply`
     if EVERY_KEY in prefixes:
@@ -155,7 +96,7 @@ def parts_of(request: Request) -> tuple[list[bytes], list[bytes]]:
 
 def _keys_of(request: Request, app: str) -> list[str]:
     """Keys and prefixes that a request is about.  Raises one of UNDECODABLE for a damaged request."""
-    if request.op in _ABOUT_EVERYTHING:
+    if operation(request.op).needs_all_keys:
         return [EVERY_KEY]
     commands, queries = parts_of(request)
     if (commands or queries) and app != STORE:

@@ -58,22 +58,16 @@ if TYPE_CHECKING:
 
 PROPOSE: Final = "propose"
 READ: Final = "read"
-DATA: Final = frozenset({PROPOSE, READ, SESSION_OPEN, SESSION_PROPOSE, RESTORE_STEP})
-"""Operations on replicated data."""
 
-OK: Final = "ok"
+OK: Final = Code.OK.value
+"""As a plain string, which is quicker to compare and to encode."""
 NOT_LEADER: Final = "not_leader"
-NO_LEADER: Final = "no_leader"
-OVERLOADED: Final = "overloaded"
-TOO_LARGE: Final = "too_large"
-OUTCOME_UNKNOWN: Final = "outcome_unknown"
-FAILED: Final = "failed"
-DIVERGED: Final = "diverged"
+"""Between servers only: no client hears it."""
 
-TRY_ELSEWHERE: Final = frozenset({NOT_LEADER, NO_LEADER})
+TRY_ELSEWHERE: Final = frozenset({NOT_LEADER, Code.NO_LEADER})
 """Certainly not applied; another server may do it, or this one later."""
 
-NOT_APPLIED: Final = TRY_ELSEWHERE | {OVERLOADED, TOO_LARGE}
+NOT_APPLIED: Final = TRY_ELSEWHERE | {Code.OVERLOADED, Code.TOO_LARGE}
 """Certainly not applied."""
 
 UNREAD: Final = "answers that were asked for before are not read yet: read them, then ask again"
@@ -84,9 +78,9 @@ SMALL_ANSWER_BYTES: Final = 4 << 10
 
 _NO_LEADER_TEXT: Final = "no leader answered in time"
 _TEXTS: Final[dict[str, str]] = {
-    NO_LEADER: f"{_NO_LEADER_TEXT}; nothing was changed",
-    OVERLOADED: "too many requests are in progress; nothing was changed, try again later",
-    TOO_LARGE: "a command is larger than the cluster accepts; nothing was changed",
+    Code.NO_LEADER: f"{_NO_LEADER_TEXT}; nothing was changed",
+    Code.OVERLOADED: "too many requests are in progress; nothing was changed, try again later",
+    Code.TOO_LARGE: "a command is larger than the cluster accepts; nothing was changed",
     Code.SESSION_EXPIRED: "the session has expired, nothing was applied this time",
 }
 
@@ -170,7 +164,7 @@ class Kind(Enum):
 
 def refusal(request_id: int, code: str, why: str = "") -> Response:
     """The answer to a request that failed.  Only servers use `not_leader`; a client is told `no_leader`."""
-    code = NO_LEADER if code == NOT_LEADER else code
+    code = Code.NO_LEADER if code == NOT_LEADER else code
     return Response(request_id, code, b"", why or _TEXTS.get(code, ""))
 
 
@@ -246,9 +240,9 @@ class ClientCall:
             self.results[position] = result
             return
         self.failures[position] = code
-        if code == OUTCOME_UNKNOWN:
+        if code == Code.OUTCOME_UNKNOWN:
             self.may_be_applied = True
-        elif code in (FAILED, DIVERGED):
+        elif code in (Code.FAILED, Code.DIVERGED):
             self.reason = result.decode(errors="replace")
 
     def abandon(self, code: str) -> None:
@@ -257,11 +251,11 @@ class ClientCall:
             if position not in self.results:
                 self.failures.setdefault(position, code)
         self.outstanding = 0
-        self.may_be_applied = self.may_be_applied or code == OUTCOME_UNKNOWN
+        self.may_be_applied = self.may_be_applied or code == Code.OUTCOME_UNKNOWN
 
     def prepare_retry(self) -> bool:
         """Prepare another attempt at what failed; False if that could apply a command twice, or would not help."""
-        repeatable = TRY_ELSEWHERE if self.kind is Kind.RAW else TRY_ELSEWHERE | {OUTCOME_UNKNOWN}
+        repeatable = TRY_ELSEWHERE if self.kind is Kind.RAW else TRY_ELSEWHERE | {Code.OUTCOME_UNKNOWN}
         if not repeatable.issuperset(self.failures.values()):
             return False
         self.positions = sorted(self.failures)
@@ -299,7 +293,7 @@ class ClientCall:
             return refusal(self.id, Code.BAD_REQUEST, content.decode(errors="replace"))
         if self.may_be_applied:
             why = "the session has expired: it may or may not have been applied before that"
-            return refusal(self.id, OUTCOME_UNKNOWN, why)
+            return refusal(self.id, Code.OUTCOME_UNKNOWN, why)
         return refusal(self.id, Code.SESSION_EXPIRED)
 
     def _refusal(self) -> Response:
@@ -307,17 +301,17 @@ class ClientCall:
         codes = set(self.failures.values())
         if self.reads:
             code = codes.pop()
-            if code == OUTCOME_UNKNOWN or code in TRY_ELSEWHERE:
-                return refusal(self.id, NO_LEADER, _NO_LEADER_TEXT)
+            if code == Code.OUTCOME_UNKNOWN or code in TRY_ELSEWHERE:
+                return refusal(self.id, Code.NO_LEADER, _NO_LEADER_TEXT)
             return refusal(self.id, code, self.reason)
         applied = len(self.commands) - len(self.failures)
         if not applied and not self.may_be_applied:
             if codes <= NOT_APPLIED:
                 return refusal(self.id, min(codes))
-            if codes == {FAILED}:
-                return refusal(self.id, FAILED, self.reason)
+            if codes == {Code.FAILED}:
+                return refusal(self.id, Code.FAILED, self.reason)
         many = f"; {applied} of the {len(self.commands)} commands sent together were" if len(self.commands) > 1 else ""
-        return refusal(self.id, OUTCOME_UNKNOWN, f"no answer from the leader: it may or may not be applied{many}")
+        return refusal(self.id, Code.OUTCOME_UNKNOWN, f"no answer from the leader: it may or may not be applied{many}")
 
 
 _Parsed = tuple[Kind, Sequence[bytes], Sequence[bytes], str]
@@ -533,7 +527,7 @@ class GatewayCore:
         try:
             call = ClientCall(sender, request, now, self._limits)
         except TooLargeError as error:
-            self._refuse(sender, request.id, TOO_LARGE, str(error))
+            self._refuse(sender, request.id, Code.TOO_LARGE, str(error))
             return
         except UNDECODABLE as error:
             self._refuse(sender, request.id, Code.BAD_REQUEST, f"a {request.op} request that does not decode: {error}")
@@ -542,11 +536,11 @@ class GatewayCore:
             self._effects.append(Answer(sender, call.response(self._watermark)))
         elif self.rate and sender.routing_id and call.kind is not Kind.OPEN and not call.keep_to(self.rate):
             # Only clients of the links: HTTP and etcd's API count their own.
-            self._effects.append(Answer(sender, Response(request.id, OVERLOADED, OVER_RATE, self.rate.why)))
+            self._effects.append(Answer(sender, Response(request.id, Code.OVERLOADED, OVER_RATE, self.rate.why)))
         elif self._admit(call):
             self._ready.append(call)
         else:
-            self._refuse(sender, request.id, OVERLOADED)
+            self._refuse(sender, request.id, Code.OVERLOADED)
 
     def forward(self, now: float, sender: Sender, msg: Forward) -> None:
         """Another gateway takes this server for the leader.  If it is not, Raft answers `not_leader`."""
@@ -556,7 +550,7 @@ class GatewayCore:
             return
         if not self._admit(call):
             self.stats.refused += call.count
-            self._results_for(call).extend((key, OVERLOADED, b"") for key in call.keys)
+            self._results_for(call).extend((key, Code.OVERLOADED, b"") for key in call.keys)
             return
         batch = self._with_keys(call)
         if msg.reads:
@@ -637,7 +631,7 @@ class GatewayCore:
                 self._expire(now, call)
             else:
                 self._drop_keys(call)
-                call.abandon(OUTCOME_UNKNOWN)
+                call.abandon(Code.OUTCOME_UNKNOWN)
                 self._end_attempt(now, call)
         if self._waiting and self.leader.leader and now >= self._retry_at:
             self._resume()
@@ -699,7 +693,7 @@ class GatewayCore:
         if not self._is_full(call.sender):
             return self._long_reads.begin(call)
         self._end_long_read(call)
-        call.abandon(OVERLOADED)
+        call.abandon(Code.OVERLOADED)
         call.reason = UNREAD
         self._finish(now, call)
         return False
@@ -767,10 +761,10 @@ class GatewayCore:
     def _expire(self, now: float, call: ClientCall) -> None:
         if call.phase is Phase.WAITING:
             self._waiting.pop(call, None)
-            call.abandon(OVERLOADED if self._long_reads.is_waiting(call) else NO_LEADER)
+            call.abandon(Code.OVERLOADED if self._long_reads.is_waiting(call) else Code.NO_LEADER)
         else:
             self._drop_keys(call)
-            call.abandon(OUTCOME_UNKNOWN)
+            call.abandon(Code.OUTCOME_UNKNOWN)
         if call.is_long:
             self._end_long_read(call)
         self._finish(now, call)
@@ -778,12 +772,12 @@ class GatewayCore:
     def _finish(self, now: float, call: ClientCall) -> None:
         response = call.response(self._watermark)
         if call.reads and len(response.payload) > SMALL_ANSWER_BYTES and self._is_full(call.sender):
-            response = refusal(response.id, OVERLOADED, UNREAD)
+            response = refusal(response.id, Code.OVERLOADED, UNREAD)
         if len(response.payload) > PAYLOAD_BYTES_MAX:
             response = refusal(response.id, Code.FAILED, _no_frame_for(len(response.payload)))
         if response.code == OK:
             (self.reads if call.reads else self.writes).add(now - call.began, call.count)
-        elif response.code == OUTCOME_UNKNOWN:
+        elif response.code == Code.OUTCOME_UNKNOWN:
             self.stats.unknown_outcomes += 1
         self._effects.append(Answer(call.sender, response))
         self._close(call)

@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Final
 from attrs import define
 
 from actors.gateway.questions import ChangesFor, Question, Questions, decode_watch
-from actors.gateway.requests import OVERLOADED, Answer, refusal
+from actors.gateway.requests import Answer, refusal
 from actors.raft.messages import Follow, Read
 from storage.envelope import RAW
 from storage.etcd_protocol import RangeWatch
@@ -156,7 +156,9 @@ class Watches:
             span = span_of(query.key, query.range_end)
             question = Question(sender, request.id, span, query.after, is_etcd=True, prev_kv=query.prev_kv)
         if is_full:
-            self._refuse([question], OVERLOADED, f"{self._limits.watches_max} watches are open here; try again later")
+            self._refuse(
+                [question], Code.OVERLOADED, f"{self._limits.watches_max} watches are open here; try again later"
+            )
         else:
             self._note_deadline(question, now + min(max(request.timeout_ms / 1000, 0.0), self._limits.timeout_max_s))
             if self._waiting and question.after >= self._reader.cursor:

@@ -2,7 +2,7 @@
 
 A request gets one response. Both travel in ordinary frames (transport/wire.py); the `id` is the client's own and comes
 back unchanged. Payloads are MessagePack, so that a server can hand a request on to the leader without knowing what it
-asks for. Which operations exist is decided by the gateway (actors/gateway).
+asks for. operations.py lists the operations.
 """
 
 from __future__ import annotations
@@ -322,37 +322,6 @@ def is_confirmed(leader: Word, words: Sequence[Word]) -> bool:
 
 
 # --- a client's frames ------------------------------------------------------------------------------------------------
-
-CHANGES_NOTHING = frozenset(
-    {
-        "read",
-        "watch",
-        "backup",
-        "session.open",
-        "status",
-        "releases",
-        "verify",
-        "health",
-        "members",
-        "rtt",
-        "info",
-        "metrics",
-        "requests",
-        "links",
-        "monitor",
-        "keys.list",
-        "keys.step",
-        "raft.peers",
-        "actors.list",
-        "actors.tree",
-        "actors.mailboxes",
-        "actors.dead_letters",
-        "version",
-        "event.watch",
-        "query.follow",
-    }
-)
-"""Operations that may be sent again, whatever became of the first attempt."""
 
 IN_DOUBT: Final = "; what was asked may or may not have been done"
 """The end of an error's text if the outcome is unknown."""

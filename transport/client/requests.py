@@ -42,9 +42,9 @@ from transport.client.errors import (
     check_size,
     error_of,
 )
+from transport.client.operations import OPERATIONS
 from transport.client.protocol import (
     ATTESTED,
-    CHANGES_NOTHING,
     IN_DOUBT,
     LEASE_UPKEEP,
     LINEARIZABLE,
@@ -90,7 +90,7 @@ _READS: Final = frozenset({LINEARIZABLE, STALE})
 """Queries are kinds by their consistency."""
 _BATCHED: Final = _READS | {COMMANDS, SESSION_COMMANDS}
 """Calls of these kinds share requests."""
-_HARMLESS: Final = _READS | CHANGES_NOTHING
+_HARMLESS: Final = _READS | {name for name, row in OPERATIONS.items() if row.is_repeatable}
 _REPEATED: Final = _HARMLESS | {SESSION_COMMANDS}
 """What may be sent again although it may have been carried out."""
 _IN_ATTEMPTS: Final = _READS | {SESSION_COMMANDS, SESSION_OPEN}

@@ -36,8 +36,8 @@ from transport.client.errors import (
     check_size,
     error_of,
 )
+from transport.client.operations import operation
 from transport.client.protocol import (
-    CHANGES_NOTHING,
     IN_DOUBT,
     Code,
     Request,
@@ -249,7 +249,7 @@ class SyncClient:
             return False, None
         if response.id != request.id:
             return False, None
-        if response.code == Code.OUTCOME_UNKNOWN and request.op in CHANGES_NOTHING:
+        if response.code == Code.OUTCOME_UNKNOWN and operation(request.op).is_repeatable:
             # The gateway died over it: there is no outcome of a question to be in doubt about.
             why = response.message.removesuffix(IN_DOUBT) or "no answer"
             raise Unreachable(f"{self._address}: {why}; ask again, or another server")
@@ -258,6 +258,6 @@ class SyncClient:
         return True, decode_payload(response.payload)
 
     def _unanswered(self, request: Request, why: str) -> ClientError:
-        if request.op in CHANGES_NOTHING:
+        if operation(request.op).is_repeatable:
             return Unreachable(f"{self._address}: {why}")
         return OutcomeUnknown(f"{self._address}: {why}{IN_DOUBT}")

@@ -6,18 +6,15 @@ from pathlib import Path
 import click
 
 from actors.config import NodeConfig
-from actors.gateway.audit import CHANGES
 from actors.gateway.etcd import methods
 from actors.gateway.http.openapi import PATHS
 from actors.gateway.log_tap import level_override
-from actors.gateway.permissions import ROLES
-from actors.gateway.requests import DATA
 from commands.root import root
 from scripts.reference import _commands, _is_remote
 from tests.unit.gateway.cast import ONE, Server
 from tests.unit.runtime.virtual_time import story
 from transport.audit import DENIED, OK, Change, counts
-from transport.client.protocol import CHANGES_NOTHING
+from transport.client.operations import OPERATIONS
 from transport.logs import BURST
 
 
@@ -29,12 +26,14 @@ def lines(caplog):
 @story
 async def test_an_operation_that_changes_something_has_one_line(caplog):
     """Also if it is refused.  Events and queries are messages of programs."""
-    assert ROLES.keys() - CHANGES - CHANGES_NOTHING - DATA == {"event.send", "query.send"}
+    changes = {op for op, row in OPERATIONS.items() if row.is_audited}
+    others = {op for op, row in OPERATIONS.items() if row.is_repeatable or row.answered_by == "raft"}
+    assert OPERATIONS.keys() - changes - others == {"event.send", "query.send"}
     async with Server(NodeConfig(data_dir=Path("data"))) as server:
         await server.follow(ONE)
-        for op in ("status", *sorted(CHANGES)):
+        for op in ("status", *sorted(changes)):
             await server.request(op, {"new": "secret", "put": {"zone": "secret"}, "outcome": "ok"})
-    assert [(line["action"], line["outcome"]) for line in lines(caplog)] == [(op, "refused") for op in sorted(CHANGES)]
+    assert [(line["action"], line["outcome"]) for line in lines(caplog)] == [(op, "refused") for op in sorted(changes)]
     assert "secret" not in caplog.text
 
 

@@ -10,10 +10,9 @@ import pytest
 
 from actors.app import STORE
 from actors.gateway.operations import Operations
-from actors.gateway.permissions import ROLES, why_refused
-from actors.gateway.requests import DATA
-from actors.gateway.watches import WATCH
+from actors.gateway.permissions import why_refused
 from storage import kv_protocol as kv
+from transport.client.operations import OPERATIONS
 from transport.client.protocol import Request, SessionCommands, encode_commands, encode_payload
 from transport.keys import Role
 
@@ -26,7 +25,7 @@ def asked(op: str, payload: Any = None) -> Request:
 def test_every_operation_has_a_role() -> None:
     """A new operation needs one, too."""
     operations = Operations(*[Mock()] * 5).table
-    assert ROLES.keys() == operations.keys() | DATA | {WATCH}
+    assert operations.keys() == {op for op, row in OPERATIONS.items() if row.answered_by not in ("raft", "watches")}
 
 
 def test_arguments_of_operations_keep_their_names() -> None:
@@ -62,13 +61,15 @@ def test_arguments_of_operations_keep_their_names() -> None:
     }
 
 
-@pytest.mark.parametrize("op", ROLES)
+@pytest.mark.parametrize("op", OPERATIONS)
 def test_a_role_allows_its_operations_and_those_of_lesser_ones(op: str) -> None:
     """For all keys; and what is not known yet takes an operator."""
     ranks: list[Role] = ["read", "write", "operate"]
     for role in ranks:
-        allowed = ranks.index(role) >= ranks.index(ROLES[op])
-        assert why_refused(role, [""], asked(op), STORE) == ("" if allowed else f"may {role}, not {ROLES[op]}")
+        allowed = ranks.index(role) >= ranks.index(OPERATIONS[op].role)
+        assert why_refused(role, [""], asked(op), STORE) == (
+            "" if allowed else f"may {role}, not {OPERATIONS[op].role}"
+        )
     assert why_refused("write", [""], asked("of.tomorrow"), STORE)
 
 

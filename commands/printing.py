@@ -8,6 +8,8 @@
 
 from __future__ import annotations
 
+import codecs
+import io
 import json
 import os
 import sys
@@ -67,6 +69,19 @@ def is_terminal(*, err: bool = False) -> bool:
     """Whether stdout, or stderr, is a terminal."""
     stream = sys.stderr if err else sys.stdout
     return stream is not None and stream.isatty()
+
+
+def escape_unencodable() -> None:
+    """Make stdout and stderr escape characters that their encoding lacks.  JSON stays valid that way."""
+    codecs.register_error("quorate.escape", _escape)
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper) and stream.encoding.lower() != "utf-8":
+            stream.reconfigure(errors="quorate.escape")
+
+
+def _escape(error: UnicodeError) -> tuple[str, int]:
+    assert isinstance(error, UnicodeEncodeError), "these streams are only written"
+    return json.dumps(error.object[error.start : error.end])[1:-1], error.end
 
 
 def _json_escaped(line: str) -> str:

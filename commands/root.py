@@ -19,7 +19,7 @@ import click
 from actors.program import PROGRAM, complete_variable
 from commands.groups import Group
 from commands.options import name_origin
-from commands.printing import is_output_lost, is_terminal, output_lost, say_lines
+from commands.printing import escape_unencodable, is_output_lost, is_terminal, output_lost, say_lines
 from transport.errors import QuorateError
 from transport.text import escaped_lines
 
@@ -167,6 +167,7 @@ root = CommandTree(
 
 def main() -> None:
     """Run the command line and end the process."""
+    escape_unencodable()
     if Path(sys.argv[0]).name == CHECKOUT_SCRIPT:
         # Else usage errors say "Try 'cli.py --help'", which no shell finds.
         root(prog_name=PROGRAM, complete_var=complete_variable(CHECKOUT_SCRIPT))

@@ -99,3 +99,13 @@ def test_a_handler_gets_the_limits_that_the_server_was_started_with(cluster, pat
         assert said[0] == f"{FILES} of 1000"
         assert resource.prlimit(process.pid, resource.RLIMIT_NOFILE) == (1000, 1000)
         wait_until("it says why", lambda: "cannot be run" in str(server.cli("query", "lost")))
+
+
+def test_an_accented_name_is_escaped_where_the_output_is_ascii(cluster, monkeypatch):
+    """The lines of the log stay valid JSON."""
+    monkeypatch.setenv("PYTHONIOENCODING", "ascii")
+    server = cluster.add("--name", "café", "--log-format", "json")
+    server.start()
+    server.wait_log("server +caf")
+    assert server.stop() == 0
+    assert "café" in str([*map(json.loads, server.log_text().splitlines())])

@@ -6,10 +6,12 @@ Platforms set these variables for all their programs.  So a server that cannot t
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from functools import partial
 from threading import Thread
 from typing import Final
+from urllib.parse import unquote
 
 import click
 
@@ -28,6 +30,10 @@ def configure_traces() -> None:
     """Export spans, if the environment names a collector or an exporter."""
     wanted = (os.getenv("OTEL_TRACES_EXPORTER") or ("otlp" if _otlp("ENDPOINT") else "none")).lower()
     if wanted == "none" or os.getenv("OTEL_SDK_DISABLED", "").lower() == "true":
+        return
+    # The exporter's HTTP client would quote such a header, with its secret.
+    if any(re.search(r"[^\t -~\xa0-\xff]", unquote(one).strip()) for one in (_otlp("HEADERS") or "").split(",")):
+        _log.warning("no traces: OTEL_EXPORTER_OTLP_HEADERS has a character that no header can have, as a line end")
         return
     protocol = _otlp("PROTOCOL") or "http/protobuf"
     try:

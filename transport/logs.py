@@ -170,6 +170,9 @@ class ForeignRules(Rules):
             # It describes tasks and callbacks, with their arguments and exceptions.
             first = record.getMessage().partition("\n")[0]
             record.msg, record.args = first.partition("(")[0] if _CALLBACK in first else first, ()
+        elif record.name == "opentelemetry.util.re":
+            # It quotes the header, which usually has a secret.
+            record.msg, record.args = "a malformed part of OTEL_EXPORTER_OTLP_HEADERS is ignored: write NAME=VALUE", ()
         return super().filter(record)
 
 

@@ -138,6 +138,7 @@ class NodeConfig:
     etcd_url: the URL that etcd's clients are told; "" for one that follows from `etcd` and `advertise`.
     tls_cert, tls_key: PEM files, with which HTTP and etcd's API speak only TLS.
     tls_client_ca: their clients need a certificate from a CA in this file.
+    tls_client_names: a client certificate's common name stands for the token of that name.
     monitor_port: the first of the console's three ports; 0 for no console.
     profile: `lan`, `wan` or `local`; "" for `local` on loopback, otherwise `lan`.
     bootstrap_expect: so many servers, this one and its peers, start a cluster together; 0 to join one.
@@ -191,6 +192,7 @@ class NodeConfig:
     compact_after: float = 0.0
     snapshot_count: int = 0
     leave_on_stop: bool = False
+    tls_client_names: bool = False
 
     @property
     def advertised(self) -> str:
@@ -264,6 +266,8 @@ class NodeConfig:
         yield from self._faults_of_ports()
         if (self.tls_cert or self.tls_key or self.tls_client_ca) and not (self.tls_cert and self.tls_key):
             yield "TLS needs both --tls-cert FILE and --tls-key FILE; one file may hold both"
+        if self.tls_client_names and not (self.tls_client_ca and self.http_tokens):
+            yield "--tls-client-names needs --tls-client-ca FILE for the names, and --http-tokens FILE for their rights"
         yield from refusals(self)
         yield from self._faults_of_bootstrap()
         if len(self.handlers) > HANDLERS_MAX:

@@ -33,7 +33,8 @@ def refusals(config: NodeConfig) -> Iterator[str]:
         if _is_exposed(config, address, _guards_apis(config), config.insecure_http):
             yield (
                 f"refusing to serve {api} on {address}: everybody in the network could read and write; "
-                "give --http-tokens FILE (`tokens generate` makes one), or --insecure-http if that is what you want"
+                "give --http-tokens FILE (`tokens generate` makes one), --tls-client-ca FILE (client certificates "
+                "alone guard it), or --insecure-http if that is what you want"
             )
     if _is_exposed(config, bind, config.key_file is not None, config.insecure_port):
         yield (

@@ -465,7 +465,7 @@ def _read_certificates(config: NodeConfig) -> Certificates | None:
         return None
     from actors.gateway.http.certificates import Certificates
 
-    return Certificates(config.tls_cert, config.tls_key, config.tls_client_ca)
+    return Certificates(config.tls_cert, config.tls_key, config.tls_client_ca, names_tokens=config.tls_client_names)
 
 
 def _default_name(config: NodeConfig) -> str:

@@ -127,6 +127,11 @@ def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Com
     "each CA.  etcd calls it --trusted-ca-file.",
 )
 @_option(
+    "--tls-client-names",
+    is_flag=True,
+    help="Give a request without a token the rights of the token that its certificate's common name (CN) names.",
+)
+@_option(
     "--monitor-port",
     type=click.IntRange(0, 65_535),
     default=0,

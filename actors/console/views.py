@@ -101,6 +101,7 @@ def status_view(status: Row) -> str:
     """One server's view of itself and its cluster."""
     members = status.get("members") or {}
     http, tls = status.get("http"), status.get("tls")
+    expiry = tls and f"{tls.get('expiring', 'the certificate')} expires at {tls['expires']}"
     return fields(
         [
             ("server", f"{status['node']} ({status['id'][:ID_CHARS]}) at {status.get('address', _NONE)}"),
@@ -121,7 +122,7 @@ def status_view(status: Row) -> str:
             *(("replicas", line) for line in status.get("differences", ())),
             *([("diverged", f"YES: {status['divergence']}")] if status.get("divergence") else ()),
             ("http", f"https://{http}" if http and tls else http or "off"),
-            *([("tls", tls["fault"] or f"the certificate expires at {tls['expires']}")] if tls else ()),
+            *([("tls", tls["fault"] or expiry)] if tls else ()),
             *([("tokens", status["http_tokens_fault"])] if status.get("http_tokens_fault") else ()),
             ("console", status.get("monitor_port") or "off"),
             ("data", status.get("data_dir")),

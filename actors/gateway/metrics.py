@@ -116,8 +116,8 @@ DEFINITIONS: Final = (
     ),
     Metric("http_streams", "gauge", "Streams of server-sent events that are open."),
     Metric("backup_timestamp_seconds", "gauge", "When a backup from this server was last stored; 0 after a start."),
-    Metric("tls_expiry_timestamp_seconds", "gauge", "When the certificate in use expires; absent without TLS."),
-    Metric("tls_failing", "gauge", "1 while the files of TLS are refused, or the certificate is out of date."),
+    Metric("tls_expiry_timestamp_seconds", "gauge", "With TLS: the earliest end of certificate, chain, CAs and CRLs."),
+    Metric("tls_failing", "gauge", "1 while the files of TLS are refused, or a certificate or CRL is out of date."),
 )
 """In the order of the page; a counter's name gets _total in Prometheus' text."""
 

@@ -69,7 +69,7 @@ def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping
         "turned_away": gossip["turned_away"],
         "http": server.config.http_address,
         "http_tokens_fault": server.tokens.fault if server.tokens else "",
-        "tls": {"expires": server.tls.expires.isoformat(), "fault": server.tls.fault} if server.tls else None,
+        "tls": _tls(server),
         "starting": server.is_starting,
         "monitor_port": server.config.monitor_port or None,
         "data_dir": str(server.config.data_dir.absolute()),
@@ -383,3 +383,9 @@ def _vote_check(raft: Raft, why_wait: str | None) -> Json:
     if why_wait is None:
         return _check("vote", ok=False, detail="the reconciler actor does not answer")
     return _check("vote", not why_wait, why_wait or "this server stands by")
+
+
+def _tls(server: Server) -> dict[str, str] | None:
+    if (tls := server.tls) is None:
+        return None
+    return {"expires": tls.expires.isoformat(), "expiring": tls.earliest.what, "fault": tls.fault}

@@ -211,15 +211,15 @@ groups:
         expr: quorate_tls_expiry_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: The certificate of {{ $labels.instance }} has less than 14 days left
-          description: Replace its files. The server reads them by itself.
+          summary: A certificate, CA or CRL of {{ $labels.instance }} has less than 14 days left
+          description: The server's status names the file. Replace it, and the server reads it by itself.
 
       - alert: QuorateCertificateFailing
         expr: quorate_tls_failing == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: The certificate of {{ $labels.instance }} is out of date, or its new files are refused
+          summary: A certificate, CA or CRL of {{ $labels.instance }} is out of date, or its new files are refused
           description: The server's log says why.
 
       - alert: QuorateChangesDenied

@@ -7,14 +7,11 @@ import os
 import socket
 import ssl
 from base64 import b64decode, b64encode
-from contextlib import asynccontextmanager, suppress
-from datetime import UTC, datetime
+from contextlib import suppress
 from hashlib import sha256
 from threading import Event
 
-import aiohttp
 import pytest
-import trustme
 from aiohttp import web
 from cryptography.hazmat.primitives import serialization
 
@@ -22,77 +19,12 @@ from actors.config import ConfigError, NodeConfig
 from actors.console.views import status_view
 from actors.gateway.etcd.grpc.port import IDLE_S
 from actors.gateway.http.certificates import Certificates
-from actors.node import Node
 from actors.serving import banner
-from tests.ports import free_ports
+from tests.support.certificates import CA, HOST, OTHER_CA, ask, client, connected, issue, load, reloaded, serving, until
 from tests.support.command import run
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster
-
-CA, OTHER_CA = trustme.CA(), trustme.CA()
-HOST = "127.0.0.1"
-
-
-def issue(folder, ca=CA, begins=2020, expires=2090):
-    """A folder with cert, key and ca."""
-    since, until = (datetime(year, 1, 1, tzinfo=UTC) for year in (begins, expires))
-    leaf = ca.issue_cert(HOST, not_before=since, not_after=until)
-    folder.mkdir(exist_ok=True)
-    (folder / "cert").write_bytes(b"".join(one.bytes() for one in leaf.cert_chain_pems))
-    leaf.private_key_pem.write_to_path(folder / "key")
-    ca.cert_pem.write_to_path(folder / "ca")
-    return folder
-
-
-def load(folder):
-    """The files that `issue` has made."""
-    return Certificates(folder / "cert", folder / "key", folder / "ca")
-
-
-def client(trusts=CA, issuer=None):
-    """A client's context.  issuer: of its own certificate, if it has one."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    trusts.configure_trust(context)
-    if issuer:
-        issuer.issue_cert("shop").configure_cert(context)
-    return context
-
-
-@asynccontextmanager
-async def serving(tmp_path, files, **settings):
-    """A node, and its ports for HTTP and etcd's API."""
-    port = free_ports(3)
-    tls = {"tls_cert": files / "cert", "tls_key": files / "key"}
-    config = NodeConfig(tmp_path / "data", bind=f"{HOST}:{port}", etcd=f"{HOST}:{port + 2}", **tls, **settings)
-    async with Node(config) as node, asyncio.timeout(DEADLINE_S):
-        yield node, port + 1, port + 2
-
-
-async def ask(port, path, context, method="GET", **more):
-    """Status and body, on a new connection."""
-    url = f"{'https' if context else 'http'}://{HOST}:{port}{path}"
-    async with aiohttp.ClientSession() as http, http.request(method, url, ssl=context or True, **more) as answer:
-        is_json = answer.content_type == "application/json"
-        return answer.status, await (answer.json() if is_json else answer.read())
-
-
-@asynccontextmanager
-async def connected(port, context=None):
-    """Reader and writer of a connection."""
-    reader, writer = await asyncio.open_connection(HOST, port, ssl=context)
-    try:
-        yield reader, writer
-    finally:
-        writer.transport.abort()
-        with suppress(OSError):
-            await writer.wait_closed()
-
-
-async def until(holds):
-    """Wait, within the deadline of `serving`."""
-    while not holds():  # noqa: ASYNC110
-        await asyncio.sleep(0.02)
 
 
 async def test_both_ports_speak_only_tls_and_say_so(tmp_path):
@@ -238,12 +170,6 @@ async def test_a_bad_file_ends_a_start_and_later_changes_nothing(tmp_path, name,
     assert running.context is not before
 
 
-async def reloaded(certificates):
-    """What the reload signal leads to."""
-    certificates.reload()
-    await certificates.look()
-
-
 @pytest.mark.parametrize(("years", "line"), [((1999, 2021), "expired at 2021"), ((2080, 2081), "before 2080")])
 async def test_an_untimely_certificate_starts_but_replaces_no_valid_one(tmp_path, caplog, years, line):
     """The log says so once."""
@@ -269,7 +195,7 @@ def test_only_client_certificates_guard_a_port():
     """Encryption alone keeps nobody out."""
     with pytest.raises(ConfigError, match="needs both"):
         NodeConfig("d", tls_client_ca="ca").check()
-    with pytest.raises(ConfigError, match="everybody in the network"):
+    with pytest.raises(ConfigError, match=r"everybody in the network.*--tls-client-ca"):
         NodeConfig("d", http="0.0.0.0:443", tls_cert="c", tls_key="k").check()
     NodeConfig("d", http="0.0.0.0:443", tls_cert="c", tls_key="k", tls_client_ca="ca").check()
 

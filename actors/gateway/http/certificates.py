@@ -9,40 +9,100 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
-from base64 import b64decode
-from collections.abc import Iterator
-from contextlib import contextmanager
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
+from operator import attrgetter
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final, NamedTuple, NoReturn
 
 from actors.config import ConfigError
+from actors.gateway.http.x509 import Certificate, Crl, certificate_of, certificates_in, crls_in
 from transport.audit import ANONYMOUS, OK, REFUSED, Change
 from transport.logs import logger
 from transport.paths import state_of
-from transport.text import content_of
+from transport.text import content_of, shortened
 
 _CERTIFICATE: Final = "CERTIFICATE"
 _KEY: Final = "PRIVATE KEY"
-_TIME: Final = rb"(?:\x17\x0d|\x18\x0f)(\d{12}|\d{14})Z"
-"""A time in DER.  The first two of a certificate are its validity, which `ssl` tells only of a peer's."""
+_EXPIRES: Final = attrgetter("expires")
 
 log = logger("quorate.http")
 
 
-class Certificates:
-    """The certificates of one server.  Raises ConfigError, with one line about the file that cannot be used."""
+class Validity(NamedTuple):
+    """From when to when one certificate or CRL of the files is valid."""
 
-    def __init__(self, cert: Path, key: Path, client_ca: Path | None) -> None:
-        self._files = cert, key, client_ca
-        self._read = self._seen = [*map(state_of, self._files)]
-        self.context, self._begins, self.expires = _load(*self._files)
-        self._refusal = self._logged = ""
+    what: str
+    begins: datetime
+    expires: datetime
 
     @property
     def fault(self) -> str:
-        """Why the present files are not used, or clients will refuse the certificate; "" if all is well."""
-        return self._refusal or self._untimely(self._begins, self.expires)
+        """Why it is not valid now; "" if it is."""
+        now = datetime.now(UTC)
+        if now < self.begins:
+            return f"{self.what} is not valid before {self.begins}: check this machine's clock"
+        return f"{self.what} expired at {self.expires}: renew it" if now > self.expires else ""
+
+
+class Certificates:
+    """The certificates of one server.  Raises ConfigError, with one line about the file that cannot be used.
+
+    names_tokens: a client certificate's common name stands for the token of that name.
+    """
+
+    def __init__(self, cert: Path, key: Path, client_ca: Path | None, *, names_tokens: bool = False) -> None:
+        self.names_tokens = names_tokens
+        self.checks: set[Callable[[], None]] = set()
+        """Called at each look: one for each open connection that has a client certificate."""
+        self._files = cert, key, client_ca
+        self._read = self._seen = [*map(state_of, self._files)]
+        self.context, self._validities, self._crls = _load(*self._files)
+        self._issuer_expires: dict[str, datetime] = {}
+        self._refusal = self._logged = ""
+
+    @property
+    def earliest(self) -> Validity:
+        """What expires first: the certificate, one of its chain, a client CA or a CRL."""
+        return min(self._validities, key=_EXPIRES)
+
+    @property
+    def expires(self) -> datetime:
+        """When the first of them expires."""
+        return self.earliest.expires
+
+    @property
+    def fault(self) -> str:
+        """Why the present files are not used, or handshakes will fail; "" if all is well."""
+        return self._refusal or next((one.fault for one in self._validities if one.fault), "")
+
+    def admit(self, tls: ssl.SSLObject) -> Certificate | None:
+        """The client's certificate after a handshake, with the earliest end of its chain.  Raises ValueError."""
+        if (der := tls.getpeercert(binary_form=True)) is None:
+            return None
+        client = certificate_of(der)
+        # A resumed session has no chain, so the end of the chain is kept from the full handshake.
+        if not tls.session_reused and (issuers := _verified_chain(tls)[1:]):
+            ends = min(one.expires for one in issuers)
+            self._issuer_expires[client.issuer] = max(ends, self._issuer_expires.get(client.issuer, ends))
+        client = client._replace(expires=min(client.expires, self._issuer_expires.get(client.issuer, client.expires)))
+        fault = self.fault_of(client, tls.context)
+        # OpenSSL verifies nothing when it resumes a session.
+        if tls.session_reused and (crl := self._crls.get(client.issuer)) and datetime.now(UTC) > crl.expires:
+            fault = "CRL has expired"
+        if not fault:
+            return client
+        if tls.context is self.context and not self._refusal:
+            self._read = []  # A new context knows no sessions, so the client gets to show a renewed certificate.
+        raise ValueError(fault)
+
+    def fault_of(self, client: Certificate, verified_by: ssl.SSLContext) -> str:
+        """Why an admitted certificate is no longer valid; "" if it is."""
+        if verified_by is not self.context and (crl := self._crls.get(client.issuer)) and client.serial in crl.serials:
+            return "certificate revoked"
+        return "certificate has expired" if datetime.now(UTC) > client.expires else ""
 
     def reload(self) -> None:
         """Make the next look read the files, changed or not."""
@@ -60,26 +120,23 @@ class Certificates:
         logged, self._logged = self._logged, self.fault
         if self._logged not in ("", logged):
             log.error("%s", self._logged)
+        for check in [*self.checks]:
+            check()
 
     async def _renew(self) -> str:
         """Take the present files, or return why not."""
         try:
-            context, begins, expires = await asyncio.to_thread(_load, *self._files)
+            context, validities, crls = await asyncio.to_thread(_load, *self._files)
         except ConfigError as error:
             return str(error)
-        if (fault := self._untimely(begins, expires)) and not self._untimely(self._begins, self.expires):
-            if expires > datetime.now(UTC):
+        own = validities[0]
+        if (fault := own.fault) and not self._validities[0].fault:
+            if own.expires > datetime.now(UTC):
                 self._read = []  # each look tries again, until it is valid
             return fault
-        self.context, self._begins, self.expires = context, begins, expires
-        log.info("the certificates were read anew: %s expires at %s", self._files[0], expires)
+        self.context, self._validities, self._crls = context, validities, crls
+        log.info("the certificates were read anew: %s expires at %s", self.earliest.what, self.expires)
         return ""
-
-    def _untimely(self, begins: datetime, expires: datetime) -> str:
-        now, subject = datetime.now(UTC), f"--tls-cert {self._files[0]}"
-        if now < begins:
-            return f"{subject} is not valid before {begins}: check this machine's clock"
-        return f"{subject} expired at {expires}: renew it" if now > expires else ""
 
 
 def reason_of(error: BaseException) -> str:
@@ -90,18 +147,19 @@ def reason_of(error: BaseException) -> str:
     return getattr(error, "strerror", None) or str(error)
 
 
-def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext, datetime, datetime]:
-    """The context, and from when to when its certificate is valid."""
+def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext, list[Validity], dict[str, Crl]]:
+    """The context, the validities with that of the server's certificate first, and the CRL of each issuer."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ciphers("@SECLEVEL=2:ECDHE+AESGCM:ECDHE+CHACHA20")
     context.options |= ssl.OP_NO_RENEGOTIATION
     # HTTP/2 is for gRPC alone, whose clients offer nothing else.
     context.set_alpn_protocols(["http/1.1", "h2"])
-    with _reading("--tls-cert", cert, _CERTIFICATE) as first:
+    with _reading("--tls-cert", cert, _CERTIFICATE) as pem:
         # Below, OpenSSL would not say which of two files is damaged.
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(cert)
-        begins, expires = map(_time, re.findall(_TIME, b64decode(first))[:2])
+        own, *chain = certificates_in(pem)
+    validities = [Validity(f"--tls-cert {cert}", own.begins, own.expires), *_of_cas(chain, f"--tls-cert {cert}")]
     with _reading("--tls-key", key, _KEY):
         try:
             context.load_cert_chain(cert, key, _refuse_password)
@@ -111,20 +169,60 @@ def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext
             if error.reason in ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK"):
                 raise ConfigError(f"--tls-cert {cert} is too weak: use SHA-256, and 2048 bits for RSA") from None
             raise
+    if not _can_shake_hands(context):
+        raise ConfigError(f"no TLS handshake can use --tls-key {key}: make a key of RSA, P-256, P-384 or Ed25519")
+    crls: dict[str, Crl] = {}
     if client_ca is not None:
-        with _reading("--tls-client-ca", client_ca, _CERTIFICATE):
+        with _reading("--tls-client-ca", client_ca, _CERTIFICATE) as pem:
             context.load_verify_locations(client_ca)
+            validities += _of_cas(certificates_in(pem), f"--tls-client-ca {client_ca}")
+            crls = {crl.issuer: crl for crl in sorted(crls_in(pem), key=_preference)}
+        validities += [
+            Validity(f"the CRL of {shortened(issuer)} in --tls-client-ca {client_ca}", crl.begins, crl.expires)
+            for issuer, crl in crls.items()
+        ]
         context.verify_mode = ssl.CERT_REQUIRED
         # As in etcd, an intermediate CA can be trusted without its root.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         if context.cert_store_stats()["crl"]:
             context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
-    return context, begins, expires
+    return context, validities, crls
+
+
+def _of_cas(cas: list[Certificate], file: str) -> list[Validity]:
+    """Their validities.  A renewed CA replaces its earlier certificate."""
+    used = {(ca.subject, ca.key): ca for ca in sorted(cas, key=_preference)}
+    return [Validity(f"the CA {shortened(ca.subject)} in {file}", ca.begins, ca.expires) for ca in used.values()]
+
+
+def _preference(one: Certificate | Crl) -> tuple[bool, datetime, datetime]:
+    """Of several editions, the newest valid one counts."""
+    return one.begins <= datetime.now(UTC) <= one.expires, one.begins, one.expires
+
+
+def _can_shake_hands(context: ssl.SSLContext) -> bool:
+    """Whether it answers an ordinary client's hello.  OpenSSL loads keys that TLS has no signature scheme for."""
+    hello = ssl.MemoryBIO()
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello)
+    try:
+        for side in (client, context.wrap_bio(hello, ssl.MemoryBIO(), server_side=True)):
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    except ssl.SSLError:
+        return False
+    return True
+
+
+def _verified_chain(tls: ssl.SSLObject) -> list[Certificate]:
+    if sys.version_info >= (3, 13):
+        return [*map(certificate_of, tls.get_verified_chain())]
+    chain = vars(tls)["_sslobj"].get_verified_chain()
+    return certificates_in("".join(one.public_bytes() for one in chain).encode())
 
 
 @contextmanager
 def _reading(option: str, path: Path, kind: str) -> Iterator[bytes]:
-    """Yield the file's first PEM block of that kind.  Any error becomes a ConfigError that names the file."""
+    """Yield the file, which has a PEM block of that kind.  Any error becomes a ConfigError that names the file."""
     try:
         if path.exists() and not path.is_file():
             raise ValueError("it is not a regular file")
@@ -135,7 +233,7 @@ def _reading(option: str, path: Path, kind: str) -> Iterator[bytes]:
             tool = "pkey" if kind == _KEY else "x509"
             advice = f"; `openssl {tool} -inform der` converts DER" if data.startswith(b"\x30") else ""
             raise ValueError(f"it has no whole {kind} in PEM format{advice}")
-        yield block[1]
+        yield data
     except (OSError, ValueError) as error:
         raise ConfigError(f"cannot use {option} {path}: {reason_of(error)}") from None
 
@@ -143,9 +241,3 @@ def _reading(option: str, path: Path, kind: str) -> Iterator[bytes]:
 def _refuse_password() -> NoReturn:
     """OpenSSL would ask at the terminal."""
     raise ValueError("it is encrypted; `openssl pkey` writes it without its password")
-
-
-def _time(digits: bytes) -> datetime:
-    century = "19" if digits >= b"50" else "20"  # for years of two digits, as RFC 5280 says
-    text = (century + digits.decode())[-14:]
-    return datetime.fromisoformat(f"{text[:8]}T{text[8:]}Z")

@@ -1,0 +1,109 @@
+"""Names, times and serial numbers of certificates and CRLs (RFC 5280), which `ssl` does not tell.
+
+Nothing is verified here.  OpenSSL has accepted the data before, and a stricter parser would refuse some of it.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import b64decode
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+
+NEVER: Final = datetime(9999, 1, 1, tzinfo=UTC)
+
+_INTEGER, _UTC_TIME, _GENERALIZED_TIME, _SEQUENCE, _VERSION = 0x02, 0x17, 0x18, 0x30, 0xA0
+_LONG_FORM: Final = 0x80
+
+
+class Certificate(NamedTuple):
+    """The fields of one certificate."""
+
+    serial: int
+    issuer: str
+    begins: datetime
+    expires: datetime
+    subject: str
+    key: bytes
+
+
+class Crl(NamedTuple):
+    """A list of revoked certificates."""
+
+    issuer: str
+    begins: datetime
+    expires: datetime
+    serials: frozenset[int]
+
+
+class _Element(NamedTuple):
+    tag: int
+    content: bytes
+
+
+def certificates_in(pem: bytes) -> list[Certificate]:
+    """The certificates of a PEM file, in order.  Raises ValueError."""
+    return [*map(certificate_of, _blocks(pem, b"CERTIFICATE"))]
+
+
+def crls_in(pem: bytes) -> list[Crl]:
+    """The CRLs of a PEM file.  Raises ValueError."""
+    return [*map(_crl_of, _blocks(pem, b"CRL"))]
+
+
+def certificate_of(der: bytes) -> Certificate:
+    """Decode one certificate.  Raises ValueError."""
+    serial, _, issuer, validity, subject, key, *_ = _signed_fields(der, version_tag=_VERSION)
+    begins, expires = map(_time, _elements(validity.content))
+    return Certificate(_integer(serial), _name(issuer), begins, expires, _name(subject), key.content)
+
+
+def _crl_of(der: bytes) -> Crl:
+    _, issuer, begins, *optional = _signed_fields(der, version_tag=_INTEGER)
+    expires = next((_time(one) for one in optional if one.tag in (_UTC_TIME, _GENERALIZED_TIME)), NEVER)
+    entries = next((one.content for one in optional if one.tag == _SEQUENCE), b"")
+    serials = frozenset(_integer(next(_elements(entry.content))) for entry in _elements(entries))
+    return Crl(_name(issuer), _time(begins), expires, serials)
+
+
+def _blocks(pem: bytes, kind: bytes) -> Iterator[bytes]:
+    begin = rb"^(?:\xef\xbb\xbf)?-----BEGIN [A-Z0-9 ]*%b-----" % kind
+    return map(b64decode, re.findall(begin + rb"(.+?)-----END", pem, re.DOTALL | re.MULTILINE))
+
+
+def _signed_fields(der: bytes, version_tag: int) -> list[_Element]:
+    """The fields that the signature covers, without the optional version."""
+    whole, *_ = _elements(der)
+    signed, *_ = _elements(whole.content)
+    first, *others = _elements(signed.content)
+    return others if first.tag == version_tag else [first, *others]
+
+
+def _elements(der: bytes) -> Iterator[_Element]:
+    end = 0
+    while end < len(der):
+        tag, size = der[end : end + 2]
+        start = end + 2
+        if size >= _LONG_FORM:
+            start += size - _LONG_FORM
+            size = int.from_bytes(der[end + 2 : start])
+        end = start + size
+        yield _Element(tag, der[start:end])
+
+
+def _integer(element: _Element) -> int:
+    return int.from_bytes(element.content, signed=True)
+
+
+def _name(element: _Element) -> str:
+    """The values of a name.  OpenSSL ignores case and spacing when it compares them."""
+    pairs = [_elements(pair.content) for part in _elements(element.content) for pair in _elements(part.content)]
+    return b"/".join(b" ".join(value.content.lower().split()) for _, value in pairs).decode(errors="replace")
+
+
+def _time(element: _Element) -> datetime:
+    text = element.content.decode()
+    if element.tag == _UTC_TIME:
+        text = ("19" if text >= "50" else "20") + text
+    return datetime.fromisoformat(f"{text[:8]}T{text[8:]}").astimezone(UTC)

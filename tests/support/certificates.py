@@ -1,0 +1,87 @@
+"""Certificates, and an embedded server and clients that use them."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime
+
+import aiohttp
+import trustme
+
+from actors.config import NodeConfig
+from actors.gateway.http.certificates import Certificates
+from actors.node import Node
+from tests.ports import free_ports
+from tests.support.waiting import DEADLINE_S
+
+CA, OTHER_CA = trustme.CA(), trustme.CA()
+HOST = "127.0.0.1"
+
+
+def issue(folder, ca=CA, begins=2020, expires=2090):
+    """A folder with cert, key and ca."""
+    since, until = (datetime(year, 1, 1, tzinfo=UTC) for year in (begins, expires))
+    leaf = ca.issue_cert(HOST, not_before=since, not_after=until)
+    folder.mkdir(exist_ok=True)
+    (folder / "cert").write_bytes(b"".join(one.bytes() for one in leaf.cert_chain_pems))
+    leaf.private_key_pem.write_to_path(folder / "key")
+    ca.cert_pem.write_to_path(folder / "ca")
+    return folder
+
+
+def load(folder):
+    """The files that `issue` has made."""
+    return Certificates(folder / "cert", folder / "key", folder / "ca")
+
+
+def client(trusts=CA, issuer=None):
+    """A client's context.  issuer: of its own certificate, if it has one."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    trusts.configure_trust(context)
+    if issuer:
+        issuer.issue_cert("shop").configure_cert(context)
+    return context
+
+
+@asynccontextmanager
+async def serving(tmp_path, files, **settings):
+    """A node, and its ports for HTTP and etcd's API."""
+    port = free_ports(3)
+    tls = {"tls_cert": files / "cert", "tls_key": files / "key"}
+    config = NodeConfig(tmp_path / "data", bind=f"{HOST}:{port}", etcd=f"{HOST}:{port + 2}", **tls, **settings)
+    async with Node(config) as node, asyncio.timeout(DEADLINE_S):
+        yield node, port + 1, port + 2
+
+
+async def ask(port, path, context, method="GET", **more):
+    """Status and body, on a new connection."""
+    url = f"{'https' if context else 'http'}://{HOST}:{port}{path}"
+    async with aiohttp.ClientSession() as http, http.request(method, url, ssl=context or True, **more) as answer:
+        is_json = answer.content_type == "application/json"
+        return answer.status, await (answer.json() if is_json else answer.read())
+
+
+@asynccontextmanager
+async def connected(port, context=None):
+    """Reader and writer of a connection."""
+    reader, writer = await asyncio.open_connection(HOST, port, ssl=context)
+    try:
+        yield reader, writer
+    finally:
+        writer.transport.abort()
+        with suppress(OSError):
+            await writer.wait_closed()
+
+
+async def until(holds):
+    """Wait, within the deadline of `serving`."""
+    while not holds():  # noqa: ASYNC110
+        await asyncio.sleep(0.02)
+
+
+async def reloaded(certificates):
+    """What the reload signal leads to."""
+    certificates.reload()
+    await certificates.look()

@@ -217,12 +217,6 @@ SECTIONS: Final = {
             "as above; half of the room is kept for clients that are not slow",
         ),
         Limit(
-            "answers that wait for all slow clients of HTTP",
-            _size,
-            "actors.gateway.http.watch UNSENT_BYTES_MAX",
-            "answers above 64 KiB are turned away, and streams of changes wait",
-        ),
-        Limit(
             "operators' requests in progress, as `status`",
             _count,
             "actors.gateway.request_limits GatewayLimits.operations_max",
@@ -236,7 +230,6 @@ SECTIONS: Final = {
         Limit("waiting calls of its Lock and Election", _count, "actors.gateway.etcd.locks WAITING_MAX", "turned away"),
         Limit("a request by gRPC", _size, f"{_GRPC} MESSAGE_BYTES_MAX", "refused"),
         Limit("its headers", _size, f"{_GRPC} HEADER_BYTES_MAX", "the connection is closed"),
-        Limit("all unfinished requests by gRPC", _size, f"{_GRPC} ARRIVING_BYTES_MAX", "large ones are turned away"),
         Limit("calls of gRPC on one connection", _count, f"{_GRPC} CALLS_PER_CONNECTION_MAX", "the client waits"),
         Limit("calls of gRPC at one server", _count, f"{_GRPC} CALLS_MAX", "turned away"),
         Limit("the same, for a new watch, lock or election", _count, f"{_GRPC} WAITING_CALLS_MAX", "turned away"),

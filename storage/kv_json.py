@@ -155,6 +155,12 @@ def keys_of(command: bytes) -> set[str]:
     return {one.key for part in (decoded.when, decoded.then, decoded.otherwise) for one in part}
 
 
+def reads_of(command: bytes) -> int:
+    """How many values a transaction returns at most."""
+    decoded = _decoded(command)
+    return max(sum(isinstance(one, Get) for one in branch) for branch in (decoded.then, decoded.otherwise))
+
+
 def fault_of(command: bytes) -> Failed | None:
     """Why every server refuses a transaction, whatever its state; None if they take it."""
     return txn_fault(_decoded(command))

@@ -7,6 +7,7 @@
 - admission.py: who calls, with which rights, how often and for how long, at every port
 - permissions.py: the operations and keys that a client's role allows
 - store_guard.py: refusing the store's requests where a program's own state machine runs
+- budget.py, memory.py: the memory that clients may take, and waiting for it
 - rate_limit.py, compactor.py: --rate-limit and --compact-after
 - leaderless.py: the reason why no leader can be reached
 - operations.py, server_interface.py: operators' requests, and what they need of the server

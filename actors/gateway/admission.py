@@ -10,10 +10,14 @@ removing a key closes its connections (transport/links/entrance.py).
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from enum import Enum, auto
+from functools import cached_property
 from os.path import commonprefix
 from typing import TYPE_CHECKING, Any, Self
 
+from actors.gateway.budget import Pool
+from actors.gateway.memory import Memory, Reader, Reservation
 from transport.audit import ANONYMOUS
 from transport.links.port import peer_host
 
@@ -49,6 +53,7 @@ class Admission:
     def __init__(self, tokens: Tokens | None = None, rate: RateLimit | None = None) -> None:
         self.tokens = tokens
         self.rate = rate
+        self.memory = Memory()
         self.open_calls: dict[Caller, asyncio.Task[Any]] = {}
         """The calls that depend on a token, and the tasks that serve them."""
         if tokens is not None:
@@ -67,6 +72,7 @@ class Caller:
     is_under_way = False
     """Set when the request is passed on to the store.  From then on a write cannot be called back."""
 
+    _reservations: tuple[Reservation, ...] = ()
     _grant: Grant | None = None
     _found_in: list[Grant] | None = None
 
@@ -91,6 +97,36 @@ class Caller:
     def who(self) -> str:
         """Its name in the audit log."""
         return self.client if self._find_grant() else ANONYMOUS
+
+    @cached_property
+    def body(self) -> Reservation:
+        """The memory for its request.  This and the next two are taken in this order, and end with the call."""
+        return self._reservation(self.admission.memory.budget.bodies)
+
+    @cached_property
+    def result(self) -> Reservation:
+        """The memory for what the store may return."""
+        return self._reservation(self.admission.memory.budget.results)
+
+    @cached_property
+    def answer(self) -> Reservation:
+        """The memory for what waits to be sent."""
+        return self._reservation(self.admission.memory.budget.answers)
+
+    def release(self) -> None:
+        """Release all of its memory."""
+        for reservation in self._reservations:
+            reservation.release()
+
+    def keep_only_answer(self) -> None:
+        """Release the memory that a slow reader does not need."""
+        for reservation in self._reservations:
+            if reservation is not self.answer:
+                reservation.release()
+
+    def send(self, reader: Reader, sending: Awaitable[None]) -> Awaitable[None]:
+        """Wait for `sending`.  A client that reads nothing meanwhile is dropped, and named in the log."""
+        return self.admission.memory.send(self.client, reader, sending)
 
     def grant(self) -> Grant | None:
         """What its token allows now; None where no token is needed.  Raises without a valid token."""
@@ -148,12 +184,17 @@ class Caller:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, _error: object, _traceback: object) -> None:
+        self.release()
         task = self.admission.open_calls.pop(self, None)
         if task and self._ended_by and task.uncancel() == 0 and kind is asyncio.CancelledError:
             reason, why = self._ended_by
             if self.is_under_way and self._role == "write":
                 reason, why = Reason.IN_DOUBT, f"{why}; the write may or may not have been done"
             raise self.error(reason, why) from None
+
+    def _reservation(self, pool: Pool[Reservation]) -> Reservation:
+        self._reservations += (Reservation(pool, self.client),)
+        return self._reservations[-1]
 
     def _find_grant(self) -> Grant | None:
         """The token is hashed once, and again only after the file has changed."""

@@ -3,7 +3,8 @@
 Most requests are one command or query.  Three take several, so that no turn of the store is long and no command
 depends on a server's history:
 
-- A range is read in pages, all at the revision of the first, from a frozen view (storage/read_views.py).
+- A range is read in pages, all at the revision of the first, from a frozen view (storage/read_views.py).  The later
+  pages of a long one are read as the client takes them.
 - A range with more keys than one command may remove is deleted in steps, each at a revision of its own.  From
   level 3 on the store takes them by itself, and further commands only ask whether it has finished.
 - A transaction's reads at earlier revisions are made before it.  The past does not change, so nobody can tell.
@@ -12,21 +13,27 @@ depends on a server's history:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, Final
 
+from attrs import frozen
 from msgspec.structs import replace
 
 from storage import etcd_protocol as etcd
 from storage import etcd_rules as rules
 from storage.etcd_protocol import EtcdError
-from storage.kv_protocol import NUMBER_MAX, Failed, encode
+from storage.kv_protocol import LIST_BYTES_MAX, NUMBER_MAX, Failed, encode
 from transport.decoding import decoder
 from transport.limits import COMMAND_BYTES_MAX
 
 RANGE_BYTES_MAX = 32 << 20
-"""The answer to one request, with _KEY_BYTES more for each key."""
+"""An answer that is made whole, with _KEY_BYTES more for each key: a sorted range, or a transaction's past reads."""
+HEAD_BYTES = 8 << 20
+"""How much of a range in the order of its keys is read before the answer begins."""
+PAGE_BYTES_MAX: Final = LIST_BYTES_MAX + COMMAND_BYTES_MAX
 _KEY_BYTES: Final = 100
+_PART_BYTES: Final = 128 << 10
 
 _RANGE_ATTEMPTS: Final = 4
 _TIMED_OUT: Final = 14, "etcdserver: request timed out"
@@ -36,6 +43,55 @@ _SURELY_COMPACTED: Final = -2
 
 _decode = decoder(etcd.Result | Failed)
 _copy = decoder(etcd.TxnRequest)
+
+Reserving = Callable[[Callable[[], Awaitable[Any]], Callable[[Any], int]], Awaitable[Any]]
+"""Reads a first page, and reserves the memory that the second argument computes from it."""
+
+
+@frozen
+class LongRange:
+    """The answer to a range, of which only the head is in memory.  following: the query for the next page."""
+
+    head: etcd.RangeResponse
+    _following: etcd.RangeFrom
+    _query: Callable[[etcd.Query], Awaitable[Any]]
+
+    @property
+    def header(self) -> etcd.ResponseHeader:
+        """That of the whole answer."""
+        return self.head.header
+
+    def _head_parts(self) -> Iterator[etcd.RangeResponse]:
+        """The head in parts that are quick to encode."""
+        kvs, start, size = self.head.kvs, 0, 0
+        for end, kv in enumerate(kvs, 1):
+            size += _KEY_BYTES + len(kv.key) + len(kv.value)
+            if size >= _PART_BYTES or end == len(kvs):
+                yield replace(self.head, kvs=kvs[start:end])
+                start, size = end, 0
+
+    async def keep_view(self) -> None:
+        """Let `parts` be read once more: the store keeps its view until each first page has had a last one."""
+        await self._page(etcd.RangeFrom(replace(self._following.request, revision=self._following.revision)))
+
+    async def parts(self) -> AsyncIterator[etcd.RangeResponse]:
+        """All keys, a part in each turn.  The last part says whether the limit has left any out."""
+        for part in self._head_parts():
+            yield part
+            await asyncio.sleep(0)
+        query, limit = self._following, self._following.request.limit
+        left = limit - len(self.head.kvs) if limit > 0 else NUMBER_MAX
+        while query.start and left >= 0:
+            page = await self._page(query)
+            yield replace(self.head, kvs=page.kvs[:left], more=len(page.kvs) > left)
+            query, left = replace(query, start=page.next), left - len(page.kvs)
+
+    async def _page(self, query: etcd.RangeFrom) -> Any:
+        try:
+            return await self._query(query)
+        except EtcdError as error:
+            # The view is lost.  With this code clients ask again.
+            raise EtcdError(*_TIMED_OUT) from error
 
 
 class EtcdStore:
@@ -56,7 +112,7 @@ class EtcdStore:
         """The response to a request, with the revision in its header.  Raises EtcdError."""
         match request:
             case etcd.RangeRequest():
-                return await self._range(request)
+                return await self.range(request)
             case etcd.TxnRequest():
                 return await self._txn(request)
             case etcd.DeleteRangeRequest():
@@ -94,26 +150,33 @@ class EtcdStore:
         await self._command(etcd.RaiseRevision(1))
         return await self._query(query)
 
-    async def _range(self, request: etcd.RangeRequest) -> etcd.RangeResponse:
+    async def range(self, request: etcd.RangeRequest, reserving: Reserving | None = None, used: int = 0) -> Any:
+        """A RangeResponse; with `reserving` perhaps a LongRange.  used: bytes that the same answer has already."""
         if not request.range_end:
-            response: etcd.RangeResponse = await self._query(request, is_stale=request.serializable)
-            return response
+            return await self._query(request, is_stale=request.serializable)
         for _ in range(_RANGE_ATTEMPTS):
             try:
-                return await self._pages(request)
+                return await self._pages(request, reserving, used)
             except EtcdError as error:
                 # The view is lost if a snapshot replaces the store, or another server answers a page.
                 if request.revision > 0 or (error.code, error.message) not in (etcd.COMPACTED, etcd.FUTURE_REVISION):
                     raise
         raise EtcdError(*_TIMED_OUT)
 
-    async def _pages(self, request: etcd.RangeRequest) -> etcd.RangeResponse:
-        page = first = await self._query(etcd.RangeFrom(request), is_stale=request.serializable)
+    async def _pages(
+        self, request: etcd.RangeRequest, reserving: Reserving | None, used: int
+    ) -> etcd.RangeResponse | LongRange:
+        query = partial(self._query, is_stale=request.serializable)
+        read_first = partial(query, etcd.RangeFrom(request))
+        page = first = await (reserving(read_first, partial(_room_for, request)) if reserving else read_first())
         revision = request.revision if request.revision > 0 else first.revision
         kvs: list[etcd.KeyValue] = first.kvs
         needed, size = rules.keys_needed(request), _size(kvs) if page.next else 0
         while page.next and len(kvs) < needed:
-            page = await self._query(etcd.RangeFrom(request, page.next, revision), is_stale=request.serializable)
+            following = etcd.RangeFrom(request, page.next, revision)
+            if reserving and size >= HEAD_BYTES and _is_in_key_order(request):
+                return LongRange(rules.arranged(request, kvs, first.count, first.revision), following, query)
+            page = await query(following)
             more = page.kvs[: needed - len(kvs)]
             kvs += more
             size += _size(more)
@@ -121,7 +184,7 @@ class EtcdStore:
                 # The first few in another order are found in a range of any size.
                 kvs = rules.best(request, kvs)
                 size = _size(kvs)
-            _check_size(size)
+            _check_size(used + size)
         return rules.arranged(request, kvs, first.count, first.revision)
 
     async def _delete_to_the_end(self, request: etcd.DeleteRangeRequest) -> etcd.DeleteRangeResponse:
@@ -174,7 +237,7 @@ class EtcdStore:
             if read.revision <= 0:
                 continue
             try:
-                past[id(read)] = await self._range(replace(read, serializable=False))
+                past[id(read)] = await self.range(replace(read, serializable=False), used=size)
             except EtcdError as error:
                 if error.message not in refused:
                     raise
@@ -221,6 +284,28 @@ def _fill_in(txn: etcd.TxnRequest, response: etcd.TxnResponse, past: dict[int, e
             answer.response_range = replace(past[id(op.request_range)], header=answer.response_range.header)
         elif answer.response_txn and op.request_txn:
             _fill_in(op.request_txn, answer.response_txn, past)
+
+
+def answer_bytes(kvs: Iterable[etcd.KeyValue]) -> int:
+    """The most that these pairs take in an answer.  JSON is the larger form: it has names, and base64."""
+    size = 2 * _KEY_BYTES
+    for kv in kvs:
+        size += 2 * _KEY_BYTES + (len(kv.key) + len(kv.value)) * 4 // 3
+    return size
+
+
+def _is_in_key_order(request: etcd.RangeRequest) -> bool:
+    return request.sort_target == etcd.SortTarget.KEY and request.sort_order != etcd.SortOrder.DESCEND
+
+
+def _room_for(request: etcd.RangeRequest, first: etcd.RangePage) -> int:
+    """The memory for a range, judged by its first page."""
+    if not first.next or len(first.kvs) >= rules.keys_needed(request):
+        return answer_bytes(first.kvs)
+    most = HEAD_BYTES if _is_in_key_order(request) else RANGE_BYTES_MAX
+    if request.limit > 0:
+        most = min(most, 2 * request.limit * COMMAND_BYTES_MAX)
+    return (most + PAGE_BYTES_MAX) * 3 // 2
 
 
 def _size(kvs: Iterable[etcd.KeyValue]) -> int:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import socket
 from base64 import b64decode
 from contextlib import AsyncExitStack
 from functools import partial
@@ -270,25 +269,6 @@ async def test_beyond_the_limit_of_connections_only_health_is_answered(serve, mo
     async with await api.post("watch", {"create_request": {"key": b"a"}}):
         assert (await api("kv/put", key=b"a"))["code"] == 14
         assert (await api.http.get("/health?serializable=true")).status == 200
-
-
-async def test_a_slow_reader_holds_up_large_answers_alone(serve, monkeypatch):
-    """A watch goes on with its large event once that reader has gone."""
-    monkeypatch.setattr("actors.gateway.http.watch.UNSENT_BYTES_MAX", 1 << 20)
-    api, loop = await serve(), asyncio.get_running_loop()
-    for number in range(12):
-        await KeyValue(api.node).put(f"k{number}", bytes(1_000_000))
-    body = encode({"key": b"k", "range_end": b"l"})
-    with socket.create_connection(tuple(api.node.config.etcd.split(":"))) as slow:
-        slow.sendall(b"POST /v3/kv/range HTTP/1.0\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
-        slow.setblocking(False)
-        await loop.sock_recv(slow, 1)
-        stream = await api.post("watch", {"create_request": {"key": b"k11", "start_revision": 13}})
-        assert (await line(stream))["created"]
-        assert (await api("kv/range", key=b"k1"))["error"] == "etcdserver: too many requests"
-        assert (await api("kv/range", key=b"first"))["count"] == "1"
-    assert (await line(stream))["events"]
-    stream.close()
 
 
 async def test_what_the_docs_say_a_token_allows(guarded):

@@ -236,20 +236,6 @@ async def test_a_request_has_to_arrive_in_time(scene, monkeypatch):
         assert (await client.status(client.open("Put", data)))[0] == 4
 
 
-async def test_unfinished_requests_are_bounded(scene, monkeypatch):
-    """Their room comes back when they are given up."""
-    monkeypatch.setattr(limits, "ARRIVING_BYTES_MAX", 60_000)
-    monkeypatch.setattr("actors.gateway.etcd.grpc_api.BODY_TIMEOUT_S", DEADLINE_S)
-    client, large = await scene.start(), {"key": b"k", "value": bytes(60_000)}
-    stalled = client.open("Put", request("Put", **large)[:-1])
-
-    assert await client.call("Range", key=b"k") == OK
-    assert await client.call("Put", **large) == BUSY
-    client.h2.reset_stream(stalled)
-    assert await client.call("Range", key=b"k") == OK
-    assert await client.call("Put", **large) == OK
-
-
 async def test_watches_leave_room_for_other_calls(scene, monkeypatch):
     """A call that ends makes room."""
     monkeypatch.setattr(limits, "WAITING_CALLS_MAX", 1)
@@ -263,21 +249,6 @@ async def test_watches_leave_room_for_other_calls(scene, monkeypatch):
     assert await client.call("Put", key=b"k") == BUSY
     client.h2.reset_stream(first)
     while await client.call("Put", key=b"k") != OK:
-        pass
-
-
-async def test_answers_for_slow_readers_are_bounded(scene, monkeypatch):
-    """Small answers go on, and large ones again when the reader has gone."""
-    monkeypatch.setattr("actors.gateway.http.watch.UNSENT_BYTES_MAX", 100_000)
-    slow, other = await scene.start(), await scene.connect()
-    await scene.kv.put_many({"large": bytes(500_000), "middle": bytes(30_000)})
-    stream = slow.open("Range", request("Range", key=b"large"), end=True)
-    await slow.until(lambda: slow.data[stream])
-
-    assert await other.call("Range", key=b"middle") == BUSY
-    assert await slow.call("Range", key=b"k") == OK
-    slow.writer.close()
-    while await other.call("Range", key=b"middle") != OK:
         pass
 
 

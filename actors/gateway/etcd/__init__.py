@@ -1,7 +1,7 @@
 """etcd's v3 API on the key-value store (docs/etcd.md).  The services know no transport.
 
 - methods.py, messages.py, errors.py: the table of methods, and what storage/etcd_protocol.py does not define
-- services.py: a call's way to its handler
+- services.py: a call's way to its handler; sizes.py: the memory that its result may need
 - keys.py, watch.py, locks.py: the services KV and Lease, Watch, Lock and Election
 - cluster.py, auth.py: Cluster and Maintenance, Auth and the rights of a caller
 - backend.py: requests to the gateway, in batches

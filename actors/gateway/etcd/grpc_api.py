@@ -10,16 +10,18 @@ from weakref import WeakSet
 
 from msgspec.structs import replace
 
+from actors.gateway.budget import FREE_BYTES
 from actors.gateway.etcd import errors
 from actors.gateway.etcd.errors import EtcdError
 from actors.gateway.etcd.grpc import limits
 from actors.gateway.etcd.grpc.connection import Call, GrpcConnection
 from actors.gateway.etcd.grpc_codec import Codec
-from actors.gateway.etcd.json_api import LATE, PAIRS_PER_TURN, SHORT_BYTES_MAX, UNSENT
+from actors.gateway.etcd.json_api import LATE, PAIRS_PER_TURN, SHORT_BYTES_MAX
 from actors.gateway.etcd.methods import METHODS, Kind, Method, Needs
 from actors.gateway.etcd.services import WAITING, Services
+from actors.gateway.etcd_store import LongRange
 from actors.gateway.http.openapi import BODY_TIMEOUT_S
-from actors.gateway.requests import SMALL_ANSWER_BYTES
+from actors.gateway.memory import Reservation
 from storage.etcd_protocol import TOO_LARGE, RangeResponse
 from transport.text import shortened
 
@@ -44,7 +46,6 @@ class GrpcApi:
                 self._codecs[method] = Codec(method)
         self._methods = {one.route.encode(): one for one in METHODS if one in self._codecs or one.instead}
         self._calls = 0
-        self._arriving = 0
 
     def connection(self) -> GrpcConnection:
         """The protocol of a new connection."""
@@ -88,60 +89,77 @@ class GrpcApi:
             self._calls -= 1
 
     async def _unary(self, call: Call, method: Method, caller: Caller) -> None:
-        codec, unsent = self._codecs[method], self._services.unsent
+        codec = self._codecs[method]
         bytes_max = SHORT_BYTES_MAX if method.needs is Needs.NOTHING else limits.MESSAGE_BYTES_MAX
-        request = codec.decode(await self._only_message(call, bytes_max))
+        request = codec.decode(await _only_message(call, caller, bytes_max))
         answering: Awaitable[Any] = self._services.answer(method, request, caller)
         if trace := self._services.trace:
             answering = trace(method, call.headers.get(b"traceparent", b"").decode("latin-1"), answering)
-        message = await _encode(codec, await answering)
+        response = await answering
         del request  # a slow reader must not keep it in memory
-        if len(message) <= SMALL_ANSWER_BYTES:
+        if type(response) is LongRange:
+            await _send_in_parts(call, caller, codec, response)
+            return
+        message = await _encode(codec, response)
+        del response
+        if len(message) <= FREE_BYTES:
+            caller.release()
             await call.send(message)
-        elif unsent.is_full:
-            raise EtcdError(*(errors.TOO_MANY_REQUESTS if method.response is RangeResponse else UNSENT))
         else:
-            with unsent.sending(len(message)):
-                await call.send(message)
+            await caller.answer.wait(len(message))
+            caller.keep_only_answer()
+            await caller.send(call, call.send(message))
 
     async def _stream(self, call: Call, method: Method, caller: Caller) -> None:
-        requests = self._requests(call, method)
+        requests = self._requests(call, method, caller)
         async with aclosing(self._services.stream(method, requests, caller)) as responses:
             async for response in responses:
-                await call.send(self._codecs[method].encode(response))
+                await caller.send(call, call.send(self._codecs[method].encode(response)))
+                del response  # a quiet stream must not keep its last one
 
-    async def _requests(self, call: Call, method: Method) -> AsyncIterator[Any]:
+    async def _requests(self, call: Call, method: Method, caller: Caller) -> AsyncIterator[Any]:
         """Clients open a stream for watches or leases long before they use it, so these have no time limit."""
         decode = self._codecs[method].decode
         if method.kind is Kind.SERVER_STREAM:
-            yield decode(await self._only_message(call, SHORT_BYTES_MAX))
+            yield decode(await _only_message(call, caller, SHORT_BYTES_MAX))
             return
         while prefix := await call.read(_PREFIX_BYTES, may_end=True):
             yield decode(await call.read(_size(prefix, SHORT_BYTES_MAX)))
             await asyncio.sleep(0)
 
-    async def _only_message(self, call: Call, bytes_max: int) -> bytes:
-        size = None
-        # Most requests come with their headers, and need no timer.
-        if call.received >= _PREFIX_BYTES:
-            size = _size(await call.read(_PREFIX_BYTES), bytes_max)
-            if call.received >= _PREFIX_BYTES + size:
-                return await call.read(size)
-        message = bytearray()
-        try:
-            async with asyncio.timeout(BODY_TIMEOUT_S):
-                size = size or _size(await call.read(_PREFIX_BYTES), bytes_max)
-                while len(message) < size:
-                    if message and self._arriving >= limits.ARRIVING_BYTES_MAX:
-                        raise EtcdError(*errors.TOO_MANY_REQUESTS)
-                    part = await call.read(min(size - len(message), SHORT_BYTES_MAX))
-                    message += part
-                    self._arriving += len(part)
-        except TimeoutError:
-            raise EtcdError(*LATE) from None
-        finally:
-            self._arriving -= len(message)
-        return bytes(message)
+
+async def _only_message(call: Call, caller: Caller, bytes_max: int) -> bytes:
+    # Most requests come with their headers, and need no timer.
+    prefix = call.read(_PREFIX_BYTES)
+    size = _size(await (prefix if call.received >= _PREFIX_BYTES else _in_time(prefix)), bytes_max)
+    if size > FREE_BYTES and not caller.body.take(size):
+        with Reservation(caller.admission.memory.budget.windows, caller.client) as window:
+            if not window.take(min(size, limits.CALL_WINDOW_BYTES)):
+                raise EtcdError(*errors.TOO_MANY_REQUESTS)
+            with call.connection.leaving_unread():
+                await caller.body.wait(size)
+    message = call.read(size)
+    return await (message if call.received >= _PREFIX_BYTES + size else _in_time(message))
+
+
+async def _in_time(reading: Awaitable[bytes]) -> bytes:
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S):
+            return await reading
+    except TimeoutError:
+        raise EtcdError(*LATE) from None
+
+
+async def _send_in_parts(call: Call, caller: Caller, codec: Codec, found: LongRange) -> None:
+    """A message begins with its length, so the range is read twice: to measure it, and as the client takes it."""
+    await found.keep_view()
+    size = sum([len(codec.encode(part)) async for part in found.parts()])
+    if size > limits.ANSWER_BYTES_MAX:
+        why = "quorate: the answer is over gRPC's limit of 2 GiB: read the range in parts, with a limit"
+        raise EtcdError(errors.RESOURCE_EXHAUSTED, why)
+    await caller.send(call, call.send(b"", more=size))
+    async for part in found.parts():
+        await caller.send(call, call.send_more(codec.encode(part)))
 
 
 def _size(prefix: bytes, bytes_max: int) -> int:

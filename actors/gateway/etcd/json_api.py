@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
@@ -18,19 +18,21 @@ from aiohttp import web
 from msgspec import Raw
 from msgspec.structs import replace
 
+from actors.gateway.budget import FREE_BYTES
 from actors.gateway.etcd import errors
 from actors.gateway.etcd.auth import Caller
 from actors.gateway.etcd.cluster import API_VERSION
 from actors.gateway.etcd.errors import EtcdError
 from actors.gateway.etcd.json_codec import decode, dumps, plain
 from actors.gateway.etcd.methods import METHODS, Kind, Method, Needs
+from actors.gateway.etcd_store import LongRange
 from actors.gateway.http.actor import ABOUT_THE_SERVER, Connections
 from actors.gateway.http.api import STREAMS_MAX, ask_for_body
 from actors.gateway.http.callers import drop_unread
 from actors.gateway.http.guard import ApiError, check_request
 from actors.gateway.http.metrics import CONTENT_TYPE, UNMATCHED, HttpCounts, exposition
 from actors.gateway.http.openapi import BODY_TIMEOUT_S
-from actors.gateway.http.watch import SMALL_BYTES
+from actors.gateway.http.sending import PART_BYTES, Output, respond
 from quorate.version import __version__
 from storage.etcd_protocol import TOO_LARGE, LeaseKeepAliveRequest, RangeResponse, RevisionsRequest
 from transport.text import shortened
@@ -59,7 +61,6 @@ _STATUS: Final = {
 }
 _HEADERS: Final = {"Content-Type": "application/json", "Cache-Control": "no-store"}
 LATE: Final = errors.DEADLINE_EXCEEDED, f"quorate: the body did not arrive within {BODY_TIMEOUT_S:g} s"
-UNSENT: Final = errors.UNKNOWN, "quorate: it was done, but too many answers wait for slow readers to send this one"
 _BRACES: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|[{}]', re.DOTALL)
 """Finds braces, and strings, in which braces do not count."""
 
@@ -118,22 +119,20 @@ class JsonApi:
 
     async def _unary(self, method: Method, request: web.BaseRequest) -> web.StreamResponse:
         with self._services.admit(method, *_metadata(request), request.transport) as caller:
-            body = await _body(request, SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX)
+            body = await _body(request, caller, SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX)
             answering: Awaitable[Any] = self._services.answer(method, decode(method.request, body), caller)
             if trace := self._services.trace:
                 answering = trace(method, request.headers.get("traceparent", ""), answering)
-            body = await _encode(await answering)
-        response = web.Response(body=body, headers=_HEADERS)
-        if len(body) > SMALL_BYTES:
-            if self._services.unsent.is_full:
-                raise EtcdError(*(errors.TOO_MANY_REQUESTS if method.response is RangeResponse else UNSENT))
-            try:
-                with caller, self._services.unsent.sending(len(body)), suppress(ConnectionError):
-                    await response.prepare(request)
-                    await response.write_eof()
-            except EtcdError:
-                drop_unread(request)
-        return response
+            del body  # a slow reader must not keep it in memory
+            answer = await answering
+            if type(answer) is LongRange:
+                return await respond(request, caller, _HEADERS, _parts(answer))
+            answer = await _encode(answer)
+            if len(answer) <= PART_BYTES:
+                return web.Response(body=answer, headers=_HEADERS)
+            await caller.answer.wait(len(answer))
+            caller.keep_only_answer()
+            return await respond(request, caller, _HEADERS, answer)
 
     async def _stream(self, method: Method, request: web.BaseRequest) -> web.StreamResponse:
         # Watches must leave connections for other calls, and must not end leases.
@@ -146,8 +145,8 @@ class JsonApi:
             with self._services.admit(method, *_metadata(request), request.transport) as caller:
                 async with aclosing(self._services.stream(method, _requests(method, request), caller)) as stream:
                     async for message in stream:
-                        await response.prepare(request)
-                        await response.write(dumps({"result": plain(message)}) + b"\n")
+                        await Output(request, caller, response).write(dumps({"result": plain(message)}) + b"\n")
+                        del message  # a quiet stream must not keep its last one
         except EtcdError as error:
             if not response.prepared:
                 raise
@@ -207,8 +206,23 @@ async def _encode(response: Any) -> bytes:
     return dumps(plain(replace(response, kvs=[])) | {"kvs": parts})
 
 
-async def _body(request: web.BaseRequest, bytes_max: int) -> bytes:
+async def _parts(found: LongRange) -> AsyncIterator[bytes]:
+    """A long range as JSON, made as it is taken."""
+    yield dumps(plain(replace(found.head, kvs=[])))[:-1] + b',"kvs":['
+    comma, has_more = b"", False
+    async for part in found.parts():
+        has_more = part.more
+        if part.kvs:
+            yield comma + dumps([*map(plain, part.kvs)])[1:-1]
+            comma = b","
+    yield b'],"more":true}' if has_more else b"]}"
+
+
+async def _body(request: web.BaseRequest, caller: Caller, bytes_max: int) -> bytes:
     content = request.content
+    size = min(content.total_bytes if content.is_eof() else request.content_length or bytes_max, bytes_max)
+    if size > FREE_BYTES:
+        await caller.body.wait(size)
     body = bytearray(content.read_nowait())
     if not content.at_eof():
         try:
@@ -220,6 +234,8 @@ async def _body(request: web.BaseRequest, bytes_max: int) -> bytes:
             raise EtcdError(*LATE) from None
     if len(body) > bytes_max:
         raise EtcdError(*TOO_LARGE)
+    if size > len(body):
+        caller.body.take(len(body))
     return bytes(body)
 
 

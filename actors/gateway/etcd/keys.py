@@ -8,16 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from actors.gateway.budget import FREE_BYTES
 from actors.gateway.etcd import errors
-from actors.gateway.etcd.backend import CATCH_UP_S, TIMEOUT_S, Backend
+from actors.gateway.etcd.backend import CATCH_UP_S, Backend
 from actors.gateway.etcd.errors import EtcdError
+from actors.gateway.etcd_store import PAGE_BYTES_MAX, Reserving, answer_bytes
 from actors.gateway.permissions import EVERY_KEY
 from storage import etcd_protocol as kv
 
@@ -25,8 +27,6 @@ if TYPE_CHECKING:
     from actors.gateway.etcd.auth import Caller
     from actors.gateway.http.tokens import Role
 
-RANGES_MAX: Final = 32
-"""Ranges that are read at a time: each is in memory until its last page has come."""
 _RANDOM_BITS: Final = 32
 
 
@@ -36,20 +36,20 @@ class Keys:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._store = backend.store
-        self._ranges = asyncio.Semaphore(RANGES_MAX)
 
     async def range(self, request: kv.RangeRequest, caller: Caller) -> Any:
         """Read keys, linearizably unless `serializable` is set."""
         caller.check("read", request)
-        read = self._read_own_copy if request.serializable else self._store.call
-        if not request.range_end:
-            return await read(request)
-        try:
-            async with asyncio.timeout(TIMEOUT_S) as waiting, self._ranges:
-                waiting.reschedule(None)
-                return await read(request)
-        except TimeoutError:
-            raise EtcdError(*errors.TIMED_OUT) from None
+        read = self._read_own_copy if request.serializable else self._store.range
+        if request.range_end:
+            return await read(request, _reserving(caller))
+        while True:
+            found = await read(request)
+            size = answer_bytes(found.kvs)
+            if size <= FREE_BYTES or caller.answer.take(size):
+                return found
+            del found  # it is read again: a thousand waiting calls must not keep a thousand copies
+            await caller.answer.wait(size)
 
     async def write(self, request: kv.Command, caller: Caller) -> Any:
         """Applied once, also if the leader changes meanwhile."""
@@ -66,15 +66,32 @@ class Keys:
             caller.check("read" if kv.is_read_only(request) else "write", request)
         return await self._store.call(request)
 
-    async def _read_own_copy(self, request: kv.RangeRequest) -> Any:
+    async def _read_own_copy(self, request: kv.RangeRequest, reserving: Reserving | None = None) -> Any:
         """A member of etcd has applied what it has answered.  A follower here may not have yet: then ask the leader."""
         answered = self._backend.revision
-        own = None if request.revision else await self._store.call(request)
+        own = None if request.revision else await self._store.range(request, reserving)
         if self._backend.has_leader and (own is None or own.header.revision < answered):
+            own = None  # the next read takes over its reservation
             with suppress(TimeoutError):
                 async with asyncio.timeout(CATCH_UP_S):
-                    return await self._store.call(replace(request, serializable=False))
-        return own or await self._store.call(request)
+                    return await self._store.range(replace(request, serializable=False), reserving)
+        return own or await self._store.range(request, reserving)
+
+
+def _reserving(caller: Caller) -> Reserving:
+    """A range's first page counts as a result, since most are small.  A repeated one has its room among the answers."""
+    is_first = True
+
+    async def read_page(read: Callable[[], Awaitable[Any]]) -> Any:
+        nonlocal is_first
+        if not is_first:
+            return await read()
+        with caller.result as room:
+            await room.wait(PAGE_BYTES_MAX)
+            is_first = False
+            return await read()
+
+    return lambda read, size_of: caller.answer.read(lambda: read_page(read), size_of)
 
 
 class Leases:

@@ -9,18 +9,19 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from actors.gateway.etcd import errors
 from actors.gateway.etcd import messages as m
 from actors.gateway.etcd.auth import Caller, end_of
 from actors.gateway.etcd.errors import EtcdError
+from actors.gateway.etcd.watch import room_for
 from storage import etcd_protocol as kv
 
 if TYPE_CHECKING:
     from actors.gateway.etcd.backend import Backend
     from actors.gateway.etcd.keys import Leases
-    from actors.gateway.http.watch import Unsent
 
 TTL_S: Final = 60
 """Of the lease of a contender that names none, as in etcd."""
@@ -32,10 +33,9 @@ WAITING_MAX: Final = 4_096
 class Locks:
     """The services Lock and Election."""
 
-    def __init__(self, backend: Backend, leases: Leases, unsent: Unsent) -> None:
+    def __init__(self, backend: Backend, leases: Leases) -> None:
         self._store = backend.store
         self._leases = leases
-        self._unsent = unsent
         self._waiting = 0
 
     async def lock(self, request: m.LockRequest, caller: Caller) -> m.LockResponse:
@@ -82,24 +82,24 @@ class Locks:
         leader, after = b"", 0
         while True:
             caller.check("read", first)
-            await self._unsent.room()
-            if not after:
-                found = await self._store.call(first)
-                news = kv.Events([kv.Event(kv.EventType.PUT, pair) for pair in found.kvs], found.header.revision)
-                leader = b""
-            else:
-                news = await self._changes(leader or first.key, b"" if leader else first.range_end, after)
-                caller.check("read", first)
+            news = await caller.answer.read(partial(self._observed, first, leader, after), room_for)
+            caller.check("read", first)
+            leader = leader or (news.events[0].kv.key if news.events else b"")
+            events = [event for event in reversed(news.events) if event.kv.key == leader]
             after = news.revision
-            with self._unsent.sending(sum(len(event.kv.value) for event in news.events)):
-                for event in news.events:
-                    leader = leader or event.kv.key
-                    if event.kv.key != leader:
-                        continue
-                    if event.type is kv.EventType.DELETE:
-                        after = 0
-                        break
-                    yield m.LeaderResponse(kv.ResponseHeader(revision=news.revision), event.kv)
+            del news  # a quiet stream must keep no value
+            while events and events[-1].type is kv.EventType.PUT:
+                yield m.LeaderResponse(kv.ResponseHeader(revision=after), events.pop().kv)
+            if events or not after:
+                leader, after, events = b"", 0, []
+            caller.answer.release()
+
+    async def _observed(self, first: kv.RangeRequest, leader: bytes, after: int) -> kv.Events:
+        """The present leader as an event; or, after a revision, the changes of its key or of the empty queue."""
+        if after:
+            return await self._changes(leader or first.key, b"" if leader else first.range_end, after)
+        found = await self._store.call(first)
+        return kv.Events([kv.Event(kv.EventType.PUT, pair) for pair in found.kvs], found.header.revision)
 
     async def _win(
         self, name: bytes, lease: int, value: bytes | None, caller: Caller

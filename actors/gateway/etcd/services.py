@@ -16,9 +16,8 @@ from actors.gateway.etcd.keys import Keys, Leases
 from actors.gateway.etcd.locks import Locks
 from actors.gateway.etcd.messages import AlarmRequest, MoveLeaderRequest
 from actors.gateway.etcd.methods import CHANGES, METHODS, Method
+from actors.gateway.etcd.sizes import result_bytes_max
 from actors.gateway.etcd.watch import Watches
-from actors.gateway.http.watch import Unsent
-from actors.gateway.requests import SMALL_ANSWER_BYTES
 from transport import tracing
 from transport.audit import DENIED, OK, REFUSED, UNKNOWN, Change
 from transport.links.port import peer_host
@@ -48,12 +47,10 @@ class Services:
     def __init__(self, backend: Backend, admission: Admission) -> None:
         self.admission = admission
         self.backend = backend
-        self.unsent = Unsent(SMALL_ANSWER_BYTES)
-        """What waits for slow readers.  Watches count their events; transports count other responses."""
         self.keys = Keys(backend)
         self.leases = Leases(backend)
-        self.watches = Watches(backend, self.unsent)
-        self.locks = Locks(backend, self.leases, self.unsent)
+        self.watches = Watches(backend)
+        self.locks = Locks(backend, self.leases)
         self.cluster = Cluster(backend)
         self.auth = Auth(admission.tokens)
         self._handlers = {method: attrgetter(method.handler)(self) for method in METHODS if method.handler}
@@ -72,6 +69,8 @@ class Services:
                 if method in CHANGES:
                     _change(method, caller, request).log(DENIED, error.message)
                 raise
+        if size := result_bytes_max(request):
+            await caller.result.wait(size)
         caller.is_under_way = method.name not in WAITING
         answering = self._handlers[method](request, caller)
         if method in CHANGES or (type(request) is AlarmRequest and request.action.value):
@@ -86,6 +85,7 @@ class Services:
             async for response in responses:
                 self.backend.sign(response.header)
                 yield response
+                del response  # a quiet stream must not keep its last one
 
     def admit(
         self, method: Method, token: str, needs_leader: bool = False, transport: BaseTransport | None = None

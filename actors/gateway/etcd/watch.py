@@ -8,22 +8,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Iterator
+from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any, Final
 
 from attrs import define, field
 from msgspec.structs import replace
 
+from actors.gateway.budget import FREE_BYTES
 from actors.gateway.etcd import errors
 from actors.gateway.etcd.errors import EtcdError
 from actors.gateway.etcd.messages import WatchCreateRequest, WatchRequest, WatchResponse
+from actors.gateway.etcd_store import answer_bytes
 from actors.gateway.requests import SMALL_ANSWER_BYTES
 from storage.etcd_protocol import Event, Events, RangeWatch, ResponseHeader
 
 if TYPE_CHECKING:
     from actors.gateway.etcd.auth import Caller
     from actors.gateway.etcd.backend import Backend
-    from actors.gateway.http.watch import Unsent
 
 WATCHERS_MAX: Final = 10_000
 _FIRST_WAIT_S: Final = 2.0
@@ -45,7 +47,6 @@ class Watches:
     """The service Watch.  count: the watchers of all streams."""
 
     backend: Backend
-    unsent: Unsent
     count: int = 0
 
     def watch(self, requests: AsyncIterator[WatchRequest], caller: Caller) -> AsyncGenerator[WatchResponse]:
@@ -77,6 +78,8 @@ class _Stream:
         self._outbox: asyncio.Queue[WatchResponse | BaseException] = asyncio.Queue()
         self._turn = asyncio.Lock()
         """Held by the watcher whose large response is being sent."""
+        self._queued = 0
+        """Watchers that have the turn, or wait for it."""
 
     async def responses(self, requests: AsyncIterator[WatchRequest]) -> AsyncGenerator[WatchResponse]:
         self._start(self._read(requests))
@@ -88,6 +91,7 @@ class _Stream:
                 if isinstance(response, BaseException):
                     raise response
                 yield response
+                del response  # a quiet stream must not keep its last one
                 self._outbox.task_done()
         finally:
             self._service.count -= len(self._watchers)
@@ -123,6 +127,7 @@ class _Stream:
             if request.create_request is not None:
                 await self._create(request.create_request)
             elif request.cancel_request is not None:
+                await self._outbox.join()  # unsent events must not outlast their reservation
                 self._cancel(request.cancel_request.watch_id, self._backend.revision)
             elif request.progress_request is not None:
                 await self._tell_progress()
@@ -211,20 +216,26 @@ class _Stream:
 
     async def _pass_on(self, watcher: _Watcher, wait_s: float) -> bool:
         """Send the next changes; returns whether any came within this time."""
-        store, unsent = self._backend.store, self._service.unsent
+        store = self._backend.store
         news: Events | None = await store.watch(watcher.query, wait_s)
-        if news and _size(news.events) <= SMALL_ANSWER_BYTES:
+        assert news is not None
+        if _size(news.events) <= FREE_BYTES:
             await self._deliver(watcher, news, is_quiet=wait_s == _LAST_WAIT_S)
             return bool(news.events)
-        if self._turn.locked():
+        size = room_for(news)
+        if self._queued:
             news = None
-        async with self._turn:
-            while news is None or unsent.is_full:
-                news = None
-                await unsent.room()
-                news = await store.watch(watcher.query, _FIRST_WAIT_S)
-            with unsent.sending(_size(news.events)):
-                await self._deliver(watcher, news)
+        self._queued += 1
+        try:
+            async with self._turn:
+                with self._caller.answer as room:
+                    if news is None or not room.take(size):
+                        news = None
+                        await room.wait(size)
+                        news = await room.read(partial(store.watch, watcher.query, _FIRST_WAIT_S), room_for)
+                    await self._deliver(watcher, news)
+        finally:
+            self._queued -= 1
         return True
 
     async def _deliver(self, watcher: _Watcher, news: Events, *, is_quiet: bool = False) -> None:
@@ -244,6 +255,11 @@ class _Stream:
                 watcher.seen = news.revision
                 self._send(news.revision, watcher.id)
         await self._outbox.join()
+
+
+def room_for(news: Events) -> int:
+    """The memory of events that are being sent: they, and their encoded form."""
+    return _size(news.events) + answer_bytes(kv for one in news.events for kv in (one.kv, one.prev_kv) if kv)
 
 
 def _size(events: Iterable[Event]) -> int:

@@ -6,7 +6,8 @@
 - openapi.py: the OpenAPI document, which also names the parameters of each route
 - guard.py, callers.py: the checks that each request passes; tokens.py: the file of tokens
 - preconditions.py: If-Match and If-None-Match
-- watch.py: watches as server-sent events, and the limit for unsent responses
+- watch.py: watches as server-sent events
+- sending.py: responses within the memory budget
 - metrics.py: metrics as Prometheus' text
 - page_files.py, page/: the status page
 - traced.py: spans of OpenTelemetry

@@ -50,6 +50,9 @@ RECOUNT_S: Final = 0.1
 """How often a full port looks for closed connections.  A look for each newcomer of a flood would hold puts up."""
 _FEW: Final = 128
 
+READ_BYTES: Final = 64 << 10
+"""What is read from a connection at a time.  So much of a body arrives before it has its reservation."""
+
 IDLE_S: Final = 75.0
 """How long a connection may be idle.  Proxies end theirs after a minute, and should be the first to."""
 
@@ -141,6 +144,8 @@ class _NewConnection(asyncio.Protocol):
         writer = cast("asyncio.Transport", transport)
         protocol = self._connections.let_in(writer)
         if protocol is not None:
+            if hasattr(transport, "max_size"):  # asyncio's own transports read 256 KiB
+                transport.max_size = READ_BYTES
             transport.set_protocol(protocol)
             protocol.connection_made(transport)
         else:
@@ -217,6 +222,7 @@ class HttpActor(Actor):
             keepalive_timeout=IDLE_S,
             # A body is stored as it is; an encoded one is refused before it is read.
             auto_decompress=False,
+            read_bufsize=READ_BYTES // 4,
         )
         await self._runner.setup()
         try:

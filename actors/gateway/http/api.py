@@ -16,18 +16,29 @@ from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Handler
 
 from actors.events.stream import CURSOR
+from actors.gateway.budget import FREE_BYTES
 from actors.gateway.http.callers import CALLER
 from actors.gateway.http.guard import ApiError
 from actors.gateway.http.metrics import CONTENT_TYPE, HttpCounts, exposition
 from actors.gateway.http.openapi import BODY_TIMEOUT_S, DOCUMENT, INTEGER_MAX, TTL_S
 from actors.gateway.http.preconditions import ABSENT, MATCH, NONE_MATCH, Preconditions, command_of, tag_of
-from actors.gateway.http.watch import Unsent, WatchStream, ended_stream, is_event_source
+from actors.gateway.http.sending import reserve
+from actors.gateway.http.watch import WatchStream, ended_stream, is_event_source
 from actors.gateway.permissions import EVERY_KEY
 from actors.gateway.request_limits import TIMEOUT_MAX_S
 from actors.gateway.watches import WATCH
 from actors.runtime.actor import AskError, MailboxFull, Ref
 from storage import kv_protocol as store
-from storage.kv_json import TransactionError, answer_report, fault_of, keys_of, lease_report, pair_report, parse_txn
+from storage.kv_json import (
+    TransactionError,
+    answer_report,
+    fault_of,
+    keys_of,
+    lease_report,
+    pair_report,
+    parse_txn,
+    reads_of,
+)
 from storage.leases import TTL_MAX_MS, TTL_MIN_MS
 from transport import tracing
 from transport.client.protocol import (
@@ -75,10 +86,9 @@ def json_response(value: Any, status: int = 200, headers: dict[str, str] | None 
 class HttpApi:
     """The handlers of one server."""
 
-    def __init__(self, gateway: Ref, counts: HttpCounts, unsent: Unsent) -> None:
+    def __init__(self, gateway: Ref, counts: HttpCounts) -> None:
         self._gateway = gateway
         self._counts = counts
-        self._unsent = unsent
 
     # --- keys -------------------------------------------------------------------------------------------------------
 
@@ -100,7 +110,6 @@ class HttpApi:
         limit, revision = _number(request, "limit", store.LIST_LIMIT_MAX), _number(request, "revision", 0)
         make = store.list_down if _flag(request, "reverse") else store.list_keys
         query = make(_prefix(request), request.query.get("start", ""), limit, revision)
-        self._unsent.check()  # before the page is read for nothing
         page, age = await self._query(request, query)
         assert isinstance(page, store.Page), "the answer to a query for keys"
         items = [pair_report(found) for found in page.items]
@@ -126,8 +135,17 @@ class HttpApi:
         fault = fault_of(command)
         if fault is not None:
             raise _failure(fault)
+        caller = request[CALLER]
+        await reserve(caller.result, min(reads_of(command) * store.VALUE_BYTES_MAX, store.TXN_ANSWER_BYTES_MAX))
         answer = await self._ask(request, "propose", [command])
-        return json_response(answer_report(_checked(answer[0])))
+
+        async def report() -> web.Response:
+            return json_response(answer_report(_checked(answer[0])))
+
+        # JSON may be six times as large, so the result waits for room as it is.
+        response = await caller.answer.read(report, lambda made: made.content_length or 0)
+        caller.keep_only_answer()
+        return response
 
     async def watch(self, request: web.Request) -> web.StreamResponse:
         """Send what changes, as server-sent events (watch.py)."""
@@ -148,7 +166,7 @@ class HttpApi:
         self._counts.streams += 1
         try:
             stream = WatchStream(watched, is_prefix=is_prefix, after=await self._since(request))
-            return await stream.run(request, partial(self._watched, request), self._unsent)
+            return await stream.run(request, partial(self._watched, request))
         finally:
             self._counts.streams -= 1
 
@@ -348,20 +366,26 @@ async def _body(request: web.Request) -> bytes:
     if encoding != "identity":
         why = f"the body is stored as it is, and this one is encoded ({shortened(encoding)}): send it plain"
         raise ApiError(415, "unsupported_media_type", why)
-    if (request.content_length or 0) > store.VALUE_BYTES_MAX:
+    size = request.content_length or (store.VALUE_BYTES_MAX if request.body_exists else 0)
+    if size > store.VALUE_BYTES_MAX:
         raise _too_large()
+    if size > FREE_BYTES:
+        await reserve(request[CALLER].body, size)
+    body = bytearray()
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             await ask_for_body(request)
-            body = await request.read()
+            # Not `request.read`, which keeps the body for as long as the connection is idle.
+            while len(body) <= size and (more := await request.content.readany()):
+                body += more
     except TimeoutError:
         why = f"the body did not arrive within {BODY_TIMEOUT_S:g} s; nothing was changed"
         raise ApiError(408, Code.TIMEOUT, why) from None
-    except web.HTTPRequestEntityTooLarge:
-        raise _too_large() from None
     if len(body) > store.VALUE_BYTES_MAX:
         raise _too_large()
-    return body
+    if size > len(body):
+        request[CALLER].body.take(len(body))
+    return bytes(body)
 
 
 def _too_large() -> ApiError:

@@ -20,9 +20,8 @@ from actors.gateway.http.metrics import HttpCounts
 from actors.gateway.http.openapi import PATHS
 from actors.gateway.http.page_files import add_page
 from actors.gateway.http.preconditions import MATCH, NONE_MATCH
-from actors.gateway.http.watch import Unsent
+from actors.gateway.http.sending import send_within_budget
 from actors.runtime.actor import Ref
-from storage.kv_protocol import VALUE_BYTES_MAX
 from transport import tracing
 from transport.address import Address
 from transport.client.protocol import Code
@@ -72,17 +71,14 @@ def make_app(
     """
     admission = admission or Admission()
     counts = HttpCounts()
-    unsent = Unsent()
-    api = HttpApi(gateway, counts, unsent)
+    api = HttpApi(gateway, counts)
     app = web.Application(
         middlewares=[
             counts.count,
             _errors_as_json(bound, frozenset(map(str.lower, names)), admission),
-            unsent.send,
+            send_within_budget,
             _check_parameters_and_headers,
         ],
-        # One more, as aiohttp need not take as many as it says.
-        client_max_size=VALUE_BYTES_MAX + 1,
     )
     if tracing.is_on():
         from actors.gateway.http.traced import trace

@@ -1,4 +1,4 @@
-"""Watches over HTTP, as server-sent events (HTML standard, section 9.2), and a limit for unsent responses.
+"""Watches over HTTP, as server-sent events (HTML standard, section 9.2).
 
 The id of each event is its revision, so a browser that connects again goes on where it was, at any server:
 
@@ -13,87 +13,21 @@ which it connects again.
 
 from __future__ import annotations
 
-import asyncio
 import json
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final
 
 from aiohttp import web
-from aiohttp.typedefs import Handler
 
+from actors.gateway.http.callers import CALLER
 from actors.gateway.http.guard import ApiError
+from actors.gateway.http.sending import Output, reserve
 from storage.kv_json import update_report
 from storage.kv_protocol import Changes, Failed, KvResult, watch
-from transport.client.protocol import Code
 from transport.text import on_one_line
-
-UNSENT_BYTES_MAX: Final = 64 << 20
-"""While more than this waits for clients that read slowly, large responses are refused."""
-SMALL_BYTES: Final = 64 << 10
-"""Responses up to this size are never refused, and not counted."""
-
-
-class Unsent:
-    """The responses that are being sent.
-
-    A response stays in memory until its client has read it.  A page of a megabyte for each of two thousand connections
-    would be gigabytes.
-    """
-
-    def __init__(self, small_bytes: int = SMALL_BYTES) -> None:
-        self._small_bytes = small_bytes
-        self._bytes = 0
-        self._has_room = asyncio.Event()
-        self._has_room.set()
-
-    @property
-    def is_full(self) -> bool:
-        """Whether large responses are refused now."""
-        return self._bytes >= UNSENT_BYTES_MAX
-
-    def check(self) -> None:
-        """Raise ApiError when there is no room for a large response."""
-        if self.is_full:
-            why = f"{self._bytes >> 20} MiB of answers wait for clients that read slowly: try again later"
-            raise ApiError(503, Code.OVERLOADED, why)
-
-    async def room(self) -> None:
-        """Wait until there is room."""
-        await self._has_room.wait()
-
-    @contextmanager
-    def sending(self, size: int) -> Iterator[None]:
-        """Count this many bytes as unsent while the block runs."""
-        counted = size if size > self._small_bytes else 0
-        self._count(counted)
-        try:
-            yield
-        finally:
-            self._count(-counted)
-
-    @web.middleware
-    async def send(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Send large responses here, to know when their clients have read them."""
-        response = await handler(request)
-        size = (response.content_length or 0) if isinstance(response, web.Response) else 0
-        if size > SMALL_BYTES:
-            self.check()
-            # aiohttp notices a lost connection again when this returns, and logs it.
-            with self.sending(size), suppress(ConnectionError):
-                await response.prepare(request)
-                await response.write_eof()
-        return response
-
-    def _count(self, size: int) -> None:
-        self._bytes += size
-        if self.is_full:
-            self._has_room.clear()
-        else:
-            self._has_room.set()
-
 
 _HEADERS: Final = {
     "Content-Type": "text/event-stream",
@@ -127,7 +61,7 @@ class WatchStream:
         self._is_prefix = is_prefix
         self._after = after
 
-    async def run(self, request: web.Request, ask: Ask, unsent: Unsent) -> web.StreamResponse:
+    async def run(self, request: web.Request, ask: Ask) -> web.StreamResponse:
         """Write events until the client disconnects, or its revision is compacted."""
         # The first answer comes before the response begins, so that an error can still have its own status.
         answer = await ask(self._query(), 0.0)
@@ -137,18 +71,22 @@ class WatchStream:
         await response.prepare(request)
         if request.method == "HEAD":
             return response
+        output, room = Output(request, request[CALLER], response), request[CALLER].answer
         # If this server fails to answer, the stream ends, and the client connects again, perhaps to another server.
         with suppress(ApiError):
             while isinstance(answer, Changes):
-                if unsent.is_full:
+                events, revision = _events(answer), answer.revision
+                del answer
+                if not room.take(size := len(events)):
                     # The changes are read again later: a thousand streams would keep a thousand answers in memory.
-                    del answer
-                    await unsent.room()
-                    answer = await ask(self._query(), 0.0)
+                    del events
+                    await reserve(room, size)
+                    answer = await ask(self._query(), 1.0)
                     continue
-                events = self._events(answer)
-                with unsent.sending(len(events)):
-                    await response.write(events)
+                await output.write(events)
+                self._after = revision
+                del events
+                room.release()
                 # Not for longer: proxies end connections that are quiet for a minute.
                 answer = await ask(self._query(), 15.0)
             if isinstance(answer, Failed):
@@ -158,13 +96,13 @@ class WatchStream:
     def _query(self) -> bytes:
         return watch(self._key, self._after, is_prefix=self._is_prefix)
 
-    def _events(self, answer: Changes) -> bytes:
-        self._after = answer.revision
-        updates = [
-            _event("update", update_report(revision, changes))
-            for revision, changes in groupby(answer.changes, key=attrgetter("revision"))
-        ]
-        return b"".join(updates) or _event("bookmark", {"revision": answer.revision})
+
+def _events(answer: Changes) -> bytes:
+    updates = [
+        _event("update", update_report(revision, changes))
+        for revision, changes in groupby(answer.changes, key=attrgetter("revision"))
+    ]
+    return b"".join(updates) or _event("bookmark", {"revision": answer.revision})
 
 
 def _event(name: str, data: dict[str, Any]) -> bytes:

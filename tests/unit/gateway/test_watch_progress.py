@@ -10,7 +10,6 @@ from actors.gateway.admission import Admission
 from actors.gateway.etcd import messages as m
 from actors.gateway.etcd.auth import Caller
 from actors.gateway.etcd.watch import Watches
-from actors.gateway.http.watch import Unsent
 from storage.etcd_protocol import Revisions
 
 
@@ -25,6 +24,6 @@ async def test_a_server_that_is_behind_its_watcher_names_no_progress(start, is_t
 
     store = SimpleNamespace(watch=lambda *_: asyncio.Future())
     backend = SimpleNamespace(store=store, revision=5, revisions=lambda: asyncio.sleep(0, Revisions(5, 0)))
-    async with aclosing(Watches(backend, Unsent()).watch(requests(), Caller(Admission(), ""))) as responses:
+    async with aclosing(Watches(backend).watch(requests(), Caller(Admission(), ""))) as responses:
         assert (await anext(responses)).created
         assert ((await anext(responses)).watch_id == -1) == is_told

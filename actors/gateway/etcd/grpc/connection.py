@@ -9,7 +9,8 @@ A client may ping as often as it likes.  It ends a call itself when the deadline
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final, cast
 
@@ -24,11 +25,13 @@ from h2.settings import SettingCodes, Settings
 from hyperframe.frame import GoAwayFrame
 
 from actors.gateway.etcd.grpc.h2_speedups import JoinedWrites, ServerH2
-from actors.gateway.etcd.grpc.limits import CALLS_PER_CONNECTION_MAX, HEADER_BYTES_MAX
+from actors.gateway.etcd.grpc.limits import CALL_WINDOW_BYTES, CALLS_PER_CONNECTION_MAX, HEADER_BYTES_MAX
 from actors.gateway.http.actor import IDLE_S
 from actors.gateway.http.guard import request_log
 from storage.etcd_protocol import INVALID_ARGUMENT, EtcdError
+from transport.links.port import peer_host
 from transport.logs import logger
+from transport.silence import bytes_moved
 
 BYTES_PER_TURN: Final = 16 << 10
 _WINDOW_BYTES: Final = 1 << 20
@@ -46,7 +49,7 @@ log = logger("quorate.grpc")
 class Call:
     """One call: its headers, and its bytes in both directions."""
 
-    __slots__ = ("_h2", "_has_begun", "_id", "_stream", "connection", "headers")
+    __slots__ = ("_h2", "_has_begun", "_id", "_stalled_at", "_stream", "connection", "headers")
 
     def __init__(self, connection: GrpcConnection, stream: Stream, headers: dict[bytes, bytes]) -> None:
         assert stream.id is not None, "the client has opened it"
@@ -56,6 +59,8 @@ class Call:
         self._stream = stream
         self._id = stream.id
         self._has_begun = False
+        self._stalled_at = -1, 0
+        """What this call, and its whole connection, had sent when the call was last seen to move."""
 
     @property
     def received(self) -> int:
@@ -72,17 +77,40 @@ class Call:
             pass
         raise EtcdError(INVALID_ARGUMENT, "quorate: the call ends without a whole request")
 
-    async def send(self, message: bytes) -> None:
-        """Send a response, as fast as the client reads."""
+    async def send(self, message: bytes, more: int = 0) -> None:
+        """Send a response, as fast as the client reads.  more: how many of its bytes follow by `send_more`."""
         if not self._has_begun:
             self._has_begun = True
             self._h2.send_headers(self._id, _GRPC)
-        prefix = b"\0" + len(message).to_bytes(4)
+        prefix = b"\0" + (len(message) + more).to_bytes(4)
         if len(message) < BYTES_PER_TURN:
             await self._stream.send_data(prefix + message)
         else:  # without a copy, which a slow reader would keep in memory
             await self._stream.send_data(prefix)
             await self._stream.send_data(message)
+
+    async def send_more(self, part: bytes) -> None:
+        """Go on with a response."""
+        await self._stream.send_data(part)
+
+    def taken(self) -> object:
+        """Changes while the client reads.  A call that only waits behind others moves with its connection."""
+        link, sent = self._stream.connection, self._stream.data_sent
+        if sent != self._stalled_at[0]:
+            self._stalled_at = sent, link.data_sent
+        if link.is_closing():
+            return sent
+        if not link.write_ready.is_set():
+            return bytes_moved(self.connection.transport.get_extra_info("socket").fileno())[0]
+        return sent if self._h2.outbound_flow_control_window > 0 else link.data_sent
+
+    def drop(self) -> str:
+        """End this call, and the connection too unless its other calls are being read."""
+        if self._stream.connection.data_sent == self._stalled_at[1]:
+            self.connection.transport.abort()
+        else:
+            self.connection.cancel(self._stream)
+        return peer_host(self.connection.transport)
 
     def end(self, code: int = 0, message: str = "") -> None:
         """Send the status."""
@@ -115,6 +143,7 @@ class GrpcConnection(asyncio.BufferedProtocol, AbstractHandler):
         self._buffer = memoryview(bytearray(BYTES_PER_TURN))
         self._calls: dict[Stream, asyncio.Task[None]] = {}
         self._is_leaving = False
+        self._spare_windows = 0
         self._pinged_at = 0.0
         self._heard_at = self._loop.time()
 
@@ -125,6 +154,20 @@ class GrpcConnection(asyncio.BufferedProtocol, AbstractHandler):
             # Not through h2, which would send nothing after it.
             self._writes.write(GoAwayFrame(last_stream_id=self.h2.highest_inbound_stream_id).serialize())
             self._close_if_done()
+
+    @contextmanager
+    def leaving_unread(self) -> Iterator[None]:
+        """Widen the window for a call that is not read for now: its bytes would stop the calls that it waits for."""
+        if self._spare_windows:
+            self._spare_windows -= 1
+        else:
+            # Twice, since h2 gives a window back only when half of it is read.
+            self.h2.increment_flow_control_window(2 * CALL_WINDOW_BYTES)
+            self._flush()
+        try:
+            yield
+        finally:
+            self._spare_windows += 1
 
     @property
     def tasks(self) -> list[asyncio.Task[None]]:

@@ -4,9 +4,11 @@ from typing import Final
 
 MESSAGE_BYTES_MAX: Final = 3 << 19
 """etcd's limit.  The store has a lower one for what it keeps."""
+ANSWER_BYTES_MAX: Final = (2 << 30) - 1
+"""The most that clients of gRPC take."""
 HEADER_BYTES_MAX: Final = 16 << 10
-ARRIVING_BYTES_MAX: Final = 64 << 20
-"""What has come of unfinished requests, on all connections."""
+CALL_WINDOW_BYTES: Final = 64 << 10
+"""What HTTP/2 lets a client send on a call before the server reads it."""
 CALLS_PER_CONNECTION_MAX: Final = 1_024
 """Clients are told, and hold further calls back."""
 CALLS_MAX: Final = 16_384

@@ -1,0 +1,128 @@
+"""The memory that a server gives to its clients.  This is a pure core; memory.py waits on it.
+
+1. A reservation is granted whole or not at all, and holds nothing while it waits.  A call that needs several pools
+   takes them in the order of `Budget`'s fields.  So calls never wait for each other in a circle.
+2. A client has a share of each pool.  Its reservations wait in order, and clients take turns.
+3. Small reservations have a share of their own, and the last quarter of the pool.  So a watch goes on beside a long
+   list, also where both programs count as one client.
+4. A reader that takes nothing is dropped, and sooner while others wait.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Hashable
+from typing import Final, Generic, TypeVar
+
+from attrs import define, field, frozen
+
+FREE_BYTES: Final = 4 << 10
+"""A body or an answer up to this size needs no reservation: the number of calls is limited."""
+SMALL_BYTES: Final = 256 << 10
+
+STALL_S: Final = 60.0
+CROWDED_STALL_S: Final = 10.0
+
+Holder = TypeVar("Holder", bound=Hashable)
+_Account = tuple[Hashable, bool]
+"""A client, and whether these are its small reservations."""
+
+
+class Pool(Generic[Holder]):
+    """Bytes for one purpose.  Call `grant` after each change that may have made room."""
+
+    def __init__(self, capacity: int, share: int, small_share: int) -> None:
+        self.capacity = capacity
+        self.share = share
+        self.small_share = small_share
+        self.used = 0
+        self.waiting: dict[_Account, OrderedDict[Holder, int]] = {}
+        """The account whose turn is next comes first."""
+        self._held: dict[Holder, tuple[_Account, int]] = {}
+        self._used_by: dict[_Account, int] = {}
+
+    def take(self, holder: Holder, client: Hashable, size: int) -> bool:
+        """Change what a holder has to `size`.  If there is no room now, it is left with nothing."""
+        account, had = self._held.get(holder) or ((client, False), 0)
+        self.release(holder)
+        if size > had:
+            account = client, size <= SMALL_BYTES
+            if (account in self.waiting and not had) or not self._fits(account, size):
+                return False
+        self._book(holder, account, size)
+        return True
+
+    def enqueue(self, holder: Holder, client: Hashable, size: int) -> None:
+        """Let a holder wait, after `take` has failed."""
+        account = client, size <= SMALL_BYTES
+        self._held[holder] = account, 0
+        self.waiting.setdefault(account, OrderedDict())[holder] = size
+
+    def release(self, holder: Holder) -> None:
+        """Take back a holder's bytes, or its place in the queue."""
+        if holder not in self._held:
+            return
+        account, size = self._held.pop(holder)
+        if size:
+            self.used -= size
+            if left := self._used_by.pop(account) - size:
+                self._used_by[account] = left
+        else:
+            del self.waiting[account][holder]
+            if not self.waiting[account]:
+                del self.waiting[account]
+
+    def grant(self) -> list[Holder]:
+        """The waiting holders that get their bytes now."""
+        granted = []
+        turns = [*self.waiting]
+        for account in turns:
+            holder, size = next(iter(self.waiting[account].items()))
+            if self._fits(account, size):
+                self.release(holder)
+                self._book(holder, account, size)
+                granted.append(holder)
+                if account in self.waiting:
+                    self.waiting[account] = self.waiting.pop(account)
+                    turns.append(account)
+        return granted
+
+    def _fits(self, account: _Account, size: int) -> bool:
+        """More than a share is granted to a client that has nothing else: it would wait for ever."""
+        own, (_, is_small) = self._used_by.get(account, 0), account
+        share, capacity = (self.small_share, self.capacity) if is_small else (self.share, self.capacity * 3 // 4)
+        return (not own or own + size <= share) and (not self.used or self.used + size <= capacity)
+
+    def _book(self, holder: Holder, account: _Account, size: int) -> None:
+        if size:
+            self._held[holder] = account, size
+            self._used_by[account] = self._used_by.get(account, 0) + size
+            self.used += size
+
+
+@frozen
+class Budget(Generic[Holder]):
+    """The pools of one server."""
+
+    windows: Pool[Holder] = field(factory=lambda: Pool(80 << 20, 64 << 20, 64 << 20))
+    """What HTTP/2 lets a call send while it waits for room for its body."""
+    bodies: Pool[Holder] = field(factory=lambda: Pool(48 << 20, 12 << 20, 8 << 20))
+    """Requests, from their first byte to their result."""
+    results: Pool[Holder] = field(factory=lambda: Pool(96 << 20, 48 << 20, 8 << 20))
+    """The most that the transactions and ranges in progress may return."""
+    answers: Pool[Holder] = field(factory=lambda: Pool(128 << 20, 40 << 20, 8 << 20))
+    """Answers and events, until their client has taken them."""
+
+
+@define
+class Stall:
+    """Notices that a reader takes nothing."""
+
+    taken: object = None
+    since: float = 0.0
+
+    def is_over_limit(self, now: float, taken: object, *, is_crowded: bool) -> bool:
+        """taken: any value that changes when the reader takes bytes."""
+        if taken != self.taken:
+            self.taken, self.since = taken, now
+        return now - self.since >= (CROWDED_STALL_S if is_crowded else STALL_S)

@@ -125,7 +125,8 @@ def misbehaving(server: GuardedServer, port: str, name: str) -> Iterator[None]:
 
 def work_steadily(server: GuardedServer, port: str, prefix: str, seconds: float, puts: list[Put]) -> None:
     """Put, get and watch, and note the time of each put.  Raises one of BROKEN at a refusal or a missing change."""
-    after, heard, written = report(server, "/v1/kv?prefix=none")["revision"], bytearray(), []
+    after, heard = report(server, "/v1/kv?prefix=none")["revision"], bytearray()
+    written: list[str] = []
 
     def watch() -> None:
         with suppress(*BROKEN), closing(PORTS[port](server, "steady")) as watcher:

@@ -6,6 +6,14 @@ from collections.abc import Callable, Iterator
 from importlib import import_module
 from typing import Final, NamedTuple
 
+from actors.gateway.budget import FREE_BYTES, SMALL_BYTES, Budget, Pool, with_spare
+from actors.gateway.etcd.grpc.limits import CALLS_MAX
+from actors.gateway.http.actor import CONNECTIONS_MAX, READ_BYTES
+from actors.gateway.http.sending import PART_BYTES
+from actors.gateway.request_limits import TIMEOUT_MAX_S, GatewayLimits
+from transport.limits import LinkLimits
+from transport.silence import CROWDED_STALL_S, STALL_S
+
 HEAD: Final = """\
 # Limits
 
@@ -106,7 +114,7 @@ SECTIONS: Final = {
     "Keys and leases through etcd's API": (
         Limit("a key; a byte that is not UTF-8 counts six times", _size, "storage.keys KEY_BYTES_MAX", "refused"),
         Limit(
-            "the answer to a range, plus 100 bytes a key",
+            "a range that is not in ascending order of keys, or a transaction's past reads, plus 100 bytes a key",
             _size,
             "actors.gateway.etcd_store RANGE_BYTES_MAX",
             "refused: read it in parts, with `limit`",
@@ -205,7 +213,7 @@ SECTIONS: Final = {
             "further pages wait; gets and writes do not",
         ),
         Limit(
-            "answers that wait for one slow client",
+            "answers that wait for one slow client of Quorate's own port",
             _size,
             "transport.limits LinkLimits.unread_bytes_max",
             "its reads are turned away until it catches up, its writes are not; a `Client` tries again by itself",
@@ -297,7 +305,7 @@ def value_of(limit: Limit) -> float:
 
 def limits_reference() -> str:
     """docs/limits.md."""
-    return "\n".join([HEAD, *_lines()]) + "\n"
+    return "\n".join([HEAD, *_lines(), _memory()]) + "\n"
 
 
 def _lines() -> Iterator[str]:
@@ -305,3 +313,60 @@ def _lines() -> Iterator[str]:
         yield from ("", f"## {heading}", "", "| what | limit | beyond it |", "|---|---|---|")
         for limit in limits:
             yield f"| {limit.what} | {limit.shown(value_of(limit))} | {limit.beyond} |"
+
+
+_SERVER_BYTES: Final = 782 << 20
+_CALL_BYTES: Final = 24 << 10
+
+
+def memory_rows() -> list[tuple[str, int, str]]:
+    """What takes memory, how much, and one client's share.  The manifest for Kubernetes requests the sum."""
+    budget: Budget[int] = Budget()
+    links, pending = LinkLimits(), GatewayLimits().pending_bytes_max
+
+    def row(what: str, pool: Pool[int]) -> tuple[str, int, str]:
+        return what, pool.capacity, f"{_size(pool.share)}, and {_size(pool.small_share)} for small ones"
+
+    return [
+        row("bodies of requests", budget.bodies),
+        ("first bytes of gRPC calls that wait for that room", budget.windows.capacity, _size(budget.windows.share)),
+        row("the most that transactions and ranges in progress may return", budget.results),
+        row("answers and events of HTTP and etcd's API", budget.answers),
+        ("answers at Quorate's own port", links.all_unread_bytes_max, _size(links.unread_bytes_max)),
+        ("commands and queries in progress", with_spare(pending), _size(pending)),
+        (
+            "buffers of all connections to HTTP and `--etcd` (estimate)",
+            2 * CONNECTIONS_MAX * (READ_BYTES + PART_BYTES),
+            "",
+        ),
+        ("all open calls and watches (estimate)", with_spare(CALLS_MAX) * _CALL_BYTES, ""),
+        ("a million small keys, [while a snapshot arrives](storage.md)", _SERVER_BYTES, ""),
+    ]
+
+
+def _memory() -> str:
+    rows = memory_rows()
+    table = "\n".join(f"| {what} | {_size(size)} | {share} |" for what, size, share in rows)
+    return f"""
+## Memory
+
+A client is a token, or an IP address where there are no tokens. At Quorate's own port it is a connection.
+
+| what | all clients | one client |
+|---|---|---|
+{table}
+| **sum** | **{_size(sum(size for _, size, _ in rows))}** | |
+
+The manifest for Kubernetes requests this sum, rounded up. Add to it for a larger store. Requests that ZeroMQ has
+received and the server has not read yet are not in it:
+up to {_count(LinkLimits().receive_hwm_frames)} for each connection.
+
+- Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits for room in its client's share. HTTP
+  turns it away after {_time(TIMEOUT_MAX_S)}, and gRPC when the second row is full.
+- Small ones, up to {_size(SMALL_BYTES)}, never wait for large ones, which get at most three quarters of a row.
+- A long range in ascending order of keys is read at one revision, as the client takes it. Only gRPC limits its size,
+  to 2 GiB. If the server loses that revision meanwhile, the call fails and can be repeated.
+- A client that reads nothing of an answer for {_time(STALL_S)} is dropped, or after {_time(CROWDED_STALL_S)}
+  while memory is short. The log names it: `dropped the client token:viewer at 10.0.0.7`. A slow reader is kept.
+- The limits on commands in progress, watches and calls at one server have an eighth to spare. It is for clients that
+  hold at most a sixteenth of the limit, so one client cannot shut the others out."""

@@ -13,11 +13,18 @@ import struct
 from typing import Final
 
 import zmq
+from attrs import define
 
 from transport.forks import MARK_PROBES
 
 CALLER_SILENCE_MS: Final = 60_000
 """How long a server keeps the connection of a host that is silent."""
+
+STALL_S: Final = 45.0
+"""How long a client may read nothing of an answer.  It is less than the time above, so the log can name the client."""
+CROWDED_STALL_S: Final = 10.0
+"""The same while other answers wait for memory."""
+STALL_CHECK_S: Final = 1.0
 
 _PROBES: Final = 3
 _COUNTS: Final = struct.Struct("=QQ")
@@ -77,6 +84,20 @@ class Progress:
             self._moved_at, self._acknowledged, self._received = now, acknowledged, received
         self._asked_at = now
         return now - self._moved_at
+
+
+@define
+class Stall:
+    """Notices that a reader takes nothing."""
+
+    taken: object = None
+    since: float = 0.0
+
+    def is_over_limit(self, now: float, taken: object, *, is_crowded: bool) -> bool:
+        """taken: any value that changes when the reader takes bytes."""
+        if taken != self.taken:
+            self.taken, self.since = taken, now
+        return now - self.since >= (CROWDED_STALL_S if is_crowded else STALL_S)
 
 
 def bytes_moved(fd: int) -> tuple[int, int]:

@@ -5,7 +5,7 @@
 2. A client has a share of each pool.  Its reservations wait in order, and clients take turns.
 3. Small reservations have a share of their own, and the last quarter of the pool.  So a watch goes on beside a long
    list, also where both programs count as one client.
-4. A reader that takes nothing is dropped, and sooner while others wait.
+4. Calls and watches are counted, and one client cannot take the last places.
 """
 
 from __future__ import annotations
@@ -14,14 +14,11 @@ from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
-from attrs import define, field, frozen
+from attrs import field, frozen
 
 FREE_BYTES: Final = 4 << 10
 """A body or an answer up to this size needs no reservation: the number of calls is limited."""
 SMALL_BYTES: Final = 256 << 10
-
-STALL_S: Final = 60.0
-CROWDED_STALL_S: Final = 10.0
 
 Holder = TypeVar("Holder", bound=Hashable)
 _Account = tuple[Hashable, bool]
@@ -114,15 +111,33 @@ class Budget(Generic[Holder]):
     """Answers and events, until their client has taken them."""
 
 
-@define
-class Stall:
-    """Notices that a reader takes nothing."""
+def with_spare(limit: int) -> int:
+    """The most that all clients together get of `Places` with this limit."""
+    return limit + limit // 8
 
-    taken: object = None
-    since: float = 0.0
 
-    def is_over_limit(self, now: float, taken: object, *, is_crowded: bool) -> bool:
-        """taken: any value that changes when the reader takes bytes."""
-        if taken != self.taken:
-            self.taken, self.since = taken, now
-        return now - self.since >= (CROWDED_STALL_S if is_crowded else STALL_S)
+def fits_spare(used: int, own: int, limit: int) -> bool:
+    """Whether a client may have `own` places while all have `used`, which is over the limit."""
+    return used <= with_spare(limit) and own <= limit // 16
+
+
+class Places:
+    """Counts what clients have open.  Beyond the limit, spare places are left for clients that have few."""
+
+    def __init__(self) -> None:
+        self.used = 0
+        self._used_by: dict[Hashable, int] = {}
+
+    def take(self, client: Hashable, limit: int, count: int = 1) -> bool:
+        """Take places, if this client may have them."""
+        used, own = self.used + count, self._used_by.get(client, 0) + count
+        if used > limit and not fits_spare(used, own, limit):
+            return False
+        self.used, self._used_by[client] = used, own
+        return True
+
+    def release(self, client: Hashable, count: int = 1) -> None:
+        """Give places back."""
+        self.used -= count
+        if left := self._used_by.pop(client, 0) - count:
+            self._used_by[client] = left

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Final, Protocol, Self, TypeVar
+from typing import Protocol, Self, TypeVar
 
-from actors.gateway.budget import FREE_BYTES, Budget, Pool, Stall
+from actors.gateway.budget import FREE_BYTES, Budget, Pool
 from transport.logs import logger
+from transport.silence import STALL_CHECK_S, Stall
 from transport.text import escaped
-
-CHECK_S: Final = 1.0
 
 T = TypeVar("T")
 
@@ -88,7 +87,7 @@ class Memory:
     async def send(self, client: Hashable, reader: Reader, sending: Awaitable[None]) -> None:
         """Wait for `sending`, and drop the reader if it stalls meanwhile."""
         self._readers[reader] = client, Stall()
-        self._timer = self._timer or asyncio.get_running_loop().call_later(CHECK_S, self._drop_stalled)
+        self._timer = self._timer or asyncio.get_running_loop().call_later(STALL_CHECK_S, self._drop_stalled)
         try:
             await sending
         finally:
@@ -96,7 +95,7 @@ class Memory:
 
     def _drop_stalled(self) -> None:
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(CHECK_S, self._drop_stalled) if self._readers else None
+        self._timer = loop.call_later(STALL_CHECK_S, self._drop_stalled) if self._readers else None
         now, is_crowded = loop.time(), bool(self.budget.answers.waiting)
         dropped = {}
         for reader, (client, stall) in [*self._readers.items()]:

@@ -26,6 +26,7 @@ from attrs import define
 from msgspec import Struct
 from msgspec.structs import replace
 
+from actors.gateway.budget import fits_spare
 from actors.gateway.messages import Forward, Forwarded
 from actors.raft.messages import LeaderChanged, Propose, Read, Results
 from storage.envelope import ENVELOPE_BYTES_MAX, EXPIRED, OPEN, RAW, RESTORE, SESSION, is_long_read, wrap_queries
@@ -493,13 +494,15 @@ class GatewayCore:
         self._epoch = epoch
         self._next_key = first_key
         self._by_key: dict[int, ClientCall | PeerCall] = {}
-        self.open: dict[ClientCall | PeerCall, None] = {}
-        """Requests without an answer.  While there are any, `tick` is needed."""
+        self.open: dict[ClientCall | PeerCall, bytes | str] = {}
+        """Requests without an answer, and their clients.  While there are any, `tick` is needed."""
         self._ready: list[ClientCall] = []
         self._waiting: dict[ClientCall, None] = {}
         self.pending = 0
         """Commands and queries without an answer."""
         self._pending_bytes = 0
+        self._pending_of: dict[bytes | str, tuple[int, int]] = {}
+        """The same two numbers for each client."""
         self.leader = LeaderChanged(term=0, leader="", address="", is_me=False, ready=False)
         """What Raft last said about who leads."""
         self._pause_s = limits.retry_min_s
@@ -789,16 +792,23 @@ class GatewayCore:
 
     def _admit(self, call: ClientCall | PeerCall) -> bool:
         """Take a request, if there is room for it."""
-        limits = self._limits
-        if self.pending + call.count > limits.pending_max or self._pending_bytes + call.size > limits.pending_bytes_max:
+        limits, client = self._limits, call.sender.routing_id or call.sender.address or call.sender.actor
+        count, size = self.pending + call.count, self._pending_bytes + call.size
+        own_count, own_size = self._pending_of.get(client, (0, 0))
+        own_count, own_size = own_count + call.count, own_size + call.size
+        if count > limits.pending_max and not fits_spare(count, own_count, limits.pending_max):
             return False
-        self.open[call] = None
-        self.pending += call.count
-        self._pending_bytes += call.size
+        if size > limits.pending_bytes_max and not fits_spare(size, own_size, limits.pending_bytes_max):
+            return False
+        self.open[call] = client
+        self.pending, self._pending_bytes, self._pending_of[client] = count, size, (own_count, own_size)
         return True
 
     def _close(self, call: ClientCall | PeerCall) -> None:
-        del self.open[call]
+        client = self.open.pop(call)
+        own_count, own_size = self._pending_of.pop(client, (0, 0))
+        if own_count > call.count or own_size > call.size:
+            self._pending_of[client] = own_count - call.count, own_size - call.size
         self.pending -= call.count
         self._pending_bytes -= call.size
 

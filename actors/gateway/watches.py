@@ -26,10 +26,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, count, islice, takewhile
 from math import inf
+from sys import maxsize
 from typing import TYPE_CHECKING, Final
 
 from attrs import define
 
+from actors.gateway.budget import Places
 from actors.gateway.questions import ChangesFor, Question, Questions, decode_watch
 from actors.gateway.requests import Answer, refusal
 from actors.raft.messages import Follow, Read
@@ -105,6 +107,7 @@ class Watches:
         self._limits = limits
         self.count = 0
         """Questions whose answer has not been sent."""
+        self._places = Places()
         self._reader = _Reader()
         self._waiting = Questions()
         """Questions that the reader serves."""
@@ -140,7 +143,9 @@ class Watches:
 
     def request(self, now: float, sender: Sender, request: Request) -> None:
         """A client asks.  The payload is the bytes of a Watch or a RangeWatch."""
-        is_full = self.count >= self._limits.watches_max
+        client = sender.routing_id or sender.actor
+        if is_full := not self._places.take(client, self._limits.watches_max):
+            self._places.take(client, maxsize)  # until its refusal is sent
         self.count += 1
         try:
             query = decode_watch(decode_payload(request.payload))
@@ -279,6 +284,7 @@ class Watches:
             question, make_response = self._answered.popleft()
             response = make_response(question)
             self.count -= 1
+            self._places.release(question.sender.routing_id or question.sender.actor)
             yield Answer(question.sender, response)
             size += len(response.payload)
             if size >= self._limits.watch_bytes_per_turn:

@@ -126,9 +126,9 @@ spec:
             periodSeconds: 20
             timeoutSeconds: 10
             failureThreshold: 3
-          # Enough for a million small keys. A limit on CPU would delay heartbeats.
+          # The sum in docs/limits.md, with a million small keys. A limit on CPU would delay heartbeats.
           resources:
-            requests: {cpu: 250m, memory: 1Gi}
+            requests: {cpu: 250m, memory: 2304Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -15,10 +15,11 @@ import logging
 import os
 import socket as net
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 import zmq
-from attrs import define
+from attrs import define, field
 from msgspec import Struct
 from zmq import zmq_poll
 from zmq.utils.monitor import parse_monitor_message
@@ -32,7 +33,7 @@ from transport.links.port import bound_address
 from transport.links.shared import Cuts, Drops
 from transport.links.sockets import CLIENT_USER, LIMITED_USER, SERVER_USER, make_router
 from transport.logs import logger
-from transport.silence import bytes_moved
+from transport.silence import STALL_CHECK_S, Stall, bytes_moved
 from transport.text import shortened
 from transport.wire import (
     OTHER_CLUSTER_ERROR,
@@ -157,6 +158,7 @@ class _Reader:
     sent: int
     unseen: int = 0
     waiting: int = 0
+    stall: Stall = field(factory=Stall)
 
 
 class UnreadAnswers:
@@ -194,7 +196,33 @@ class UnreadAnswers:
         if reader is not None:
             reader.unseen += size
             if reader.unseen >= MEASURE_BYTES:
-                self._measure(connection)
+                # Answers to writes are never refused, so only this bounds them.
+                own = self._measure(connection)
+                if own > self._all_max or (own > self._one_max and self._bytes > self._all_max + self._one_max):
+                    self._drop(connection, f"it has left {own >> 20} MiB of answers unread")
+
+    @property
+    def has_waiting(self) -> bool:
+        """Whether some client had not taken everything when it was last measured."""
+        return bool(self._behind)
+
+    def drop_stalled(self, now: float) -> None:
+        """Close the connections of clients that take nothing."""
+        is_crowded = self.total() >= self._all_max // 2
+        for connection in list(self._behind):
+            reader = self.readers[connection]
+            if reader.stall.is_over_limit(now, reader.sent - reader.waiting, is_crowded=is_crowded):
+                self._drop(connection, f"it has read nothing of an answer for {now - reader.stall.since:.0f} s")
+
+    def _drop(self, connection: bytes, why: str) -> None:
+        """ZeroMQ cannot close one connection, but it frees the frames of one that has ended."""
+        reader = self.readers.pop(connection)
+        del self._behind[connection]
+        self._bytes -= reader.waiting
+        with suppress(OSError), net.fromfd(reader.fd, net.AF_INET, net.SOCK_STREAM) as same:
+            if _inode(same.fileno()) == reader.inode:
+                _log.warning("dropped the client %s:%d: %s", *same.getpeername()[:2], why)
+                same.shutdown(net.SHUT_RDWR)
 
     def is_full(self, connection: bytes) -> bool:
         """Whether a client has to read before it gets another large answer."""
@@ -316,6 +344,7 @@ class Listener:
         self._secured = key is not None
         self._frame_bytes_max = limits.sent_bytes_max(is_secured=self._secured)
         self._drain_due = False
+        self._check_due = False
         self._outside = ""
         self._inside: Address | None = None
         self._socket = make_router(ctx, key, limits)
@@ -425,6 +454,7 @@ class Listener:
         sent = self._send(client, frame)
         if sent:
             self.unread.note(client, len(frame))
+            self._check_readers_soon()
         self.replies += sent
         return sent
 
@@ -452,6 +482,17 @@ class Listener:
             if zmq_poll(self._readable, 0):
                 self._drain_soon()
         return True
+
+    def _check_readers_soon(self) -> None:
+        if not self._check_due and self.unread.has_waiting:
+            self._check_due = True
+            self._loop.call_later(STALL_CHECK_S, self._check_readers)
+
+    def _check_readers(self) -> None:
+        self._check_due = False
+        if not self._socket.closed:
+            self.unread.drop_stalled(self._loop.time())
+            self._check_readers_soon()
 
     def _drain_soon(self) -> None:
         if not self._drain_due:

@@ -69,6 +69,24 @@ async def test_a_crowd_leaves_room_for_one_more() -> None:
             await until(lambda: not server.links.stats()["unread_bytes"], "nothing waits for those who are gone")
 
 
+@pytest.mark.parametrize(("room", "stall_s", "why"), [(128 * MIB, 0.1, "read nothing"), (8 * MIB, 600, "unread")])
+async def test_a_client_that_reads_nothing_is_dropped_and_named(monkeypatch, caplog, room, stall_s, why) -> None:
+    """After a while, or at once if the answers to its writes exceed all the room."""
+    for name in ("STALL_S", "CROWDED_STALL_S"):
+        monkeypatch.setattr(f"transport.silence.{name}", stall_s)
+    monkeypatch.setattr("transport.links.listener.STALL_CHECK_S", 0.05)
+    async with Server(limits=LinkLimits(all_unread_bytes_max=room)) as server:
+        with RawPeer(server.address, takes_frames=1) as slow:
+            routing_id = await introduced(server, slow)
+            for _ in range(SOCKETS_HOLD):
+                server.links.reply(routing_id, Letter("", "client.response", bytes(MIB)))
+
+            await until(lambda: why in caplog.text, "the log says why")
+            assert "dropped the client 127.0.0.1:" in caplog.text
+            await until(lambda: not server.links.reply(routing_id, Letter("", "client.response", b"")), "it is gone")
+            assert not server.links.stats()["unread_bytes"]
+
+
 async def test_a_kernel_that_does_not_tell_keeps_nobody_from_their_answers() -> None:
     """Where it is not known what was read, everything counts as read."""
     async with Server() as server:

@@ -202,7 +202,7 @@ class Wiring:
         from actors.gateway.rate_limit import RateLimit
 
         per_s = self.server.config.rate_limit
-        return Admission(self.server.tokens, RateLimit(per_s, monotonic) if per_s else None)
+        return Admission(self.server.tokens, RateLimit(per_s, monotonic) if per_s else None, self.server.identity)
 
     @cached_property
     def _guard(self) -> StoreGuard | None:

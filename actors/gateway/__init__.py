@@ -5,6 +5,7 @@
 - watches.py, questions.py: questions that wait for a change
 - etcd_store.py: etcd's requests as commands and queries of the store
 - admission.py: who calls, with which rights, how often and for how long, at every port
+- lease_guard.py: sends a client's rights to the store with its requests about leases
 - permissions.py: the operations and keys that a client's role allows
 - store_guard.py: refusing the store's requests where a program's own state machine runs
 - budget.py, memory.py: the memory that clients may take, and waiting for it

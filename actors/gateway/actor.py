@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from actors.app import STORE
 from actors.gateway.audit import details_of, log_answer, only_stages
 from actors.gateway.leaderless import Leaderless
+from actors.gateway.lease_guard import NoLeasesError, rights_of, with_rights
 from actors.gateway.messages import Continue, Finish, Forward, Forwarded, OperatorRequest, Resume, Tick
 from actors.gateway.metrics import gateway_samples
 from actors.gateway.operations import Operations
@@ -192,6 +193,11 @@ class Gateway(Actor):
             if change := self._change_of(request, sender, role):
                 change.log(DENIED)
             self.context.reply(sender, Response(request.id, Code.REFUSED, b"", why))
+            return
+        try:
+            request = with_rights(request, rights_of(grant.prefixes), self._server.identity)
+        except NoLeasesError as error:
+            self.context.reply(sender, Response(request.id, Code.REFUSED, b"", str(error)))
         else:
             self._take(request, sender, grant.role)
 

@@ -17,6 +17,7 @@ from os.path import commonprefix
 from typing import TYPE_CHECKING, Any, Self
 
 from actors.gateway.budget import Pool
+from actors.gateway.lease_guard import rights_of
 from actors.gateway.memory import Memory, Reader, Reservation
 from transport.audit import ANONYMOUS
 from transport.links.port import peer_host
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 
     from actors.gateway.http.tokens import Grant, Role, Tokens
     from actors.gateway.rate_limit import RateLimit
+    from actors.identity import Identity
+    from storage.leases import Rights
 
 
 class Reason(Enum):
@@ -50,9 +53,12 @@ class Denied(Exception):  # noqa: N818
 class Admission:
     """The rules that all ports of a server share.  tokens: None if no call needs one."""
 
-    def __init__(self, tokens: Tokens | None = None, rate: RateLimit | None = None) -> None:
+    def __init__(
+        self, tokens: Tokens | None = None, rate: RateLimit | None = None, identity: Identity | None = None
+    ) -> None:
         self.tokens = tokens
         self.rate = rate
+        self.identity = identity
         self.memory = Memory()
         self.open_calls: dict[Caller, asyncio.Task[Any]] = {}
         """The calls that depend on a token, and the tasks that serve them."""
@@ -137,6 +143,11 @@ class Caller:
         if self._authorization:
             raise self.error(Reason.UNKNOWN_TOKEN, "this server does not know the bearer token")
         raise self.error(Reason.NO_TOKEN, "give a token: Authorization: Bearer TOKEN")
+
+    def rights(self) -> Rights | None:
+        """Its token as the store sees it; None where no token is needed."""
+        grant = self.grant()
+        return None if grant is None else rights_of(tuple(grant.prefixes), self.client)
 
     def may(self, role: Role, keys: Iterable[str]) -> bool:
         """Whether it has this role for all of these keys or prefixes."""

@@ -20,10 +20,12 @@ from typing import Any, Final
 from attrs import frozen
 from msgspec.structs import replace
 
+from actors.gateway.lease_guard import limited
 from storage import etcd_protocol as etcd
 from storage import etcd_rules as rules
 from storage.etcd_protocol import EtcdError
 from storage.kv_protocol import LIST_BYTES_MAX, NUMBER_MAX, Failed, encode
+from storage.leases import Rights
 from transport.decoding import decoder
 from transport.limits import COMMAND_BYTES_MAX
 
@@ -108,13 +110,13 @@ class EtcdStore:
         self._watch = watch
         self._deletes: set[asyncio.Task[etcd.DeleteRangeResponse]] = set()
 
-    async def call(self, request: etcd.Command | etcd.Query) -> Any:
-        """The response to a request, with the revision in its header.  Raises EtcdError."""
+    async def call(self, request: etcd.Command | etcd.Query, rights: Rights | None = None) -> Any:
+        """The response to a request, with the revision in its header.  rights: for its leases.  Raises EtcdError."""
         match request:
             case etcd.RangeRequest():
                 return await self.range(request)
             case etcd.TxnRequest():
-                return await self._txn(request)
+                return await self._txn(request, rights)
             case etcd.DeleteRangeRequest():
                 return await (self._delete_to_the_end(request) if request.range_end else self._delete(request))
             case etcd.RevisionsRequest():
@@ -122,11 +124,11 @@ class EtcdStore:
             case etcd.LeaseTimeToLiveRequest():
                 # The store knows only the time of its last entry.  A command that changes nothing tells it the time.
                 await self._command(etcd.RaiseRevision(1))
-                return await self._query(request)
+                return await self._query(limited(request, rights) if rights else request)
             case etcd.LeaseLeasesRequest() | etcd.RangeFrom():
                 return await self._query(request)
             case _:
-                return await self._command(request)
+                return await self._command(limited(request, rights) if rights else request)
 
     async def lease_keys(self, lease_id: int) -> list[bytes]:
         """The keys of a lease, by a query alone."""
@@ -212,7 +214,7 @@ class EtcdStore:
             step.response.deleted += deleted
         return step.response
 
-    async def _txn(self, request: etcd.TxnRequest) -> etcd.TxnResponse:
+    async def _txn(self, request: etcd.TxnRequest, rights: Rights | None) -> etcd.TxnResponse:
         rules.check_txn(request)
         reads = _reads_in(request)
         past = {}
@@ -220,7 +222,8 @@ class EtcdStore:
             request = _copy(encode(request))
             past = await self._read_past(request)
         is_stale = bool(reads) and all(read.serializable for read in reads)
-        asked = self._query(request, is_stale=is_stale) if etcd.is_read_only(request) else self._command(request)
+        command = limited(request, rights) if rights else request
+        asked = self._query(request, is_stale=is_stale) if etcd.is_read_only(request) else self._command(command)
         response: etcd.TxnResponse = await asked
         if past:
             _fill_in(request, response, past)

@@ -1,8 +1,7 @@
 """Which role and which keys a request needs.  Key files and HTTP's tokens follow the same rules.
 
 Prefixes are of the key-value store.  A request that tells of all keys, or changes something else than keys, needs a
-holder whose prefixes allow every key.  So do requests about leases: the end of one removes the keys that others bound
-to it.
+holder whose prefixes allow every key.  The store itself judges requests about leases (lease_guard.py).
 """
 
 from __future__ import annotations
@@ -21,12 +20,16 @@ from storage.kv_protocol import (
     Delete,
     DeleteIf,
     Get,
+    Grant,
+    LeaseOf,
     List,
     ListDown,
     Put,
     PutIf,
     PutMany,
     Query,
+    Renew,
+    Revoke,
     Txn,
     Watch,
     decode_command,
@@ -59,7 +62,7 @@ def missing_right(role: Role, prefixes: Collection[str], wanted: Role, keys: Ite
     for key in keys:
         if not is_utf8(key) or not key_bytes(key).startswith(allowed):
             known = ", ".join(map(shortened, prefixes))
-            asked = shortened(key) if key else "all keys, as locks, leases, events and backups need"
+            asked = shortened(key) if key else "all keys, as events and backups need"
             return f"is for keys that begin with {known}, not for {asked}"
     return ""
 
@@ -108,14 +111,16 @@ def _keys_of(request: Request, app: str) -> list[str]:
 def keys_in(one: Command | Query | etcd.Command | etcd.Query | etcd.RangeWatch) -> Iterable[str]:
     """The keys and prefixes that a command or query is about.  A range counts as the prefix that its keys share."""
     match one:
+        case Put() | Get() | Delete() | Cas() | PutIf() | DeleteIf() | Watch():
+            return [one.key]
         case Txn():
             return [each.key for part in (one.when, one.then, one.otherwise) for each in part]
         case PutMany():
             return one.keys
         case List() | ListDown():
             return [one.prefix]
-        case Put() | Get() | Delete() | Cas() | PutIf() | DeleteIf() | Watch():
-            return [one.key]
+        case Grant() | Renew() | Revoke() | LeaseOf():
+            return []
         case _:
             return [key_text(shared_prefix(span)) for span in _spans_in(one)]
 

@@ -15,6 +15,7 @@ from actors.gateway.etcd import errors
 from actors.gateway.etcd import messages as m
 from actors.gateway.etcd.errors import EtcdError
 from actors.gateway.etcd.methods import Needs
+from actors.gateway.lease_guard import store_checks
 from actors.gateway.permissions import EVERY_KEY, keys_in
 from storage.keys import key_bytes
 
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from asyncio import BaseTransport
 
     from actors.gateway.http.tokens import Grant, Role, Tokens
+    from storage.leases import Rights
 
 _ERRORS: Final = {
     Reason.NO_TOKEN: errors.NO_TOKEN,
@@ -61,6 +63,10 @@ class Caller(BaseCaller):
         """Raise EtcdError unless it has this role for all keys of these requests to the store."""
         if self.admission.tokens is not None:
             self.require(role, [key for request in requests for key in keys_in(request)])
+
+    def lease_rights(self) -> Rights | None:
+        """The rights to send with a request that may use leases; None without tokens, or if the store takes none."""
+        return self.rights() if self.admission.tokens is not None and store_checks(self.admission.identity) else None
 
 
 class Auth:

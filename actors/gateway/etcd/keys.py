@@ -1,7 +1,7 @@
 """The services KV and Lease: they check the caller's rights, and the store does the rest.
 
-The end of a lease removes its keys, so a token for some prefixes must not revoke the leases of others.  Its leases get
-ids that begin with a hash of its prefixes: every server can tell them from others without any state.
+The store judges the rights to a lease (storage/lease_rights.py).  Below level 3 it cannot, and the id has to tell the
+owner: a token for some prefixes gets ids that begin with a hash of them.
 """
 
 from __future__ import annotations
@@ -10,8 +10,7 @@ import asyncio
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -22,12 +21,11 @@ from actors.gateway.etcd.errors import EtcdError
 from actors.gateway.etcd_store import PAGE_BYTES_MAX, Reserving, answer_bytes
 from actors.gateway.permissions import EVERY_KEY
 from storage import etcd_protocol as kv
+from storage.lease_rights import RANDOM_BITS, mark_of
 
 if TYPE_CHECKING:
     from actors.gateway.etcd.auth import Caller
     from actors.gateway.http.tokens import Role
-
-_RANDOM_BITS: Final = 32
 
 
 class Keys:
@@ -54,7 +52,8 @@ class Keys:
     async def write(self, request: kv.Command, caller: Caller) -> Any:
         """Applied once, also if the leader changes meanwhile."""
         caller.check("write", request)
-        return await self._store.call(request)
+        has_lease = type(request) is kv.PutRequest and request.lease
+        return await self._store.call(request, caller.lease_rights() if has_lease else None)
 
     async def load(self, request: kv.LoadRequest, caller: Caller) -> Any:
         """Quorate's own, in JSON only: `quorate move` sets keys with their revisions.  It drops the history."""
@@ -64,7 +63,7 @@ class Keys:
         """With a put or a delete in any branch it needs `write`."""
         if caller.grant() is not None:
             caller.check("read" if kv.is_read_only(request) else "write", request)
-        return await self._store.call(request)
+        return await self._store.call(request, caller.lease_rights())
 
     async def _read_own_copy(self, request: kv.RangeRequest, reserving: Reserving | None = None) -> Any:
         """A member of etcd has applied what it has answered.  A follower here may not have yet: then ask the leader."""
@@ -104,23 +103,23 @@ class Leases:
         """Begin a lease.  A token for some prefixes cannot choose the id."""
         mark = _mark_of(caller)
         if mark is None:
-            return await self._store.call(request)
+            return await self._store.call(request, caller.lease_rights())
         if request.ID:
             raise EtcdError(*errors.DENIED)
         while True:
             try:
                 return await self._store.call(
-                    replace(request, ID=mark << _RANDOM_BITS | secrets.randbits(_RANDOM_BITS))
+                    replace(request, ID=mark << RANDOM_BITS | secrets.randbits(RANDOM_BITS)), caller.lease_rights()
                 )
             except EtcdError as error:
                 if (error.code, error.message) != kv.LEASE_EXISTS:
                     raise
 
     async def revoke(self, request: kv.LeaseRevokeRequest, caller: Caller) -> Any:
-        """End a lease.  A token for some prefixes ends only those granted with the same prefixes."""
-        if not _owns(caller, request.ID):
+        """End a lease.  A token for some prefixes ends only its own."""
+        if not (caller.lease_rights() or _owns(caller, request.ID)):
             raise EtcdError(*errors.DENIED)
-        return await self._store.call(request)
+        return await self._store.call(request, caller.lease_rights())
 
     async def keep_alive(
         self, requests: AsyncIterator[kv.LeaseKeepAliveRequest], caller: Caller
@@ -128,12 +127,12 @@ class Leases:
         """Renew leases.  Each renewal is a write to the log."""
         async for request in requests:
             await self._check(caller, "write", request.ID)
-            yield await self._store.call(request)
+            yield await self._store.call(request, caller.lease_rights())
 
     async def time_to_live(self, request: kv.LeaseTimeToLiveRequest, caller: Caller) -> Any:
         """Say how long a lease still lasts, and list its keys."""
         await self._check(caller, "read", request.ID)
-        lease = await self._store.call(request)
+        lease = await self._store.call(request, caller.lease_rights())
         caller.check("read", *map(kv.RangeRequest, lease.keys))
         return lease
 
@@ -143,7 +142,7 @@ class Leases:
 
     async def _check(self, caller: Caller, role: Role, lease_id: int) -> None:
         """Another's lease, such as one that was moved here from etcd, needs the right to its keys."""
-        if not _owns(caller, lease_id):
+        if not (caller.lease_rights() or _owns(caller, lease_id)):
             caller.check(role, *map(kv.RangeRequest, await self._store.lease_keys(lease_id)))
 
 
@@ -152,9 +151,8 @@ def _mark_of(caller: Caller) -> int | None:
     grant = caller.grant()
     if grant is None or EVERY_KEY in grant.prefixes:
         return None
-    digest = blake2b("\0".join(sorted(grant.prefixes)).encode(), digest_size=4).digest()
-    return int.from_bytes(digest) >> 2 | 1 << 30
+    return mark_of(grant.prefixes)
 
 
 def _owns(caller: Caller, lease_id: int) -> bool:
-    return _mark_of(caller) in (None, lease_id >> _RANDOM_BITS)
+    return _mark_of(caller) in (None, lease_id >> RANDOM_BITS)

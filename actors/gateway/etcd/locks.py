@@ -124,7 +124,7 @@ class Locks:
         update = kv.RequestOp(request_txn=kv.TxnRequest([_leased(key, lease)], [put]))
         join = kv.TxnRequest([_created(key, 0)], [put, get], [get] if value is None else [update, get])
         while True:
-            joined = await self._store.call(join)
+            joined = await self._store.call(join, caller.lease_rights())
             (found,) = _last_read(joined)
             if found.lease == lease:
                 return m.LeaderKey(name, key, found.create_revision, lease)

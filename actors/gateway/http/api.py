@@ -24,6 +24,7 @@ from actors.gateway.http.openapi import BODY_TIMEOUT_S, DOCUMENT, INTEGER_MAX, T
 from actors.gateway.http.preconditions import ABSENT, MATCH, NONE_MATCH, Preconditions, command_of, tag_of
 from actors.gateway.http.sending import reserve
 from actors.gateway.http.watch import WatchStream, ended_stream, is_event_source
+from actors.gateway.lease_guard import NoLeasesError, with_rights
 from actors.gateway.permissions import EVERY_KEY
 from actors.gateway.request_limits import TIMEOUT_MAX_S
 from actors.gateway.watches import WATCH
@@ -117,7 +118,7 @@ class HttpApi:
 
     async def put_key(self, request: web.Request) -> web.Response:
         """Set a key to the body, whatever its Content-Type."""
-        key, lease, conditions = _key(request), _number(request, "lease", 0), Preconditions.of(request)
+        key, lease, conditions = _key(request), _lease(request), Preconditions.of(request)
         return await self._change(request, store.Put(key, await _body(request), lease), conditions)
 
     async def delete_key(self, request: web.Request) -> web.Response:
@@ -317,6 +318,8 @@ class HttpApi:
     async def _ask(self, request: web.Request, op: str, payload: Any, *, timeout_s: float | None = None) -> Any:
         timeout_s = _timeout_s(request) if timeout_s is None else timeout_s
         message = Request(0, op, encode_payload(payload), round(timeout_s * 1000), tracing.parents.get())
+        if "key" not in request.match_info or "lease" in request.query:
+            message = _with_rights(request, message)
         if op == "propose":
             request[CALLER].is_under_way = True
         try:
@@ -331,6 +334,16 @@ class HttpApi:
         if answer.code != Code.OK:
             raise ApiError(_STATUS.get(Code(answer.code), 500), answer.code, answer.message)
         return decode_payload(answer.payload)
+
+
+def _with_rights(request: web.Request, message: Request) -> Request:
+    caller = request[CALLER]
+    if message.op not in ("propose", "read") or (rights := caller.rights()) is None:
+        return message
+    try:
+        return with_rights(message, rights, caller.admission.identity)
+    except NoLeasesError as error:
+        raise ApiError(403, "forbidden", str(error)) from None
 
 
 def _precondition_failed(key: str, revision: int) -> ApiError:
@@ -348,6 +361,8 @@ def _checked(result: bytes, **more: Any) -> Any:
 
 
 def _failure(failed: store.Failed, **more: Any) -> ApiError:
+    if failed.is_denied:
+        return ApiError(403, "forbidden", failed.message)
     if failed.is_over_quota:
         return ApiError(507, "store_full", store.STORE_FULL)
     revision = {"revision": failed.revision} if failed.code in ("conflict", "compacted") else {}
@@ -437,16 +452,16 @@ def _flag(request: web.Request, name: str) -> bool:
     return text == "true"
 
 
-def _integer(name: str, text: str) -> int:
+def _integer(name: str, text: str, most: int = INTEGER_MAX) -> int:
     if not (text.isascii() and text.isdigit()):
         raise ApiError(400, Code.BAD_REQUEST, f"{name} is a number, not {shortened(text)}")
-    if len(text) > len(str(INTEGER_MAX)):
-        raise ApiError(400, Code.BAD_REQUEST, f"{name} is too large: at most {INTEGER_MAX}, not {shortened(text)}")
+    if len(text) > len(str(most)) or int(text) > most:
+        raise ApiError(400, Code.BAD_REQUEST, f"{name} is too large: at most {most}, not {shortened(text)}")
     return int(text)
 
 
 def _lease(request: web.Request) -> int:
-    return _integer("lease", request.match_info["lease"])
+    return _integer("lease", request.match_info.get("lease") or request.query.get("lease", "0"), store.NUMBER_MAX)
 
 
 def _ttl_ms(request: web.Request) -> int:

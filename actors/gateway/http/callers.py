@@ -55,15 +55,13 @@ def drop_unread(request: web.BaseRequest) -> None:
 def _needs(request: web.Request, route: str) -> tuple[Role, list[str]]:
     """The role that a request needs, and the keys or prefixes that it is about.
 
-    The keys of a transaction are in its body, so its handler checks them.
+    The keys of a transaction are in its body, so its handler checks them.  The store checks those of a lease.
     """
     role: Role = "read" if request.method in ("GET", "HEAD") else "write"
     if "key" in request.match_info:
         return role, [request.match_info["key"]]
     if route in ("/v1/kv", "/v1/watch"):
         return role, [request.query.get("key", request.query.get("prefix", ""))]
-    if route.startswith("/v1/leases"):
-        return role, [""]
-    if role == "read" or route == "/v1/txn":
+    if role == "read" or route.startswith(("/v1/txn", "/v1/leases")):
         return role, []
     return role, [""]

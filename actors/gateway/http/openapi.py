@@ -12,7 +12,7 @@ from typing import Any, Final
 from actors.events.stream import CURSOR
 from actors.gateway.request_limits import TIMEOUT_MAX_S
 from quorate.version import __version__
-from storage.kv_protocol import KEY_BYTES_MAX, LIST_BYTES_MAX, LIST_LIMIT_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
+from storage.kv_protocol import KEY_BYTES_MAX, LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from storage.leases import TTL_MAX_MS, TTL_MIN_MS
 
 Json = dict[str, Any]
@@ -26,6 +26,7 @@ BODY_TIMEOUT_S: Final = 20.0
 _STRING: Final[Json] = {"type": "string"}
 _BOOLEAN: Final[Json] = {"type": "boolean"}
 _COUNT: Final[Json] = {"type": "integer", "minimum": 0, "maximum": INTEGER_MAX}
+_LEASE_ID: Final[Json] = _COUNT | {"maximum": NUMBER_MAX}
 _STRING_OR_NULL: Final[Json] = {"type": ["string", "null"]}
 _SECONDS: Final[Json] = {"type": ["number", "null"]}
 
@@ -80,7 +81,7 @@ SCHEMAS: Final[Json] = {
     ),
     "Operation": _object(
         {"op": {"enum": ["put", "delete", "get"], "description": "Only a put has a value."}, "key": _STRING},
-        {**_VALUE, "lease": _COUNT | {"description": "Of a put: remove the key when the lease of this id ends."}},
+        {**_VALUE, "lease": _LEASE_ID | {"description": "Of a put: remove the key when the lease of this id ends."}},
     ),
     "Transaction": _object(
         {},
@@ -104,7 +105,7 @@ SCHEMAS: Final[Json] = {
     ),
     "Lease": _object(
         {
-            "lease": _COUNT | {"description": "Its id, for `lease` of a put."},
+            "lease": _LEASE_ID | {"description": "Its id, for `lease` of a put."},
             "ttl_s": {"type": "number", "description": "Its whole time."},
             "left_s": {"type": "number", "description": "What is left of it."},
             "keys": _COUNT | {"description": "How many keys go with it."},
@@ -338,7 +339,7 @@ PATHS: Final[Json] = {
             "Set a key.",
             _json(_ref("Changed")),
             *_WRITE_IF,
-            _parameter("lease", _COUNT, "Remove the key when the lease of this id ends; 0: it stays."),
+            _parameter("lease", _LEASE_ID, "Remove the key when the lease of this id ends; 0: it stays."),
             errors=(404, 409, 412, 429, 507, *_BODY),
             requestBody=_RAW_BODY,
         ),
@@ -372,7 +373,7 @@ PATHS: Final[Json] = {
         )
     },
     "/v1/leases/{lease}": {
-        "parameters": [_parameter("lease", _COUNT, "Its id.", "path")],
+        "parameters": [_parameter("lease", _LEASE_ID, "Its id.", "path")],
         "get": _operation(
             "getLease", "How long a lease still lasts.", _json(_ref("Lease")), _CONSISTENCY, errors=(404, 429)
         ),
@@ -380,7 +381,7 @@ PATHS: Final[Json] = {
         "delete": _operation(
             "revokeLease",
             "End it now, and remove its keys.",
-            _json(_object({"lease": _COUNT, "revision": _REVISION})),
+            _json(_object({"lease": _LEASE_ID, "revision": _REVISION})),
             errors=(404,),
         ),
     },

@@ -17,11 +17,13 @@ from aiohttp.test_utils import TestServer
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from actors.app import STORE
 from actors.gateway.admission import Admission
 from actors.gateway.http.app import make_app
 from actors.gateway.http.callers import OPEN
 from actors.gateway.http.openapi import PATHS
 from actors.gateway.http.tokens import Grant, TokenFileError, Tokens, read_grants
+from actors.identity import Identity
 from actors.runtime.actor import Ref
 from commands.root import root
 from commands.tokens import append
@@ -47,7 +49,8 @@ TOKENS = Tokens([grant(ALL, "write"), grant(READER, "read"), grant(SHOP, "write"
 async def guarded() -> AsyncIterator[Http]:
     """The API that asks for tokens."""
     gateway = Gateway()
-    app = make_app(cast("Ref", gateway), parse_address("127.0.0.1:7947"), Admission(TOKENS))
+    identity = Identity("1", "s1", "", 1, app=STORE, level=3)
+    app = make_app(cast("Ref", gateway), parse_address("127.0.0.1:7947"), Admission(TOKENS, identity=identity))
     async with TestServer(app) as server, ClientSession() as session:
         yield Http(gateway, server, session)
 

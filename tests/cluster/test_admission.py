@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
+from unittest import mock
 
 import pytest
 
+from storage import lease_rights
 from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Guarded, Http, Json, Native, Refusal
 from tests.support.waiting import DEADLINE_S, PERIOD_S
+from transport import audit
 
 pytestmark = pytest.mark.cluster
 
@@ -79,6 +82,77 @@ async def a_client_over_its_rate_leaves_the_others_theirs(server, connect):
             async with refused("rate"):
                 await (await server.connect(door, "greedy")).get("till")
     assert await other.get("till") == b"0"
+
+
+# --- leases and the audit ---
+
+
+@rule()
+async def leases_stay_within_prefixes(server, connect):
+    """An id of 19 digits, from etcd's API, works at every port."""
+    shop, till = await connect("shop", "write", "shop/"), await connect("till", "write", "till/")
+    long = await (await server.connect(Json, "till", "write", "till/")).grant()
+    assert len(str(long)) == 19
+
+    for lease in (await till.grant(), long):
+        async with refused("forbidden"):
+            await shop.put("shop/a", b"1", lease)
+        await till.put("till/a", b"1", lease)
+        for verb in ("show", "renew", "revoke"):
+            async with refused("forbidden"):
+                await shop.lease(verb, lease)
+        await server.kv.put("shop/b", "1", lease=lease)
+        async with refused("forbidden"):
+            await till.lease("revoke", lease)
+        await server.kv.delete("shop/b")
+        for verb in ("show", "renew", "revoke"):
+            await till.lease(verb, lease)
+        assert not (await server.kv.list("till/")).items
+
+    # Both ask while an operator's lease is still empty.
+    lease = await server.kv.grant(600)
+    puts = await asyncio.gather(shop.put("shop/a", b"", lease), till.put("till/a", b"", lease), return_exceptions=True)
+    assert sorted(map(str, puts)) == ["None", "forbidden"]
+
+
+@rule()
+async def no_client_takes_all_leases(_server, connect):
+    """That holds for a client with all keys too."""
+    greedy, other = await connect("greedy"), await connect("shop", "write", "shop/")
+    with mock.patch.multiple(lease_rights, LEASES_MAX=6, SURE_SHARE=2):
+        for _ in range(4):
+            await greedy.grant()
+        with pytest.raises(Exception, match="holds 4 leases"):
+            await greedy.grant()
+        await other.grant()
+
+
+@rule(Native, Json, Grpc)
+async def locks_stay_within_prefixes(server, connect):
+    """HTTP has no locks."""
+    shop = await connect("shop", "write", "lock/shop-")
+    await shop.lock("shop-job")
+    async with refused("forbidden"):
+        await shop.lock("job")
+    if not isinstance(shop, Native):
+        foreign = await (await connect("till", "write", "till/")).grant()
+        async with refused("forbidden"):
+            await shop.call("lock/lock", name=b"lock/shop-other", lease=foreign)
+    assert not (await server.kv.list("lock/job")).items
+
+
+@rule(Native, Json, Grpc)
+async def a_reader_adds_only_denials_to_the_audit(_server, connect):
+    """The lines of denials are limited.  HTTP has no audited request."""
+    reader = await connect("reader", "read")
+    before = audit.counts.copy()
+    if isinstance(reader, Native):
+        await reader.client.call("backup.done", {})
+    else:
+        await reader.call("maintenance/alarm")
+        async with refused("forbidden"):
+            await reader.call("maintenance/alarm", action="DEACTIVATE")
+    assert (audit.counts - before).keys() <= {audit.DENIED}
 
 
 # --- for how long ---

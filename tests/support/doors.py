@@ -20,6 +20,7 @@ from actors.gateway.etcd import errors as etcd
 from actors.gateway.etcd.grpc.schema import messages_of
 from actors.gateway.etcd.methods import METHODS
 from quorate import Client, KeyValue, Node, NodeConfig
+from storage.kv_protocol import decode_result, lease_of
 from tests.etcd.servers import encode
 from tests.ports import free_ports
 from tests.support.command import run
@@ -117,9 +118,20 @@ class Native(Door):
             done = await asyncio.to_thread(run, "keys", "rotate", *step, "--address", self.server.native)
             assert done.code == 0, done
 
-    async def put(self, key, value):
+    async def put(self, key, value, lease=0):
         with self.refusals():
-            await self.client.kv.put(key, value)
+            await self.client.kv.put(key, value, lease=lease)
+
+    async def grant(self):
+        with self.refusals():
+            return await self.client.kv.grant(600)
+
+    async def lease(self, verb, lease):
+        with self.refusals():
+            if verb != "show":
+                await getattr(self.client.kv, verb)(lease)
+            elif getattr(decode_result(await self.client.read(lease_of(lease))), "is_denied", False):
+                raise Refusal("forbidden")
 
     async def get(self, key):
         with self.refusals():
@@ -165,8 +177,14 @@ class Http(Door):
         async with self.request(method, path, body) as response:
             return await response.json()
 
-    async def put(self, key, value):
-        await self.call("PUT", f"/v1/kv/{key}", value)
+    async def put(self, key, value, lease=0):
+        await self.call("PUT", f"/v1/kv/{key}" + f"?lease={lease}" * bool(lease), value)
+
+    async def grant(self):
+        return (await self.call("POST", "/v1/leases?ttl=600"))["lease"]
+
+    async def lease(self, verb, lease):
+        await self.call({"show": "GET", "renew": "PUT", "revoke": "DELETE"}[verb], f"/v1/leases/{lease}")
 
     async def get(self, key):
         return (await self.call("GET", f"/v1/kv/{key}"))["value"].encode()
@@ -190,8 +208,14 @@ class Etcd(Door):
         (answer,) = [answer async for answer in self.stream(path, **request)]
         return answer
 
-    async def put(self, key, value):
-        await self.call("kv/put", key=key.encode(), value=value)
+    async def put(self, key, value, lease=0):
+        await self.call("kv/put", key=key.encode(), value=value, lease=lease)
+
+    async def grant(self):
+        return int((await self.call("lease/grant", TTL=600))["ID"])
+
+    async def lease(self, verb, lease):
+        await self.call("lease/" + {"show": "timetolive", "renew": "keepalive", "revoke": "revoke"}[verb], ID=lease)
 
     async def get(self, key):
         return b64decode((await self.call("kv/range", key=key.encode()))["kvs"][0]["value"])

@@ -57,10 +57,12 @@ def missing_right(role: Role, prefixes: Collection[str], wanted: Role, keys: Ite
         return f"may {role}, not {wanted}"
     if EVERY_KEY in prefixes:
         return ""
-    # As bytes, since that is how the store matches a prefix.
-    allowed = tuple(map(key_bytes, prefixes))
+    allowed = tuple(prefixes)
     for key in keys:
-        if not is_utf8(key) or not key_bytes(key).startswith(allowed):
+        if key.isascii() and key.startswith(allowed):
+            continue
+        # As bytes, since that is how the store matches a prefix.
+        if not is_utf8(key) or not key_bytes(key).startswith(tuple(map(key_bytes, allowed))):
             known = ", ".join(map(shortened, prefixes))
             asked = shortened(key) if key else "all keys, as events and backups need"
             return f"is for keys that begin with {known}, not for {asked}"

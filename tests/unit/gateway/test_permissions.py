@@ -9,8 +9,11 @@ import msgspec
 import pytest
 
 from actors.app import STORE
+from actors.gateway.lease_guard import NoLeasesError, rights_of, with_rights
 from actors.gateway.operations import Operations
 from actors.gateway.permissions import why_refused
+from actors.gateway.rate_limit import RateLimit
+from actors.identity import Identity
 from storage import kv_protocol as kv
 from transport.client.operations import OPERATIONS
 from transport.client.protocol import Request, SessionCommands, encode_commands, encode_payload
@@ -118,9 +121,8 @@ def test_a_prefix_holds_every_query_to_its_keys(query: bytes) -> None:
 @pytest.mark.parametrize(
     "request_",
     [
-        asked("propose", [kv.revoke(1)]),
-        asked("propose", [kv.grant(1_000)]),
-        asked("read", [kv.lease_of(1), "stale"]),
+        asked("propose", [kv.encode(kv.Limited(kv.Revoke(1), rights_of(("",))))]),
+        asked("read", [kv.encode(kv.LimitedQuery(kv.LeaseOf(1), rights_of(("",)))), "stale"]),
         asked("read", [kv.list_keys(""), "stale"]),
         asked("read", [kv.list_keys("sho"), "stale"]),
         asked("event.watch"),
@@ -129,9 +131,24 @@ def test_a_prefix_holds_every_query_to_its_keys(query: bytes) -> None:
     ],
 )
 def test_what_is_about_all_keys_takes_all_keys(request_: Request) -> None:
-    """So does a lease: its end removes the keys that others bound to it."""
+    """So does a request that names rights of its own."""
     assert why_refused("write", ["shop/"], request_, STORE)
     assert not why_refused("write", ["shop/", ""], request_, STORE)
+
+
+def test_below_level_3_no_rights_reach_the_log() -> None:
+    """A key file may do what it could in 0.2.0, and no more."""
+    identity, shop = Identity("1", "s1", "", 1, app=STORE, level=2), rights_of(("shop/",))
+    for request in (asked("propose", [kv.put("shop/a", b"", 1)]), asked("session.open", bytes(8))):
+        assert with_rights(request, shop, identity) is request
+    with pytest.raises(NoLeasesError, match="upgrade every server"):
+        with_rights(asked("propose", [kv.revoke(1)]), shop, identity)
+
+
+def test_renewals_with_rights_are_free_of_the_rate_limit() -> None:
+    """A busy client keeps its locks."""
+    renewal = kv.encode(kv.Limited(kv.Renew(1), rights_of(("shop/",))))
+    assert RateLimit(1, lambda: 0.0).share("shop", [renewal] * 3, whole=False) == range(3)
 
 
 def test_prefixes_mean_nothing_to_other_state_machines() -> None:

@@ -49,6 +49,7 @@ TOKENS = Tokens([grant(ALL, "write"), grant(READER, "read"), grant(SHOP, "write"
 async def guarded() -> AsyncIterator[Http]:
     """The API that asks for tokens."""
     gateway = Gateway()
+    gateway.store.at_cluster_level(3)
     identity = Identity("1", "s1", "", 1, app=STORE, level=3)
     app = make_app(cast("Ref", gateway), parse_address("127.0.0.1:7947"), Admission(TOKENS, identity=identity))
     async with TestServer(app) as server, ClientSession() as session:

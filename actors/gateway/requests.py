@@ -399,7 +399,7 @@ class PeerCall:
 
 
 class LongReads:
-    """Lets `at_once` long reads run at a time; the others wait in the order in which they came.
+    """Lets `at_once` long reads run at a time; the others wait.  Native clients, HTTP and etcd's API take turns.
 
     A page of a thousand keys costs a server as much as hundreds of gets.  If Raft had all pages of a crowd at once, the
     gateway could no longer drop those whose clients have gone, or read too slowly.
@@ -408,32 +408,45 @@ class LongReads:
     def __init__(self, at_once: int) -> None:
         self._at_once = at_once
         self._running: set[ClientCall] = set()
-        self._waiting: dict[ClientCall, None] = {}
+        self._lines: dict[bytes | str, dict[ClientCall, None]] = {}
+        """The line whose turn is next comes first."""
 
     def begin(self, call: ClientCall) -> bool:
         """Whether it may run now.  If not, `end` returns it when its turn has come."""
         if call not in self._running:
             if len(self._running) >= self._at_once:
-                self._waiting[call] = None
+                self._lines.setdefault(_line_of(call), {})[call] = None
                 return False
             self._running.add(call)
         return True
 
     def is_waiting(self, call: ClientCall) -> bool:
         """Whether its turn is still to come."""
-        return call in self._waiting
+        return call in self._lines.get(_line_of(call), ())
 
     def end(self, call: ClientCall) -> ClientCall | None:
         """It is answered or given up.  Returns the next one, which may run now."""
-        self._waiting.pop(call, None)
+        if self.is_waiting(call):
+            self._leave_line(call)
         if call not in self._running:
             return None
         self._running.remove(call)
-        following = next(iter(self._waiting), None)
-        if following is not None:
-            del self._waiting[following]
-            self._running.add(following)
+        if not self._lines:
+            return None
+        following = next(iter(next(iter(self._lines.values()))))
+        self._leave_line(following)
+        self._running.add(following)
         return following
+
+    def _leave_line(self, call: ClientCall) -> None:
+        line = self._lines.pop(_line_of(call))
+        del line[call]
+        if line:
+            self._lines[_line_of(call)] = line
+
+
+def _line_of(call: ClientCall) -> bytes | str:
+    return call.sender.routing_id or call.sender.actor
 
 
 FIRST_BOUND_S: Final = 0.0001

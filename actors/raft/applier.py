@@ -52,6 +52,8 @@ READ_BYTES_PER_TURN = 1 << 20
 LIST_BYTES = READ_BYTES_PER_TURN // 64
 """An answer to a list counts as at least so many bytes."""
 
+_QUERY_WEIGHT = 32
+"""A byte of a transaction counts for so many of an answer: the largest one fills a turn."""
 LARGE_BYTES = READ_BYTES_PER_TURN // 8
 """From here on an answer is large."""
 
@@ -249,8 +251,8 @@ class Applier:
             _log.exception("a query failed")
             self.answers.append((key, "failed", fault_of(error).encode()))
         else:
-            # A list may have looked at many keys for a short answer.
-            self._read_bytes += max(len(answer), LIST_BYTES if asks_much(body) else 0)
+            # A list may have looked at many keys for a short answer, and so may a long transaction.
+            self._read_bytes += max(len(answer), max(LIST_BYTES, _QUERY_WEIGHT * len(body)) if asks_much(body) else 0)
             self.answers.append((key, "ok", answer))
             self.needs_age |= not word
 

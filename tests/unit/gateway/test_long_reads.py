@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from storage.kv_protocol import get, list_down, list_keys
 from tests.unit.gateway.bench import CLIENT, Bench
-from transport.client.protocol import STALE
+from transport.client.protocol import STALE, Request, encode_payload
 
 LIST = list_keys()
 GET = get("key")
@@ -40,6 +41,22 @@ def test_a_get_goes_past_the_lists_that_wait(leads: bool) -> None:
 
     assert [bench.code(request_id) for request_id in range(1, 5)] == ["ok"] * 4
     assert bench.core.pending == 0
+
+
+def test_a_list_does_not_wait_for_all_lists_of_another_client() -> None:
+    """Clients take turns."""
+    bench = Bench(long_reads_max=1)
+    bench.lead()
+    lists(bench, 9)
+    other = list_keys("other")
+    bench.core.request(
+        bench.now, replace(CLIENT, routing_id=b"other"), Request(10, "read", encode_payload([other, STALE]), 999)
+    )
+
+    for expected in (LIST, LIST, other, LIST):
+        ((key, query, _),) = bench.queries()
+        assert query == expected
+        bench.results((key, "ok", b"page"))
 
 
 def test_lists_in_one_request_are_long_too() -> None:

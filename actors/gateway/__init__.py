@@ -10,6 +10,7 @@
 - store_guard.py: refusing the store's requests where a program's own state machine runs
 - budget.py, memory.py: the memory that clients may take, and waiting for it
 - rate_limit.py, compactor.py: --rate-limit and --compact-after
+- screening.py, pacing.py: large requests are counted first, and decoded in their client's share of the time
 - leaderless.py: the reason why no leader can be reached
 - operations.py, server_interface.py: operators' requests, and what they need of the server
 - audit.py: which of them are logged as changes

@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 UNPACED_BYTES_MAX: Final = 512
 """Shorter requests are decoded at once."""
-SHARE: Final = 0.25
+SHARE_PERCENT: Final = 25
 _BURST_S: Final = 0.01
 _CHARGE_MAX_S: Final = 0.5
 """A longer time says that the whole process stood still."""
@@ -43,7 +43,7 @@ class Pace:
         try:
             return work()
         finally:
-            charge_s = min((self._clock() - began) / SHARE, _CHARGE_MAX_S)
+            charge_s = min((self._clock() - began) * 100 / SHARE_PERCENT, _CHARGE_MAX_S)
             self._paid_at[client] = max(self._paid_at.pop(client, began), began) + charge_s
             if len(self._paid_at) > _CLIENTS_MAX:
                 del self._paid_at[next(iter(self._paid_at))]

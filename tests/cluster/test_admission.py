@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from unittest import mock
@@ -233,6 +234,43 @@ async def a_wait_for_events_ends_with_its_token(server, connect):
 
     async with refused("unknown"):
         await waiting
+
+
+@rule(Http, Json)
+async def a_body_that_is_still_arriving_ends_with_its_token(server, connect):
+    """A client cannot keep a write ready for later.  The other ports' clients send whole messages."""
+    writer = await connect("writer")
+
+    async def body():
+        yield b"{"
+        await asyncio.Event().wait()
+
+    verb, path = ("PUT", "/v1/kv/till") if isinstance(writer, Http) else ("POST", "/v3/kv/put")
+    waiting = asyncio.ensure_future(writer.session.request(verb, path, data=body()))
+    await until_admitted(server)
+
+    await writer.lock_out()
+
+    async with await waiting as response:
+        assert response.status == 401
+
+
+@rule(*WITH_TOKENS)
+async def a_watch_that_is_not_read_ends_with_its_token(server, connect):
+    """The end does not wait for the reader.  A native watch that is not read asks for nothing."""
+    viewer = await connect("viewer", "read")
+    await opened(server, viewer.watch("till"))
+    ((caller, task),) = server.node._wiring._admission.open_calls.items()
+    caller.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4_096)
+    for _ in range(8):
+        await server.kv.put("till", "v" * 1_000_000)
+    while not isinstance(viewer, Grpc) and not caller.transport.get_write_buffer_size():  # noqa: ASYNC110
+        await asyncio.sleep(PERIOD_S)
+
+    await viewer.lock_out()
+
+    await asyncio.wait([task], timeout=ENDS_WITHIN_S)
+    assert task.done()
 
 
 @rule(*WITH_TOKENS)

@@ -16,10 +16,13 @@ from actors.app import STORE
 from actors.gateway.permissions import parts_of
 from storage import etcd_protocol as etcd
 from storage import kv_protocol as kv
+from storage.envelope import MARK_BYTES
 from storage.keys import key_bytes
 from storage.lease_rights import FROM_LEVEL, leased_keys
 from storage.leases import Rights
 from transport.client.protocol import (
+    NONCE_BYTES,
+    SESSION_OPEN,
     SESSION_PROPOSE,
     Request,
     decode_commands,
@@ -72,6 +75,9 @@ def limited(request: Any, rights: Rights) -> Any:
 def with_rights(request: Request, rights: Rights, identity: Identity | None) -> Request:
     """A request to the gateway, with rights where the store needs them.  Raises NoLeasesError."""
     try:
+        if request.op == SESSION_OPEN and identity and identity.level >= FROM_LEVEL:
+            mark = blake2b(rights.client.encode(), digest_size=MARK_BYTES).digest()
+            return replace(request, payload=encode_payload(_decode_nonce(request.payload)[:NONCE_BYTES] + mark))
         # A tag is always spelled out, so most requests need no decoding.
         tag = b"grant" if b"" in rights.prefixes else b"lease" if request.op == "read" else b""
         if tag not in request.payload:

@@ -29,7 +29,17 @@ from msgspec.structs import replace
 from actors.gateway.budget import fits_spare
 from actors.gateway.messages import Forward, Forwarded
 from actors.raft.messages import LeaderChanged, Propose, Read, Results
-from storage.envelope import ENVELOPE_BYTES_MAX, EXPIRED, OPEN, RAW, RESTORE, SESSION, is_long_read, wrap_queries
+from storage.envelope import (
+    ENVELOPE_BYTES_MAX,
+    EXPIRED,
+    MARK_BYTES,
+    OPEN,
+    RAW,
+    RESTORE,
+    SESSION,
+    is_long_read,
+    wrap_queries,
+)
 from storage.staging import decode_step
 from transport.client.protocol import (
     ATTESTED,
@@ -333,7 +343,7 @@ def _parse_session(payload: bytes) -> _Parsed:
 
 def _parse_open(payload: bytes) -> _Parsed:
     nonce = _decode_nonce(payload)
-    if len(nonce) != NONCE_BYTES:
+    if len(nonce) not in (NONCE_BYTES, NONCE_BYTES + MARK_BYTES):
         raise ValueError(f"a session is opened with {NONCE_BYTES} random bytes, not {len(nonce)}")
     return Kind.OPEN, [OPEN + nonce], [nonce], ""
 

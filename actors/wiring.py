@@ -193,7 +193,7 @@ class Wiring:
     def _gateway(self, context: Context) -> Actor:
         from actors.gateway.actor import Gateway
 
-        return Gateway(context, server=self.server, keyring=self.keyring, rate=self._admission.rate, guard=self._guard)
+        return Gateway(context, server=self.server, admission=self._admission, guard=self._guard)
 
     @cached_property
     def _admission(self) -> Admission:
@@ -202,7 +202,9 @@ class Wiring:
         from actors.gateway.rate_limit import RateLimit
 
         per_s = self.server.config.rate_limit
-        return Admission(self.server.tokens, RateLimit(per_s, monotonic) if per_s else None, self.server.identity)
+        return Admission(
+            self.server.tokens, RateLimit(per_s, monotonic) if per_s else None, self.server.identity, self.keyring
+        )
 
     @cached_property
     def _guard(self) -> StoreGuard | None:

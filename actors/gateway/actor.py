@@ -16,14 +16,13 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from actors.app import STORE
+from actors.gateway.admission import Admission, Denied, Reason
 from actors.gateway.audit import details_of, log_answer, only_stages
 from actors.gateway.leaderless import Leaderless
-from actors.gateway.lease_guard import NoLeasesError, rights_of, with_rights
 from actors.gateway.messages import Continue, Finish, Forward, Forwarded, OperatorRequest, Resume, Tick
 from actors.gateway.metrics import gateway_samples
 from actors.gateway.operations import Operations
 from actors.gateway.pacing import Backlog, Pace
-from actors.gateway.permissions import why_refused
 from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.requests import (
     NOT_LEADER,
@@ -38,7 +37,6 @@ from actors.gateway.requests import (
 from actors.gateway.screening import UNSCREENED_BYTES_MAX, why_too_large
 from actors.gateway.watches import WATCH_KEYS_FROM, Watches
 from actors.gossip.messages import MemberChanged
-from actors.keyring.keyring import Keyring
 from actors.raft.messages import Follow, LeaderChanged, Read, Results, Stirred, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
 from transport import tracing
@@ -53,7 +51,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from actors.gateway.metrics import Samples
-    from actors.gateway.rate_limit import RateLimit
     from actors.gateway.server_interface import Server
     from actors.gateway.store_guard import StoreGuard
 
@@ -73,13 +70,11 @@ class Gateway(Actor):
         context: Context,
         server: Server,
         limits: GatewayLimits | None = None,
-        keyring: Keyring | None = None,
-        rate: RateLimit | None = None,
+        admission: Admission | None = None,
         guard: StoreGuard | None = None,
     ) -> None:
-        """keyring: the keys whose holders may give rights to clients."""
         super().__init__(context)
-        self._keyring = keyring or Keyring(None)
+        self._admission = admission or Admission(identity=server.identity)
         self._server = server
         self._guard = guard
         self._app = server.identity.app
@@ -91,7 +86,9 @@ class Gateway(Actor):
             from actors.gateway.traced import TracedCore
 
             make_core = partial(TracedCore, server.identity.name)
-        self._core = make_core(self._limits, epoch=epoch, first_key=first_key, is_full=context.is_full, rate=rate)
+        self._core = make_core(
+            self._limits, epoch=epoch, first_key=first_key, is_full=context.is_full, rate=self._admission.rate
+        )
         self._watches = Watches(self._limits, first_key)
         self._leaderless = Leaderless(context, server.identity)
         self._operations = Operations(context, server, self._core, self._leaderless, self._samples)
@@ -182,24 +179,15 @@ class Gateway(Actor):
             self._operate(request, sender, msg.id, self._change_of(msg, sender, role))
 
     def _take_limited(self, msg: LimitedRequest, sender: Sender) -> None:
-        request, grant = msg.request, msg.grant
-        if not self._keyring.has_granted(grant):
-            why = "this server's key has not made the limits of the key file: it was changed, or is of another cluster"
-        else:
-            why = why_refused(grant.role, grant.prefixes, request, self._app)
-            why = why and f"this key file {why}"
-        if why:
-            role = grant.role if self._keyring.has_granted(grant) else "invalid"
-            if change := self._change_of(request, sender, role):
-                change.log(DENIED)
-            self.context.reply(sender, Response(request.id, Code.REFUSED, b"", why))
-            return
         try:
-            request = with_rights(request, rights_of(grant.prefixes), self._server.identity)
-        except NoLeasesError as error:
-            self.context.reply(sender, Response(request.id, Code.REFUSED, b"", str(error)))
+            request = self._admission.admit_key_file(msg)
+        except Denied as denied:
+            role = msg.grant.role if denied.reason is Reason.FORBIDDEN else "invalid"
+            if change := self._change_of(msg.request, sender, role):
+                change.log(DENIED)
+            self.context.reply(sender, Response(msg.request.id, Code.REFUSED, b"", str(denied)))
         else:
-            self._take(request, sender, grant.role)
+            self._take(request, sender, msg.grant.role)
 
     @handles(Forward)
     def on_forward(self, msg: Forward, sender: Sender) -> None:
@@ -336,7 +324,7 @@ class Gateway(Actor):
         """What the audit says of a request.  etcd's API writes its own lines, as it knows its callers."""
         if not operation(request.op).is_audited or sender.actor == "etcd":
             return None
-        who = f"key:{role}" if self._keyring.ring else ANONYMOUS
+        who = self._admission.key_holder(role)
         host = self._server.client_host(sender.routing_id) if sender.routing_id else ""
         details = {"user": request.user, **details_of(request.payload)}
         return Change(request.op, who, sender.actor or "port", host, details)

@@ -17,8 +17,10 @@ from os.path import commonprefix
 from typing import TYPE_CHECKING, Any, Self
 
 from actors.gateway.budget import Pool
-from actors.gateway.lease_guard import rights_of
+from actors.gateway.lease_guard import NoLeasesError, rights_of, with_rights
 from actors.gateway.memory import Memory, Reader, Reservation
+from actors.gateway.permissions import why_refused
+from actors.keyring.keyring import Keyring
 from transport.audit import ANONYMOUS
 from transport.links.port import peer_host
 
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
     from actors.gateway.rate_limit import RateLimit
     from actors.identity import Identity
     from storage.leases import Rights
+    from transport.client.protocol import LimitedRequest, Request
 
 
 class Reason(Enum):
@@ -54,16 +57,39 @@ class Admission:
     """The rules that all ports of a server share.  tokens: None if no call needs one."""
 
     def __init__(
-        self, tokens: Tokens | None = None, rate: RateLimit | None = None, identity: Identity | None = None
+        self,
+        tokens: Tokens | None = None,
+        rate: RateLimit | None = None,
+        identity: Identity | None = None,
+        keyring: Keyring | None = None,
     ) -> None:
         self.tokens = tokens
         self.rate = rate
         self.identity = identity
+        self._keyring = keyring or Keyring(None)
         self.memory = Memory()
         self.open_calls: dict[Caller, asyncio.Task[Any]] = {}
         """The calls that depend on a token, and the tasks that serve them."""
         if tokens is not None:
             tokens.on_change = self._review
+
+    def admit_key_file(self, limited: LimitedRequest) -> Request:
+        """Check a request at Quorate's own port, and return it as the store gets it.  Raises Denied."""
+        assert self.identity is not None, "a gateway's admission has one"
+        request, grant = limited.request, limited.grant
+        if not self._keyring.has_granted(grant):
+            why = "this server's key has not made the limits of the key file: it was changed, or is of another cluster"
+            raise Denied(Reason.UNKNOWN_TOKEN, why)
+        if why := why_refused(grant.role, grant.prefixes, request, self.identity.app):
+            raise Denied(Reason.FORBIDDEN, f"this key file {why}")
+        try:
+            return with_rights(request, rights_of(grant.prefixes), self.identity)
+        except NoLeasesError as error:
+            raise Denied(Reason.FORBIDDEN, str(error)) from None
+
+    def key_holder(self, role: str) -> str:
+        """The name in the audit log of a client whose key file has this role."""
+        return f"key:{role}" if self._keyring.ring else ANONYMOUS
 
     def _review(self) -> None:
         for caller, task in self.open_calls.items():

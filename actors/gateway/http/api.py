@@ -76,11 +76,12 @@ _KV_STATUS: Final = {"bad_request": 400, "not_found": 404, "conflict": 409, "com
 _PASSING: Final = (503, 504)
 """Errors after which a read may work if it is sent again."""
 _CONSISTENCIES: Final = (LINEARIZABLE, STALE)
+_to_json = json.JSONEncoder(ensure_ascii=False).encode
 
 
 def json_response(value: Any, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
     """A JSON response."""
-    text = json.dumps(value, ensure_ascii=False) + "\n"
+    text = _to_json(value) + "\n"
     return web.Response(text=text, status=status, content_type="application/json", headers=headers)
 
 

@@ -109,9 +109,7 @@ def make_app(
     router.add_get("/metrics", api.metrics)
     router.add_get("/v1/openapi.json", api.document)
     add_page(app)
-    app.on_response_prepare.append(_keep_from_caches)
-    if admission.tokens is not None:
-        app.on_response_prepare.append(_note_begun)
+    app.on_response_prepare.append(_begin_response)
     return app
 
 
@@ -149,17 +147,15 @@ async def _check_parameters_and_headers(request: web.Request, handler: Handler) 
     return await handler(request)
 
 
-async def _keep_from_caches(_request: web.Request, response: web.StreamResponse) -> None:
+async def _begin_response(request: web.Request, response: web.StreamResponse) -> None:
     """Forbid caches to store answers, errors too: without this header they may keep a 404 for as long as they like.
 
     `no-cache` would let them store values and ask again by ETag, which a new cluster may use for another value.  The
     files of the status page have that header, as their ETags are checksums.
     """
     response.headers.setdefault("Cache-Control", "no-store")
-
-
-async def _note_begun(request: web.Request, response: web.StreamResponse) -> None:
-    request[_BEGUN] = response
+    if type(response) is web.StreamResponse:  # all others are sent after their call has ended
+        request[_BEGUN] = response
 
 
 def _errors_as_json(bound: Address, names: Collection[str], admission: Admission) -> Middleware:

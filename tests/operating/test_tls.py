@@ -88,6 +88,19 @@ def test_old_protocols_and_revoked_certificates_are_refused(cluster, tmp_path):
     assert "healthy" in said(tmp_path, curl.replace("client.", "server."))
 
 
+def test_a_client_updates_its_keys_several_times_in_a_row(cluster, tmp_path):
+    """Each KeyUpdate asks for one of the server (RFC 8446, 4.6.3)."""
+    server = started(cluster.add(*certify(tmp_path)))
+    dial = f"openssl s_client -connect {server.http} -cert client.crt -key client.key".split()
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(dial, cwd=tmp_path, bufsize=0, **pipes) as client:
+        for _ in range(5):
+            client.stdin.write(b"K\n")
+            assert b"KEYUPDATE\n" in client.stderr
+        client.stdin.write(b"GET / HTTP/1.0\r\n\r\n")
+        assert b"200 OK" in client.stdout.read()
+
+
 def test_three_hosts_change_their_ca_and_lose_one(hosts, tmp_path):
     """A client on a fourth host learns the servers' URLs from the member list.  Its certificate is all it has."""
     *servers, outside = map(hosts.add, ("one", "two", "three", "outside"))

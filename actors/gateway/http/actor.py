@@ -208,7 +208,7 @@ class HttpActor(Actor):
             return self._connections
         from actors.gateway.http.tls import TlsConnection
 
-        return lambda: TlsConnection(self._connections(), tls.context, self._handshakes)
+        return lambda: TlsConnection(self._connections(), tls, self._handshakes)
 
     async def on_start(self) -> None:
         """Listen.  Raises HttpError, for the person who starts the server, if that is impossible."""

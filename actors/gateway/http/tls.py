@@ -16,23 +16,29 @@ from concurrent.futures import Executor
 from contextlib import suppress
 from typing import Any, Final, cast
 
-from actors.gateway.http.certificates import reason_of
+from actors.gateway.http.certificates import Certificates, reason_of
 from actors.gateway.http.guard import request_log
+from actors.gateway.http.x509 import Certificate
 
 _RECORD_BYTES: Final = 16 << 10
+_REPLY_BYTES_MAX: Final = 2 << 10
+"""How much of OpenSSL's own replies may wait for a client: those to 75 KeyUpdates."""
 _NOT_TLS: Final = b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\n\r\nthis port speaks TLS: use https://\n"
 
 
 class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
     """The socket's protocol, and the transport of `protocol`.  handshakes: runs their steps, of milliseconds each."""
 
-    def __init__(self, protocol: asyncio.BaseProtocol, context: ssl.SSLContext, handshakes: Executor) -> None:
+    def __init__(self, protocol: asyncio.BaseProtocol, certificates: Certificates, handshakes: Executor) -> None:
         self.set_protocol(protocol)
         self._handshakes = handshakes
         self._buffer = memoryview(bytearray(_RECORD_BYTES))
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
-        self._context = context
+        self._tls = certificates.context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._certificates, self._context = certificates, certificates.context
+        self._client: Certificate | None = None
+        self._extra: dict[str, object] = {"sslcontext": self._context}
+        self._reply_bytes = 0
         self._step: asyncio.Future[None] | None = None
         self._is_established = self._is_refused = False
 
@@ -69,6 +75,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
     def connection_lost(self, exc: Exception | None) -> None:
         if self._step is not None:
             self._step.cancel()
+        self._certificates.checks.discard(self._check)
         self._protocol.connection_lost(exc)
         # At once: the garbage collector does not know how large they are, and Admission keeps closed connections.
         del self._tls, self._incoming, self._outgoing, self._buffer, self._protocol, self._step
@@ -110,7 +117,7 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         if name == "peercert" and self._is_established and not self._socket.is_closing():
             return self._tls.getpeercert()
-        return self._context if name == "sslcontext" else self._socket.get_extra_info(name, default)
+        return self._extra[name] if name in self._extra else self._socket.get_extra_info(name, default)
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = cast("asyncio.Protocol", protocol)
@@ -124,17 +131,41 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
         if self._socket.is_closing():
             return
         self._socket.resume_reading()
-        self._socket.write(self._outgoing.read())
         if error is None:
-            self._is_established = True
-            self._decrypt()
-        elif not isinstance(error, ssl.SSLWantReadError):
+            self._establish()
+            return
+        self._socket.write(self._outgoing.read())
+        if not isinstance(error, ssl.SSLWantReadError):
             self._refuse(reason_of(error))
+
+    def _establish(self) -> None:
+        try:
+            self._client = self._certificates.admit(self._tls)
+        except ValueError as error:
+            self._refuse(str(error))
+            return
+        if self._client is not None:
+            self._certificates.checks.add(self._check)
+            if self._certificates.names_tokens:
+                subject = cast("dict[str, Any]", self._tls.getpeercert())["subject"]
+                self._extra["token_name"] = dict(pair for part in subject for pair in part).get("commonName")
+        self._socket.write(self._outgoing.read())
+        self._is_established = True
+        self._decrypt()
+
+    def _check(self) -> None:
+        """End the connection if the client's certificate is no longer valid.  `close` would wait for a slow reader."""
+        if self._client and (fault := self._certificates.fault_of(self._client, self._context)):
+            request_log.warning("the TLS connection of %s is closed: %s", self._host(), fault)
+            self.abort()
+
+    def _host(self) -> str:
+        host, *_ = self._socket.get_extra_info("peername") or ["a client"]
+        return str(host)
 
     def _refuse(self, reason: str) -> None:
         self._is_refused = True
-        host, *_ = self._socket.get_extra_info("peername") or ["a client"]
-        request_log.warning("the TLS handshake with %s has failed: %s", host, reason)
+        request_log.warning("the TLS handshake with %s has failed: %s", self._host(), reason)
         # Closing a socket with unread bytes would make the client's system drop the reason.
         with suppress(OSError):
             self._socket.write_eof()
@@ -146,11 +177,18 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
             while record := self._tls.read(_RECORD_BYTES):
                 records.append(record)
         except ssl.SSLWantReadError:
-            # OpenSSL answers by itself only to refuse a renegotiation, and such answers must not pile up.
-            has_ended = bool(self._outgoing.pending)
+            has_ended = bool(self._outgoing.pending) and not self._reply()
         except ssl.SSLError:
             records.clear()  # nothing can be answered any more
         if records:
             self._protocol.data_received(b"".join(records))
         if has_ended:
             self.close()
+
+    def _reply(self) -> bool:
+        """Send OpenSSL's reply to a KeyUpdate, or its refusal to renegotiate TLS 1.2.  Returns whether to go on."""
+        if not self._socket.get_write_buffer_size():
+            self._reply_bytes = 0
+        self._reply_bytes += self._outgoing.pending
+        self._socket.write(self._outgoing.read())
+        return self._tls.version() != "TLSv1.2" and self._reply_bytes <= _REPLY_BYTES_MAX

@@ -4,11 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from typing import Final
 
+from opentelemetry.context import Context
 from opentelemetry.trace import Span, SpanKind, StatusCode, get_current_span, get_tracer, set_span_in_context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from transport.tracing import Parents, parents
+from transport.tracing import STATE_AT, Parents, parents
+
+_STATE_CHARS_MAX: Final = 512
+"""How much of a tracestate W3C asks to pass on."""
 
 _tracer = get_tracer("quorate")
 _w3c = TraceContextTextMapPropagator()
@@ -22,7 +27,15 @@ def begin_call(operation: str) -> Span:
 
 def begin(name: str, parent: str, attributes: Mapping[str, str]) -> Span:
     """A server's span.  It begins a trace if `parent` is no traceparent."""
-    return _tracer.start_span(name, _w3c.extract({"traceparent": parent[:128]}), SpanKind.SERVER, attributes)
+    headers = {"traceparent": parent[:STATE_AT]}
+    if state := parent[STATE_AT : STATE_AT + _STATE_CHARS_MAX]:
+        headers["tracestate"] = state
+    return begin_in(_w3c.extract(headers), name, attributes)
+
+
+def begin_in(context: Context, name: str, attributes: Mapping[str, str]) -> Span:
+    """A server's span, below that of the context."""
+    return _tracer.start_span(name, context, SpanKind.SERVER, attributes)
 
 
 def fail(span: Span, error: str) -> None:
@@ -37,7 +50,10 @@ def as_parents(*spans: Span) -> Parents:
     for span in spans:
         headers: dict[str, str] = {}
         _w3c.inject(headers, set_span_in_context(span))
-        if headers:
+        if state := headers.get("tracestate"):
+            whole_members = f"{state},"[: _STATE_CHARS_MAX + 1].rpartition(",")[0]
+            found.append(headers["traceparent"].ljust(STATE_AT) + whole_members)
+        elif headers:
             found.append(headers["traceparent"])
     return tuple(found)
 

@@ -10,6 +10,9 @@ from typing import Final
 Parents = tuple[str, ...]
 """The spans on whose behalf a request is made, as W3C traceparents.  Calls of several traces may share a request."""
 
+STATE_AT: Final = 128
+"""A tracestate follows its traceparent at this offset, behind spaces.  Release 0.2.0 reads no further."""
+
 PARENTS_MAX: Final = 64
 """For one request: a server makes a span for each, within one turn."""
 
@@ -25,5 +28,5 @@ def is_on() -> bool:
 
 def chosen(given: Parents) -> Parents:
     """Those that travel: the sampled ones.  If none is, one of the others keeps the server from beginning a trace."""
-    sampled = tuple(one for one in given if one.endswith(tuple("13579bdf")))
+    sampled = tuple(one for one in given if one[:STATE_AT].rstrip().endswith(tuple("13579bdf")))
     return sampled[:PARENTS_MAX] or given[:1]

@@ -19,8 +19,9 @@ if TYPE_CHECKING:
     from actors.gateway.request_limits import GatewayLimits
     from actors.runtime.actor import Sender
 
+FORWARDED_BYTES_MAX: Final = 1 << 20
 FORWARDED_MAX: Final = 256
-"""Traced requests in one frame, which has to hold their parents too."""
+"""Traced requests in one frame, which has to hold the bytes of their parents too."""
 
 
 class TracedCore(GatewayCore):
@@ -70,15 +71,17 @@ class TracedCore(GatewayCore):
             self._closed.append(call)  # at its deadline it ends without an answer
 
     def _with_parents(self, msg: Forward, leader: str) -> Forward:
-        traces = []
+        traces, room = [], FORWARDED_BYTES_MAX
         for key, _ in msg.batch:
             call = self._by_key[key]
             if isinstance(call, ClientCall) and key == call.base:
                 spans = [span for span in self._spans.get((call.sender, call.id), ()) if span.is_recording()]
                 for span in spans:
                     span.add_event("forwarded", {"quorate.leader": leader})
-                if spans:
-                    traces.append((key, as_parents(*spans)))
+                parents = as_parents(*spans)
+                room -= sum(map(len, parents))
+                if parents and room >= 0:
+                    traces.append((key, parents))
         return replace(msg, traces=tuple(traces[:FORWARDED_MAX]))
 
     def _begin(self, key: Hashable, name: str, parents: Parents) -> None:

@@ -25,6 +25,8 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.operating
 
+STATE = "shop=1,ot=th:8"
+
 PROGRAM = """
 import asyncio, contextlib, sys
 from opentelemetry import trace
@@ -115,7 +117,7 @@ def collector(monkeypatch):
 def send(method, url, body, flags="01"):
     """Make a request within a new trace; returns the id of that."""
     trace = token_hex(16)
-    headers = {"traceparent": f"00-{trace}-{token_hex(8)}-{flags}"}
+    headers = {"traceparent": f"00-{trace}-{token_hex(8)}-{flags}", "TraceState": STATE}
     urlopen(Request(f"http://{url}", body, headers, method=method)).close()
     return trace
 
@@ -132,7 +134,8 @@ async def grpc_put(port):
     async with Channel("127.0.0.1", port) as channel:
         # On the wire this is a PutRequest without a value.
         put = UnaryUnaryMethod(channel, "/etcdserverpb.KV/Put", BytesValue, BytesValue)
-        await put(BytesValue(value=b"secret-key"), metadata={"traceparent": f"00-{trace}-{token_hex(8)}-01"})
+        metadata = {"traceparent": f"00-{trace}-{token_hex(8)}-01", "tracestate": STATE}
+        await put(BytesValue(value=b"secret-key"), metadata=metadata)
     return trace
 
 
@@ -156,7 +159,7 @@ async def test_a_request_is_one_trace_across_servers(collector, cluster):
     trace = http_put(follower)
     assert attribute(collector.wait("PUT /v1/kv/{key}", hops[0], trace=trace), "quorate.server") == follower.name
     last = collector.wait("PUT /v1/kv/{key}", *hops, trace=trace)
-    assert (attribute(last, "quorate.server"), last.status.code) == (leader.name, 0)
+    assert (attribute(last, "quorate.server"), last.status.code, last.trace_state) == (leader.name, 0, STATE)
     collector.wait("PUT /v1/kv/{key}", trace=trace)
     assert {of for _, of in collector.ways()} == {trace}, f"nothing of {unsampled}, and nothing of looks"
     http_put(follower, flags="nonsense")
@@ -164,7 +167,7 @@ async def test_a_request_is_one_trace_across_servers(collector, cluster):
     body = json.dumps({"key": b64encode(b"secret-key").decode()}).encode()
     by_json = send("POST", f"127.0.0.1:{follower.port + 2}/v3/kv/put", body)
     for trace in (by_json, *await asyncio.gather(*(grpc_put(follower.port + 2) for _ in range(20)))):
-        collector.wait("etcdserverpb.KV/Put", *hops, trace=trace)
+        assert collector.wait("etcdserverpb.KV/Put", *hops, trace=trace).trace_state == STATE
     follower.put("secret-key", "of a client that does not trace")
     collector.wait(*hops)
     assert collector.services == {"quorate"}
@@ -193,6 +196,37 @@ def test_the_release_before_works_with_traced_servers_and_clients(collector, clu
         put = [*old, "kv", "put", "k", server.name, "--address", server.address]
         wait_until("a put", lambda put=put: subprocess.run(put, env=environment(), check=False).returncode == 0)
     collector.wait("gateway write")
+
+
+@pytest.mark.long
+def test_a_leader_of_the_previous_release_goes_on_with_a_trace_that_has_a_state(collector, cluster, previous):
+    """It drops the state."""
+    cluster.program = previous
+    cluster.form(1)
+    cluster.program = PATIENT
+    today = cluster.form(1).servers[1]
+    collector.wait("PUT /v1/kv/{key}", "gateway write", "leader write", trace=http_put(today))
+
+
+@pytest.mark.parametrize(("propagators", "is_continued"), [("baggage", False), ("pigeon", True)])
+def test_the_propagators_choose_the_headers(collector, cluster, monkeypatch, propagators, is_continued):
+    """With an unknown one, the server warns and takes traceparent."""
+    monkeypatch.setenv("OTEL_PROPAGATORS", propagators)
+    (server,) = cluster.form(1).servers
+    trace = http_put(server)
+    assert (collector.wait("PUT /v1/kv/{key}").trace_id.hex() == trace) == is_continued
+    assert ("OTEL_PROPAGATORS" in server.log_text()) == is_continued
+
+
+@pytest.mark.parametrize("headers", ["Authorization: Bearer hush", "authorization=Bearer%0Ahush"])
+def test_a_malformed_header_for_the_collector_is_not_quoted(collector, cluster, monkeypatch, headers):
+    """The log names the variable."""
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", headers)
+    (server,) = cluster.form(1).servers
+    http_put(server)
+    server.stop()
+    assert "OTEL_EXPORTER_OTLP_HEADERS" in server.log_text()
+    assert "hush" not in server.log_text()
 
 
 def test_a_silent_collector_holds_nothing_up(cluster, monkeypatch):

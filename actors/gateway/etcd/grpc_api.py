@@ -94,7 +94,7 @@ class GrpcApi:
         request = codec.decode(await _only_message(call, caller, bytes_max))
         answering: Awaitable[Any] = self._services.answer(method, request, caller)
         if trace := self._services.trace:
-            answering = trace(method, call.headers.get(b"traceparent", b"").decode("latin-1"), answering)
+            answering = trace(method, call.headers.items(), answering)
         response = await answering
         del request  # a slow reader must not keep it in memory
         if type(response) is LongRange:

@@ -122,7 +122,7 @@ class JsonApi:
             body = await _body(request, caller, SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX)
             answering: Awaitable[Any] = self._services.answer(method, decode(method.request, body), caller)
             if trace := self._services.trace:
-                answering = trace(method, request.headers.get("traceparent", ""), answering)
+                answering = trace(method, request.raw_headers, answering)
             del body  # a slow reader must not keep it in memory
             answer = await answering
             if type(answer) is LongRange:

@@ -25,6 +25,7 @@ from transport.links.port import peer_host
 if TYPE_CHECKING:
     from actors.gateway.admission import Admission
     from actors.gateway.etcd.backend import Backend
+    from actors.gateway.http.propagation import Headers
 
 _COUNTED: Final = (
     "KV/",
@@ -54,7 +55,7 @@ class Services:
         self.cluster = Cluster(backend)
         self.auth = Auth(admission.tokens)
         self._handlers = {method: attrgetter(method.handler)(self) for method in METHODS if method.handler}
-        self.trace: Callable[[Method, str, Awaitable[Any]], Awaitable[Any]] | None = None
+        self.trace: Callable[[Method, Headers, Awaitable[Any]], Awaitable[Any]] | None = None
         if tracing.is_on():
             from actors.gateway.etcd.traced import trace
 

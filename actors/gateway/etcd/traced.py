@@ -7,13 +7,14 @@ from typing import Any
 
 from actors.gateway.etcd.errors import EtcdError
 from actors.gateway.etcd.methods import Method
-from transport.spans import begin, within
+from actors.gateway.http.propagation import Headers, context_of
+from transport.spans import begin_in, within
 
 
-async def trace(method: Method, parent: str, answering: Awaitable[Any]) -> Any:
+async def trace(method: Method, headers: Headers, answering: Awaitable[Any]) -> Any:
     """The response.  The span has the name that etcd gives it."""
     name = method.route.removeprefix("/")
-    with within(begin(name, parent, {"rpc.method": name})) as span:
+    with within(begin_in(context_of(headers), name, {"rpc.method": name})) as span:
         try:
             return await answering
         except EtcdError as error:

@@ -2,7 +2,7 @@
 
 - actor.py, app.py, api.py: the actor, the routes, and their handlers
 - port.py: the check whether HTTP can listen
-- tls.py, certificates.py: TLS on a connection, and its files
+- tls.py, certificates.py, x509.py: TLS on a connection, its files, and their fields
 - openapi.py: the OpenAPI document, which also names the parameters of each route
 - guard.py, callers.py: the checks that each request passes; tokens.py: the file of tokens
 - preconditions.py: If-Match and If-None-Match
@@ -10,5 +10,5 @@
 - sending.py: responses within the memory budget
 - metrics.py: metrics as Prometheus' text
 - page_files.py, page/: the status page
-- traced.py: spans of OpenTelemetry
+- traced.py, propagation.py: spans of OpenTelemetry, and the trace that a request names
 """

@@ -7,7 +7,8 @@ from http import HTTPStatus
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from transport.spans import begin, fail, within
+from actors.gateway.http.propagation import context_of
+from transport.spans import begin_in, fail, within
 
 
 @web.middleware
@@ -18,7 +19,7 @@ async def trace(request: web.Request, handler: Handler) -> web.StreamResponse:
     if not route.startswith(("/v1/kv", "/v1/txn", "/v1/leases")):
         return await handler(request)
     attributes = {"http.request.method": request.method, "http.route": route}
-    with within(begin(f"{request.method} {route}", request.headers.get("traceparent", ""), attributes)) as span:
+    with within(begin_in(context_of(request.raw_headers), f"{request.method} {route}", attributes)) as span:
         response = await handler(request)
         span.set_attribute("http.response.status_code", response.status)
         if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:

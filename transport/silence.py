@@ -8,8 +8,10 @@ over processes, by bytes.
 
 from __future__ import annotations
 
+import fcntl
 import socket as net
 import struct
+import termios
 from typing import Final
 
 import zmq
@@ -98,6 +100,14 @@ class Stall:
         if taken != self.taken:
             self.taken, self.since = taken, now
         return now - self.since >= (CROWDED_STALL_S if is_crowded else STALL_S)
+
+
+def bytes_queued(fd: int) -> int:
+    """How many bytes the kernel holds that the other end has not acknowledged; 0 if unknown."""
+    try:
+        return int(struct.unpack("i", fcntl.ioctl(fd, termios.TIOCOUTQ, bytes(4)))[0])
+    except (OSError, ValueError):
+        return 0
 
 
 def bytes_moved(fd: int) -> tuple[int, int]:

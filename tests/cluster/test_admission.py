@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from base64 import b64decode
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from unittest import mock
 
 import pytest
 
+from actors.gateway.budget import Budget, Pool
+from actors.gateway.etcd_store import LongRange
 from storage import lease_rights
 from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Guarded, Http, Json, Native, Refusal
 from tests.support.waiting import DEADLINE_S, PERIOD_S
@@ -45,6 +48,12 @@ async def opened(server, stream):
     """A stream after its first answer."""
     await anext(await server.stack.enter_async_context(aclosing(stream)))
     return stream
+
+
+async def until(holds):
+    """Wait until a condition holds."""
+    while not holds():  # noqa: ASYNC110
+        await asyncio.sleep(PERIOD_S)
 
 
 async def until_keys(server, prefix, count):
@@ -288,6 +297,77 @@ async def a_write_that_is_under_way_ends_in_doubt(server, connect):
 
         async with refused("in doubt"):
             await waiting
+
+
+# --- memory ---
+# Quorate's own port measures what waits for each connection: tests/unit/transport/links/test_unread.py.
+
+
+@rule(*WITH_TOKENS)
+async def calls_beyond_a_share_wait_and_all_succeed(server, connect):
+    """Each share holds one value.  The waiting puts of gRPC are more than the window of their connection."""
+    budget = server.memory.budget = Budget(*(Pool(8 << 20, share, share) for share in (4 << 20, 1, 1, 1)))
+    client, value = await connect("shop"), b"v" * 150_000
+    watches = [await opened(server, client.watch("k0")) for _ in range(4)]
+
+    await asyncio.gather(*(client.put(f"k{number}", value) for number in range(24)))
+    seen = await asyncio.gather(*map(anext, watches), *(client.get(f"k{number}") for number in range(24)))
+
+    assert set(seen) == {value}
+    await until(lambda: not any(pool.used for pool in (budget.windows, budget.bodies, budget.results, budget.answers)))
+
+
+@rule(*WITH_TOKENS)
+async def a_stalled_reader_keeps_to_its_share_and_is_dropped(server, connect):
+    """Another token reads and watches large values meanwhile."""
+    answers = server.memory.budget.answers
+    answers.share = 1
+    stalled, other, value = await connect("stalled", "read"), await connect("other"), b"v" * 300_000
+    for number in range(10):
+        await server.kv.put(f"big/{number}", b"\1" * 1_000_000)
+    watch = await opened(server, other.watch("till"))
+    with pytest.MonkeyPatch.context() as patch:
+        lines = []
+        patch.setattr("actors.gateway.memory.log.warning", lambda text, *values: lines.append(text % values))
+        patch.setattr("actors.gateway.memory.STALL_CHECK_S", 0.05)
+        patch.setattr("transport.silence.CROWDED_STALL_S", DEADLINE_S)
+        for _ in range(2):
+            await stalled.list_without_reading("big/")
+        await until(lambda: answers.waiting)
+
+        await other.put("till", value)
+        assert await other.get("till") == await anext(watch) == value
+        assert answers.waiting
+
+        patch.setattr("transport.silence.CROWDED_STALL_S", 0.1)
+        await until(lambda: lines and not answers.waiting)
+    assert lines[0].startswith("dropped the client token:stalled at 127.0.0.1")
+
+
+@rule(Json, Grpc)
+async def a_long_range_comes_in_parts_at_one_revision(server, connect):
+    """All is deleted and compacted while it is read.  The other two ports answer page by page."""
+    client, parts = await connect("shop"), LongRange.parts
+    for start in range(0, 2_100, 100):
+        await server.kv.put_many({f"k{number:04}": b"v" for number in range(start, start + 100)})
+    span = {"key": b"k", "range_end": b"l"}
+
+    async def parts_after_a_delete(found):
+        if "deleted" in (answer := await client.call("kv/deleterange", **span)):
+            await client.call("kv/compaction", revision=answer["header"]["revision"])
+        async for part in parts(found):
+            yield part
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("HEAD_BYTES", "RANGE_BYTES_MAX"):
+            patch.setattr(f"actors.gateway.etcd_store.{name}", 1)
+        for limit in (1_000, 2_000, 2_100, 0):
+            if not limit:
+                await client.put("till", b"1")  # so that this read has a view of its own
+                patch.setattr(LongRange, "parts", parts_after_a_delete)
+            answer = await client.call("kv/range", limit=limit, **span)
+            assert [b64decode(pair["key"]) for pair in answer["kvs"]] == [b"k%04d" % n for n in range(limit or 2_100)]
+            assert (answer["count"], "more" in answer) == ("2100", 0 < limit < 2_100)
 
 
 # --- the test ---

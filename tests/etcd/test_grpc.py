@@ -252,6 +252,32 @@ async def test_watches_leave_room_for_other_calls(scene, monkeypatch):
         pass
 
 
+async def test_an_unread_call_ends_alone_while_its_connection_is_in_use(scene, monkeypatch):
+    """The client's other calls go on."""
+    monkeypatch.setattr("transport.silence.STALL_S", 1.0)
+    monkeypatch.setattr("actors.gateway.memory.STALL_CHECK_S", 0.2)
+    client = await scene.start()
+    await scene.kv.put("large", bytes(500_000))
+    client.open("Range", request("Range", key=b"large"), end=True)
+
+    while events.StreamReset not in client.events:
+        assert await client.call("Range", key=b"k") == OK
+    assert await client.call("Range", key=b"k") == OK
+
+
+async def test_an_unfinished_request_keeps_its_room_until_it_is_given_up(scene):
+    """The next one waits, and a small one does not."""
+    client, large = await scene.start(), request("Put", key=b"k", value=bytes(60_000))
+    bodies = scene.node._wiring._admission.memory.budget.bodies
+    bodies.small_share = 100_000
+    stalled, waiting = client.open("Put", large[:100]), client.open("Put", large, end=True)
+
+    assert await client.call("Range", key=b"k") == OK
+    assert bodies.waiting
+    client.h2.reset_stream(stalled)
+    assert await client.status(waiting) == OK
+
+
 async def test_silent_connections_are_closed(scene, monkeypatch):
     """One with a call is pinged first."""
     idle, dead = await scene.start(), await scene.connect()

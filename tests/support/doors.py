@@ -63,6 +63,11 @@ class Guarded:
         self.kv = KeyValue(self.node)
         await self.kv.put("till", "0")
 
+    @property
+    def memory(self):
+        """The node's budget for its clients."""
+        return self.node._wiring._admission.memory
+
     def write_tokens(self):
         """Write `rights` to the file, without telling the node."""
         entries = [
@@ -98,8 +103,17 @@ class Door:
         self.server.write_tokens()
         await self.server.node.reload()
 
+    async def _send_and_stall(self, address, line, body=b""):
+        _, writer = await asyncio.open_connection(*address.split(":"))
+        self.server.stack.callback(writer.close)
+        writer.transport.pause_reading()
+        head = f"{line} HTTP/1.0\r\nAuthorization: Bearer {self.name}\r\nContent-Length: {len(body)}\r\n\r\n"
+        writer.write(head.encode() + body)
+
     async def _session(self, address):
-        session = ClientSession(f"http://{address}", headers={"Authorization": f"Bearer {self.name}"})
+        session = ClientSession(
+            f"http://{address}", headers={"Authorization": f"Bearer {self.name}"}, read_bufsize=1 << 19
+        )
         return await self.server.stack.enter_async_context(session)
 
 
@@ -164,6 +178,9 @@ class Http(Door):
 
     async def open(self):
         self.session = await self._session(self.server.http)
+
+    async def list_without_reading(self, prefix):
+        await self._send_and_stall(self.server.http, f"GET /v1/kv?prefix={prefix}")
 
     @asynccontextmanager
     async def request(self, method, path, body=None):
@@ -246,6 +263,10 @@ class Json(Etcd):
     async def open(self):
         self.session = await self._session(self.server.etcd)
 
+    async def list_without_reading(self, prefix):
+        span = {"key": prefix.encode(), "range_end": prefix.encode() + b"~"}
+        await self._send_and_stall(self.server.etcd, "POST /v3/kv/range", encode(span))
+
     async def stream(self, path, **request):
         async with self.session.post(f"/v3/{path}", data=encode(request)) as response:
             async for line in response.content:
@@ -260,6 +281,16 @@ class Grpc(Etcd):
 
     async def open(self):
         self.channel = await self.server.stack.enter_async_context(Channel(HOST, self.server.port + 2))
+
+    async def list_without_reading(self, prefix):
+        route = "/etcdserverpb.KV/Range"
+        asked, answered = messages_of(route)
+        call = (
+            await StreamStreamMethod(self.channel, route, asked, answered)
+            .open(metadata={"token": self.name})
+            .__aenter__()
+        )
+        await call.send_message(asked(key=prefix.encode(), range_end=prefix.encode() + b"~"), end=True)
 
     async def stream(self, path, **request):
         route = next(method.route for method in METHODS if method.path == path)

@@ -31,7 +31,7 @@ from actors.gateway.http.guard import request_log
 from storage.etcd_protocol import INVALID_ARGUMENT, EtcdError
 from transport.links.port import peer_host
 from transport.logs import logger
-from transport.silence import bytes_moved
+from transport.silence import bytes_moved, bytes_queued
 
 BYTES_PER_TURN: Final = 16 << 10
 _WINDOW_BYTES: Final = 1 << 20
@@ -59,8 +59,8 @@ class Call:
         self._stream = stream
         self._id = stream.id
         self._has_begun = False
-        self._stalled_at = -1, 0
-        """What this call, and its whole connection, had sent when the call was last seen to move."""
+        self._stalled_at = -1, 0, 0
+        """The bytes of this call, of all calls and of the socket, when the call was last seen to move."""
 
     @property
     def received(self) -> int:
@@ -96,13 +96,18 @@ class Call:
     def taken(self) -> object:
         """Changes while the client reads.  A call that only waits behind others moves with its connection."""
         link, sent = self._stream.connection, self._stream.data_sent
-        if sent != self._stalled_at[0]:
-            self._stalled_at = sent, link.data_sent
-        if link.is_closing():
+        transport = self.connection.transport
+        if transport.is_closing():
             return sent
+        fd = transport.get_extra_info("socket").fileno()
+        acknowledged = bytes_moved(fd)[0]
+        if sent != self._stalled_at[0]:
+            self._stalled_at = sent, link.data_sent, acknowledged + bytes_queued(fd) + transport.get_write_buffer_size()
         if not link.write_ready.is_set():
-            return bytes_moved(self.connection.transport.get_extra_info("socket").fileno())[0]
-        return sent if self._h2.outbound_flow_control_window > 0 else link.data_sent
+            return acknowledged
+        # On a slow link the client cannot open the window before the bytes on their way have arrived.
+        arrived = min(acknowledged, self._stalled_at[2])
+        return arrived, sent if self._h2.outbound_flow_control_window > 0 else link.data_sent
 
     def drop(self) -> str:
         """End this call, and the connection too unless its other calls are being read."""

@@ -118,6 +118,27 @@ def test_three_hosts(boot):
     assert [machine.show("NRestarts") for machine in machines] == ["0"] * 3
 
 
+def test_a_host_boots_without_a_quorum(boot):
+    """With systemd's default dependencies its boot would wait for the other hosts."""
+    one = boot("one")
+    one.sh("quorate install-service --bootstrap-expect 3 --peer 127.0.0.1:8000 --peer 127.0.0.1:9000")
+    one.sh("systemctl enable quorate quorate-backup")
+
+    def reboot():
+        one.shut_down()
+        one.boot()
+        one.becomes("StatusText", "not ready: no leader.*")
+
+    reboot()
+    wait_until("the boot is complete", lambda: one.run("systemctl is-active multi-user.target").code == 0)
+    assert one.show("ActiveState") == "activating"
+
+    one.sh("sed -i /^DefaultDependencies/d /etc/systemd/system/quorate.service")
+    reboot()
+    assert "Stopped quorate.service" in one.journal()
+    assert re.search("multi-user.target +start +waiting", one.sh("systemctl list-jobs"))
+
+
 def test_a_hardened_service_serves_and_reloads(boot):
     """With TLS, tokens, etcd's API and an event handler, which is confined too."""
     one = boot("one")

@@ -49,7 +49,7 @@ class Put:
 
 @frozen
 class Misbehaviour:
-    """A call that a client makes many times at once.  is_refused: the answer to it alone; None for a stream."""
+    """A call that a client makes many times at once.  is_refused: the answer to it alone; None if unchecked."""
 
     call: Callable[[Any], Call]
     at_once: int
@@ -62,6 +62,7 @@ class Misbehaviour:
 MISBEHAVIOURS: Final = {
     "too-many-operations": Misbehaviour(lambda port: port.too_many_operations(), 32, "repeated", True, "writer"),
     "largest-transactions": Misbehaviour(lambda port: port.largest_txn("shop/none"), 200, "repeated", user="writer"),
+    "too-large": Misbehaviour(lambda port: port.put("shop/body", LARGE * 15), 100, "repeated", None, "writer"),
     "ranges": Misbehaviour(lambda port: port.range(SHOP), 200, "repeated"),
     "past-ranges": Misbehaviour(lambda port: port.range(SHOP, LARGE_KEYS), 200, "repeated"),
     "unread-ranges": Misbehaviour(lambda port: port.range(SHOP), 200, "unread"),

@@ -47,6 +47,7 @@ class Native:
         self._socket.curve_serverkey = self._key.server_public
         self._socket.curve_publickey, self._socket.curve_secretkey = self._key.client.public, self._key.client.secret
         self._socket.linger, self._socket.rcvhwm, self._socket.rcvtimeo = 0, 1, TIMEOUT_S * 1000
+        self._socket.sndhwm = 8
         self._socket.connect(f"tcp://{server.address}")
 
     def send(self, call: Call) -> None:

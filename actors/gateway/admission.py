@@ -14,24 +14,28 @@ from collections.abc import Awaitable
 from enum import Enum, auto
 from functools import cached_property
 from os.path import commonprefix
-from typing import TYPE_CHECKING, Any, Self
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from actors.gateway.budget import Pool
 from actors.gateway.lease_guard import NoLeasesError, rights_of, with_rights
 from actors.gateway.memory import Memory, Reader, Reservation
+from actors.gateway.pacing import UNPACED_BYTES_MAX, Pace
 from actors.gateway.permissions import why_refused
 from actors.keyring.keyring import Keyring
 from transport.audit import ANONYMOUS
 from transport.links.port import peer_host
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Callable, Iterable
 
     from actors.gateway.http.tokens import Grant, Role, Tokens
     from actors.gateway.rate_limit import RateLimit
     from actors.identity import Identity
     from storage.leases import Rights
     from transport.client.protocol import LimitedRequest, Request
+
+T = TypeVar("T")
 
 
 class Reason(Enum):
@@ -65,6 +69,7 @@ class Admission:
     ) -> None:
         self.tokens = tokens
         self.rate = rate
+        self.pace = Pace(monotonic)
         self.identity = identity
         self._keyring = keyring or Keyring(None)
         self.memory = Memory()
@@ -198,6 +203,12 @@ class Caller:
         rate = self.admission.rate
         if rate and not rate.take(self.client):
             raise self.error(Reason.OVER_RATE, rate.why)
+
+    async def decode(self, decode: Callable[[bytes], T], body: bytes) -> T:
+        """Decode a request.  A large one waits for its client's turn."""
+        if len(body) <= UNPACED_BYTES_MAX:
+            return decode(body)
+        return await self.admission.pace.decode(self.client, decode, body)
 
     def error(self, reason: Reason, why: str) -> Exception:
         """The exception for a refusal.  An API with errors of its own overrides this."""

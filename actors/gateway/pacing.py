@@ -50,8 +50,6 @@ class Pace:
 
     async def decode(self, client: Hashable, decode: Callable[[bytes], T], body: bytes) -> T:
         """Decode a body in the client's turn."""
-        if len(body) <= UNPACED_BYTES_MAX:
-            return decode(body)
         if not self.wait_s(client) and client not in self._lines:
             return self.run(client, lambda: decode(body))
         async with self._lines.setdefault(client, asyncio.Lock()):

@@ -91,7 +91,7 @@ class GrpcApi:
     async def _unary(self, call: Call, method: Method, caller: Caller) -> None:
         codec = self._codecs[method]
         bytes_max = SHORT_BYTES_MAX if method.needs is Needs.NOTHING else limits.MESSAGE_BYTES_MAX
-        request = codec.decode(await _only_message(call, caller, bytes_max))
+        request = await caller.decode(codec.decode, await _only_message(call, caller, bytes_max))
         answering: Awaitable[Any] = self._services.answer(method, request, caller)
         if trace := self._services.trace:
             answering = trace(method, call.headers.items(), answering)
@@ -121,10 +121,10 @@ class GrpcApi:
         """Clients open a stream for watches or leases long before they use it, so these have no time limit."""
         decode = self._codecs[method].decode
         if method.kind is Kind.SERVER_STREAM:
-            yield decode(await _only_message(call, caller, SHORT_BYTES_MAX))
+            yield await caller.decode(decode, await _only_message(call, caller, SHORT_BYTES_MAX))
             return
         while prefix := await call.read(_PREFIX_BYTES, may_end=True):
-            yield decode(await call.read(_size(prefix, SHORT_BYTES_MAX)))
+            yield await caller.decode(decode, await call.read(_size(prefix, SHORT_BYTES_MAX)))
             await asyncio.sleep(0)
 
 

@@ -61,6 +61,7 @@ _STATUS: Final = {
 }
 _HEADERS: Final = {"Content-Type": "application/json", "Cache-Control": "no-store"}
 LATE: Final = errors.DEADLINE_EXCEEDED, f"quorate: the body did not arrive within {BODY_TIMEOUT_S:g} s"
+_DECODERS: Final = {method.request: partial(decode, method.request) for method in METHODS}
 _BRACES: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|[{}]', re.DOTALL)
 """Finds braces, and strings, in which braces do not count."""
 
@@ -120,7 +121,9 @@ class JsonApi:
     async def _unary(self, method: Method, request: web.BaseRequest) -> web.StreamResponse:
         with self._services.admit(method, *_metadata(request), request.transport) as caller:
             body = await _body(request, caller, SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX)
-            answering: Awaitable[Any] = self._services.answer(method, decode(method.request, body), caller)
+            answering: Awaitable[Any] = self._services.answer(
+                method, await caller.decode(_DECODERS[method.request], body), caller
+            )
             if trace := self._services.trace:
                 answering = trace(method, request.raw_headers, answering)
             del body  # a slow reader must not keep it in memory
@@ -143,7 +146,9 @@ class JsonApi:
         self._counts.streams += 1
         try:
             with self._services.admit(method, *_metadata(request), request.transport) as caller:
-                async with aclosing(self._services.stream(method, _requests(method, request), caller)) as stream:
+                async with aclosing(
+                    self._services.stream(method, _requests(method, request, caller), caller)
+                ) as stream:
                     async for message in stream:
                         await Output(request, caller, response).write(dumps({"result": plain(message)}) + b"\n")
                         del message  # a quiet stream must not keep its last one
@@ -239,7 +244,7 @@ async def _body(request: web.BaseRequest, caller: Caller, bytes_max: int) -> byt
     return bytes(body)
 
 
-async def _requests(method: Method, request: web.BaseRequest) -> AsyncIterator[Any]:
+async def _requests(method: Method, request: web.BaseRequest, caller: Caller) -> AsyncIterator[Any]:
     """The requests of a stream as they arrive.  Only the first has to come in time."""
     deadline: float | None = asyncio.get_running_loop().time() + BODY_TIMEOUT_S
     rest = b""
@@ -252,10 +257,11 @@ async def _requests(method: Method, request: web.BaseRequest) -> AsyncIterator[A
             raise EtcdError(*LATE) from None
         if not more:
             break
-        *whole, rest = _split(rest + more)
+        *whole, rest = await caller.decode(lambda text: [*_split(text)], rest + more)
         for body in whole:
             deadline = None
-            yield decode(method.request, body)
+            yield await caller.decode(_DECODERS[method.request], body)
+            await asyncio.sleep(0)
         if len(rest) > SHORT_BYTES_MAX:
             raise EtcdError(*TOO_LARGE)
         await asyncio.sleep(0)

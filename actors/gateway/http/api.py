@@ -31,6 +31,7 @@ from actors.gateway.watches import WATCH
 from actors.runtime.actor import AskError, MailboxFull, Ref
 from storage import kv_protocol as store
 from storage.kv_json import (
+    TooManyOperationsError,
     TransactionError,
     answer_report,
     fault_of,
@@ -129,7 +130,9 @@ class HttpApi:
     async def transact(self, request: web.Request) -> web.Response:
         """Carry out the transaction in the body.  `succeeded` says whether its comparisons held; both are a 200."""
         try:
-            command = parse_txn(await _body(request))
+            command = await request[CALLER].decode(parse_txn, await _body(request))
+        except TooManyOperationsError as error:
+            raise ApiError(413, Code.TOO_LARGE, str(error)) from None
         except TransactionError as error:
             raise ApiError(400, Code.BAD_REQUEST, f"no transaction: {error}") from None
         if request[CALLER].grant() is not None:

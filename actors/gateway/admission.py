@@ -25,6 +25,7 @@ from actors.gateway.permissions import why_refused
 from actors.keyring.keyring import Keyring
 from transport.audit import ANONYMOUS
 from transport.links.port import peer_host
+from transport.text import shortened
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -173,6 +174,9 @@ class Caller:
             return grant
         if self._authorization:
             raise self.error(Reason.UNKNOWN_TOKEN, "this server does not know the bearer token")
+        if name := self._certified_name():
+            # Not UNKNOWN_TOKEN: etcd's clients would authenticate again, and this one has no password.
+            raise self.error(Reason.FORBIDDEN, f"no token has the name of the client's certificate, {shortened(name)}")
         raise self.error(Reason.NO_TOKEN, "give a token: Authorization: Bearer TOKEN")
 
     def rights(self) -> Rights | None:
@@ -220,7 +224,8 @@ class Caller:
         if before is None:
             return False
         if now is None:
-            self._ended_by = Reason.UNKNOWN_TOKEN, f"the token {before.name} was removed"
+            reason = Reason.UNKNOWN_TOKEN if self._authorization else Reason.FORBIDDEN
+            self._ended_by = reason, f"the token {before.name} was removed"
         elif now.refusal(self._role, before.prefixes) and (why := now.refusal(self._role, self._prefix)):
             self._ended_by = Reason.FORBIDDEN, why
         return self._ended_by is not None
@@ -249,5 +254,12 @@ class Caller:
         tokens = self.admission.tokens
         if tokens is not None and self._found_in is not tokens.grants:
             self._found_in = tokens.grants
-            self._grant = tokens.grant(self._authorization) if self._authorization else None
+            if self._authorization:
+                self._grant = tokens.grant(self._authorization)
+            elif name := self._certified_name():
+                self._grant = next((grant for grant in tokens.grants if grant.name == name), None)
         return self._grant
+
+    def _certified_name(self) -> str | None:
+        """With --tls-client-names, the common name of its certificate."""
+        return self.transport.get_extra_info("token_name") if self.transport else None

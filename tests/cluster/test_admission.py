@@ -10,10 +10,13 @@ from functools import partial
 from unittest import mock
 
 import pytest
+from aiohttp import ClientError
+from grpclib.exceptions import StreamTerminatedError
 
 from actors.gateway.budget import Budget, Pool
 from actors.gateway.etcd_store import LongRange
 from storage import lease_rights
+from tests.support.certificates import append, crl, travel
 from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Guarded, Http, Json, Native, Refusal
 from tests.support.waiting import DEADLINE_S, PERIOD_S
 from transport import audit
@@ -368,6 +371,45 @@ async def a_long_range_comes_in_parts_at_one_revision(server, connect):
             answer = await client.call("kv/range", limit=limit, **span)
             assert [b64decode(pair["key"]) for pair in answer["kvs"]] == [b"k%04d" % n for n in range(limit or 2_100)]
             assert (answer["count"], "more" in answer) == ("2100", 0 < limit < 2_100)
+
+
+# --- certificates, which Quorate's own port does not have ---
+
+
+@rule(*WITH_TOKENS, tls_client_names=True)
+async def a_certificate_has_the_rights_of_its_name(server, connect):
+    """It loses them with the token."""
+    shop = await connect("shop", "write", "shop/")
+    await shop.put("shop/a", b"1")
+    async with refused("forbidden"):
+        await shop.get("till")
+    watch = await opened(server, shop.watch("shop/a"))
+
+    await shop.lock_out()
+
+    async with refused("forbidden"):
+        await anext(watch)
+
+
+@rule(*WITH_TOKENS, tls_client_names=True)
+async def a_watch_ends_when_its_certificate_is_revoked_or_expires(server, connect):
+    """Revoking one leaves the other."""
+    thief, viewer = await connect("thief"), await connect("viewer")
+    stolen, own = await opened(server, thief.watch("till")), await opened(server, viewer.watch("till"))
+
+    async def ends(watch):
+        await server.node.reload()
+        with pytest.raises((ClientError, StreamTerminatedError)):
+            async with asyncio.timeout(ENDS_WITHIN_S):
+                await anext(watch)
+
+    append(server.node.config.tls_client_ca, crl(thief.certificate))
+    await ends(stolen)
+    await server.kv.put("till", "1")
+    assert await anext(own) == b"1"
+    with pytest.MonkeyPatch.context() as patch:
+        travel(patch, 2061)
+        await ends(own)
 
 
 # --- the test ---

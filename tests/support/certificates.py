@@ -9,6 +9,8 @@ from datetime import UTC, datetime
 
 import aiohttp
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
 from actors.config import NodeConfig
 from actors.gateway.http.certificates import Certificates
@@ -18,6 +20,9 @@ from tests.support.waiting import DEADLINE_S
 
 CA, OTHER_CA = trustme.CA(), trustme.CA()
 HOST = "127.0.0.1"
+PEM = serialization.Encoding.PEM
+ROOT = x509.load_pem_x509_certificate(CA.cert_pem.bytes())
+ROOT_KEY = serialization.load_pem_private_key(CA.private_key_pem.bytes(), None)
 
 
 def issue(folder, ca=CA, begins=2020, expires=2090):
@@ -85,3 +90,36 @@ async def reloaded(certificates):
     """What the reload signal leads to."""
     certificates.reload()
     await certificates.look()
+
+
+def year(number):
+    """Its first moment."""
+    return datetime(number, 1, 1, tzinfo=UTC)
+
+
+def crl(*revoked, begins=2021, expires=2080):
+    """A CRL of the CA."""
+    made = x509.CertificateRevocationListBuilder(ROOT.subject).last_update(year(begins)).next_update(year(expires))
+    for leaf in revoked:
+        serial = x509.load_pem_x509_certificate(leaf.cert_chain_pems[0].bytes()).serial_number
+        entry = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(year(begins))
+        made = made.add_revoked_certificate(entry.build())
+    return made.sign(ROOT_KEY, hashes.SHA256()).public_bytes(PEM)
+
+
+def append(path, pem):
+    """As `>>` does."""
+    path.write_bytes(path.read_bytes() + pem)
+
+
+def holding(leaf):
+    """The context of a client with this certificate."""
+    context = client()
+    leaf.configure_cert(context)
+    return context
+
+
+def travel(monkeypatch, number):
+    """Set the year for the server's own checks.  OpenSSL keeps the real time."""
+    clock = type("Clock", (), {"now": lambda _zone: year(number)})
+    monkeypatch.setattr("actors.gateway.http.certificates.datetime", clock)

@@ -11,7 +11,7 @@ from base64 import b64decode
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
 from hashlib import sha256
 
-from aiohttp import ClientSession
+from aiohttp import ClientSession, TCPConnector
 from google.protobuf.json_format import MessageToDict, Parse
 from grpclib import GRPCError
 from grpclib.client import Channel, StreamStreamMethod
@@ -23,6 +23,7 @@ from quorate import Client, KeyValue, Node, NodeConfig
 from storage.kv_protocol import decode_result, lease_of
 from tests.etcd.servers import encode
 from tests.ports import free_ports
+from tests.support.certificates import CA, holding, issue, year
 from tests.support.command import run
 from tests.support.waiting import DEADLINE_S
 from transport import keys
@@ -50,6 +51,9 @@ class Guarded:
         key, tokens = self.folder / "key", self.folder / "tokens"
         keys.save(key, keys.generate())
         self.write_tokens()
+        if settings.get("tls_client_names"):
+            files = issue(self.folder / "tls")
+            settings |= {"tls_cert": files / "cert", "tls_key": files / "key", "tls_client_ca": files / "ca"}
         config = NodeConfig(
             self.folder / "data",
             bind=self.native,
@@ -96,6 +100,11 @@ class Door:
 
     def __init__(self, server, name):
         self.server, self.name = server, name
+        self.tls = None
+        if server.node.tls:
+            # It shows a certificate instead of its token.
+            self.certificate = CA.issue_cert(name, common_name=name, not_after=year(2060))
+            self.tls = holding(self.certificate)
 
     async def lock_out(self):
         """Do what an operator does to end this client's access."""
@@ -111,9 +120,12 @@ class Door:
         writer.write(head.encode() + body)
 
     async def _session(self, address):
-        session = ClientSession(
-            f"http://{address}", headers={"Authorization": f"Bearer {self.name}"}, read_bufsize=1 << 19
-        )
+        if self.tls:
+            session = ClientSession(f"https://{address}", connector=TCPConnector(ssl=self.tls))
+        else:
+            session = ClientSession(
+                f"http://{address}", headers={"Authorization": f"Bearer {self.name}"}, read_bufsize=1 << 19
+            )
         return await self.server.stack.enter_async_context(session)
 
 
@@ -280,14 +292,14 @@ class Grpc(Etcd):
     """etcd's API as gRPC."""
 
     async def open(self):
-        self.channel = await self.server.stack.enter_async_context(Channel(HOST, self.server.port + 2))
+        self.channel = await self.server.stack.enter_async_context(Channel(HOST, self.server.port + 2, ssl=self.tls))
 
     async def list_without_reading(self, prefix):
         route = "/etcdserverpb.KV/Range"
         asked, answered = messages_of(route)
         call = (
             await StreamStreamMethod(self.channel, route, asked, answered)
-            .open(metadata={"token": self.name})
+            .open(metadata={} if self.tls else {"token": self.name})
             .__aenter__()
         )
         await call.send_message(asked(key=prefix.encode(), range_end=prefix.encode() + b"~"), end=True)
@@ -297,7 +309,7 @@ class Grpc(Etcd):
         asked, answered = messages_of(route)
         method = StreamStreamMethod(self.channel, route, asked, answered)
         try:
-            async with method.open(metadata={"token": self.name}) as call:
+            async with method.open(metadata={} if self.tls else {"token": self.name}) as call:
                 await call.send_message(Parse(encode(request), asked()), end=True)
                 async for answer in call:
                     yield MessageToDict(answer, preserving_proto_field_name=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from base64 import b64decode
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
@@ -20,6 +19,7 @@ from tests.support.certificates import append, crl, travel
 from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Guarded, Http, Json, Native, Refusal
 from tests.support.waiting import DEADLINE_S, PERIOD_S
 from transport import audit
+from transport.silence import bytes_moved
 
 pytestmark = pytest.mark.cluster
 
@@ -273,11 +273,12 @@ async def a_watch_that_is_not_read_ends_with_its_token(server, connect):
     viewer = await connect("viewer", "read")
     await opened(server, viewer.watch("till"))
     ((caller, task),) = server.node._wiring._admission.open_calls.items()
-    caller.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4_096)
-    for _ in range(8):
+    for _ in range(12):
         await server.kv.put("till", "v" * 1_000_000)
-    while not isinstance(viewer, Grpc) and not caller.transport.get_write_buffer_size():  # noqa: ASYNC110
-        await asyncio.sleep(PERIOD_S)
+    connection, moved = caller.transport.get_extra_info("socket").fileno(), None
+    while moved != (moved := bytes_moved(connection)):  # noqa: ASYNC110 - until all buffers are full
+        await asyncio.sleep(0.3)
+    assert not task.done()
 
     await viewer.lock_out()
 

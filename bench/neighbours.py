@@ -27,7 +27,7 @@ from typing import Any, Final, Literal
 from attrs import frozen
 
 from bench.guarded_server import GuardedServer, guarded_server, write_users
-from bench.port_clients import BROKEN, PORTS, TIMEOUT_S, Call, Http, ask, report, spelling, wait_until_ready
+from bench.port_clients import BROKEN, PORTS, TIMEOUT_S, Call, Grpc, Http, ask, report, spelling, wait_until_ready
 from bench.ports import Ports
 from bench.usage import cpu_s, forget_peak_rss, peak_rss_mb
 
@@ -53,7 +53,7 @@ class Misbehaviour:
 
     call: Callable[[Any], Call]
     at_once: int
-    manner: Literal["repeated", "unread", "unfinished"]
+    manner: Literal["repeated", "unread", "unfinished", "pinging"]
     is_refused: bool | None = False
     user: str = "reader"
     ports: tuple[str, ...] = tuple(PORTS)
@@ -74,6 +74,7 @@ MISBEHAVIOURS: Final = {
     "unfinished-bodies": Misbehaviour(
         lambda port: port.put("shop/body", LARGE), 300, "unfinished", user="writer", ports=("http", "json", "grpc")
     ),
+    "pings": Misbehaviour(lambda port: port.get("shop/none"), 8, "pinging", ports=("grpc",)),
     "leases": Misbehaviour(lambda port: port.grant(), 64, "repeated", user="writer"),
     "forbidden-calls": Misbehaviour(lambda port: port.forbidden(), 64, "repeated", True),
 }
@@ -89,7 +90,7 @@ def misbehave(server: GuardedServer, port: str, name: str, pipe: Pipe) -> None:
         if bool(why := first.refusal()) != how.is_refused:
             fault = f"the call alone got {why or 'no refusal'}"
     pipe.send(fault)
-    each = min(how.at_once, first.calls_max)
+    each = 1 if how.manner == "pinging" else min(how.at_once, first.calls_max)
 
     def use_one_connection() -> None:
         while True:
@@ -100,6 +101,8 @@ def misbehave(server: GuardedServer, port: str, name: str, pipe: Pipe) -> None:
                 while how.manner == "repeated":
                     connection.refusal()
                     send(call)
+                while how.manner == "pinging" and isinstance(connection, Grpc):
+                    connection.ping()
                 Event().wait()
 
     for _ in range(how.at_once // each):

@@ -17,6 +17,7 @@ from typing import Any, Final
 import zmq
 from h2.connection import H2Connection
 from h2.events import DataReceived, ResponseReceived, TrailersReceived
+from hyperframe.frame import PingFrame
 from msgspec import json
 
 from actors.gateway.etcd.grpc.schema import messages_of
@@ -258,6 +259,11 @@ class Grpc(_EtcdCalls):
 
     def close(self) -> None:
         self._socket.close()
+
+    def ping(self) -> None:
+        """Send a thousand pings, and drop what has come."""
+        self._socket.sendall(self._h2.data_to_send() + PingFrame().serialize() * 1_000)
+        self._socket.recv(1 << 16)
 
     def _receive(self) -> bytes:
         self._socket.sendall(self._h2.data_to_send())

@@ -43,10 +43,14 @@ class Pace:
         try:
             return work()
         finally:
-            charge_s = min((self._clock() - began) * 100 / SHARE_PERCENT, _CHARGE_MAX_S)
-            self._paid_at[client] = max(self._paid_at.pop(client, began), began) + charge_s
-            if len(self._paid_at) > _CLIENTS_MAX:
-                del self._paid_at[next(iter(self._paid_at))]
+            self.charge(client, self._clock() - began)
+
+    def charge(self, client: Hashable, took_s: float) -> None:
+        """Charge the client for work that has just ended."""
+        began, charge_s = self._clock() - took_s, min(took_s * 100 / SHARE_PERCENT, _CHARGE_MAX_S)
+        self._paid_at[client] = max(self._paid_at.pop(client, began), began) + charge_s
+        if len(self._paid_at) > _CLIENTS_MAX:
+            del self._paid_at[next(iter(self._paid_at))]
 
     async def decode(self, client: Hashable, decode: Callable[[bytes], T], body: bytes) -> T:
         """Decode a body in the client's turn."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, suppress
+from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
@@ -22,6 +23,7 @@ from actors.gateway.etcd.services import WAITING, Services
 from actors.gateway.etcd_store import LongRange
 from actors.gateway.http.openapi import BODY_TIMEOUT_S
 from actors.gateway.memory import Reservation
+from actors.gateway.pacing import Pace
 from storage.etcd_protocol import TOO_LARGE, RangeResponse
 from transport.text import shortened
 
@@ -46,10 +48,11 @@ class GrpcApi:
                 self._codecs[method] = Codec(method)
         self._methods = {one.route.encode(): one for one in METHODS if one in self._codecs or one.instead}
         self._calls = 0
+        self._frames = Pace(monotonic)
 
     def connection(self) -> GrpcConnection:
         """The protocol of a new connection."""
-        connection = GrpcConnection(self._serve)
+        connection = GrpcConnection(self._serve, self._frames)
         self._connections.add(connection)
         return connection
 

@@ -12,6 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from time import thread_time
 from typing import Any, Final, cast
 
 from grpclib.config import Configuration
@@ -28,6 +29,7 @@ from actors.gateway.etcd.grpc.h2_speedups import JoinedWrites, ServerH2
 from actors.gateway.etcd.grpc.limits import CALL_WINDOW_BYTES, CALLS_PER_CONNECTION_MAX, HEADER_BYTES_MAX
 from actors.gateway.http.actor import IDLE_S
 from actors.gateway.http.guard import request_log
+from actors.gateway.pacing import UNPACED_BYTES_MAX, Pace
 from storage.etcd_protocol import INVALID_ARGUMENT, EtcdError
 from transport.links.port import peer_host
 from transport.logs import logger
@@ -38,6 +40,9 @@ _WINDOW_BYTES: Final = 1 << 20
 """What a client may send ahead.  One call may send 64 KiB of that, so it cannot hold up the others."""
 _UNREAD_BYTES_MAX: Final = 256 << 10
 """A client is not listened to while it leaves more unread: pings and refusals are outside flow control."""
+_READ_S: Final = 0.002
+_CALL_S: Final = 0.001
+"""What the frames of one read may cost, and each call that they begin.  Ordinary clients stay far below."""
 
 _GRPC: Final = (b":status", b"200"), (b"content-type", b"application/grpc")
 _OK: Final = ((b"grpc-status", b"0"),)
@@ -139,11 +144,13 @@ class Call:
 class GrpcConnection(asyncio.BufferedProtocol, AbstractHandler):
     """Runs a task for each call.  serve: answers one, or raises EtcdError.  It is cancelled if its client gives up."""
 
-    def __init__(self, serve: Callable[[Call], Awaitable[None]]) -> None:
+    def __init__(self, serve: Callable[[Call], Awaitable[None]], pace: Pace) -> None:
         self.h2 = ServerH2()
         self.is_refused = False
         """Whether it is beyond the limit of connections."""
         self._serve = serve
+        self._pace = pace
+        self._rests = False
         self._loop = asyncio.get_running_loop()
         self._buffer = memoryview(bytearray(BYTES_PER_TURN))
         self._calls: dict[Stream, asyncio.Task[None]] = {}
@@ -203,6 +210,26 @@ class GrpcConnection(asyncio.BufferedProtocol, AbstractHandler):
         self.data_received(bytes(self._buffer[:nbytes]))
 
     def data_received(self, data: bytes) -> None:
+        """A flood of tiny frames needs no token, so its host gets only a share of the time."""
+        if len(data) <= UNPACED_BYTES_MAX:
+            self._feed(data)
+            return
+        began, calls = thread_time(), len(self._calls)
+        self._feed(data)
+        took_s = thread_time() - began
+        if took_s > _READ_S + _CALL_S * (len(self._calls) - calls) and not self.transport.is_closing():
+            host = peer_host(self.transport)
+            self._pace.charge(host, took_s)
+            self._rests = True
+            self.transport.pause_reading()
+            self._loop.call_later(self._pace.wait_s(host), self._end_rest)
+
+    def _end_rest(self) -> None:
+        self._rests = False
+        if self._connection.write_ready.is_set():
+            self.transport.resume_reading()
+
+    def _feed(self, data: bytes) -> None:
         if self._connection.is_closing():
             return
         self._heard_at = self._loop.time()
@@ -228,7 +255,8 @@ class GrpcConnection(asyncio.BufferedProtocol, AbstractHandler):
     def resume_writing(self) -> None:
         self._heard_at = self._loop.time()
         self._connection.resume_writing()
-        self.transport.resume_reading()
+        if not self._rests:
+            self.transport.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._events.close()

@@ -189,10 +189,10 @@ def test_the_watchdog_ends_a_hung_loop(boot):
         "import time\n"
         "class Stuck:\n"
         "    apply = snapshot = restore = lambda *_: b''\n"
-        "    def read(self, _): time.sleep(3600)\n"
+        "    def read(self, query): return time.sleep(3600) if query == b'hang' else b''\n"
     )
     one.sh("systemctl start quorate; quorate health --ready")
-    one.run("quorate kv get anything")
+    one.run("""python -c 'from quorate import SyncClient\nwith SyncClient("127.0.0.1:7946") as c: c.read(b"hang")'""")
 
     one.becomes("NRestarts", "1")
     one.becomes("ActiveState", "active")

@@ -18,10 +18,14 @@ T = TypeVar("T")
 UNPACED_BYTES_MAX: Final = 512
 """Shorter requests are decoded at once."""
 SHARE_PERCENT: Final = 25
+_PASSING_BYTES: Final = 4 << 10
+"""Up to this size a request may pass its client's line.  A line of ordinary puts would otherwise never end."""
+_TURNS_BETWEEN: Final = 4
+"""Carrying a request out may fill the whole wait, and another client's put needs a dozen turns of the loop."""
 _BURST_S: Final = 0.01
-_CHARGE_MAX_S: Final = 0.5
+_LONGEST_S: Final = 0.5
 """A longer time says that the whole process stood still."""
-_CLIENTS_MAX: Final = 4_096
+_CLIENTS_KEPT: Final = 4_096
 
 
 class Pace:
@@ -47,17 +51,19 @@ class Pace:
 
     def charge(self, client: Hashable, took_s: float) -> None:
         """Charge the client for work that has just ended."""
-        began, charge_s = self._clock() - took_s, min(took_s * 100 / SHARE_PERCENT, _CHARGE_MAX_S)
+        began, charge_s = self._clock() - took_s, min(took_s * 100 / SHARE_PERCENT, _LONGEST_S)
         self._paid_at[client] = max(self._paid_at.pop(client, began), began) + charge_s
-        if len(self._paid_at) > _CLIENTS_MAX:
+        if len(self._paid_at) > _CLIENTS_KEPT:
             del self._paid_at[next(iter(self._paid_at))]
 
     async def decode(self, client: Hashable, decode: Callable[[bytes], T], body: bytes) -> T:
         """Decode a body in the client's turn."""
-        if not self.wait_s(client) and client not in self._lines:
+        if not self.wait_s(client) and (len(body) <= _PASSING_BYTES or client not in self._lines):
             return self.run(client, lambda: decode(body))
         async with self._lines.setdefault(client, asyncio.Lock()):
             await asyncio.sleep(self.wait_s(client))
+            for _ in range(_TURNS_BETWEEN):
+                await asyncio.sleep(0)
             return self.run(client, lambda: decode(body))
 
 

@@ -257,6 +257,7 @@ SECTIONS: Final = {
         ),
         Limit("a request by gRPC", _size, f"{_GRPC} MESSAGE_BYTES_MAX", "refused"),
         Limit("its headers", _size, f"{_GRPC} HEADER_BYTES_MAX", "the connection is closed"),
+        Limit("an answer by gRPC", _size, f"{_GRPC} ANSWER_BYTES_MAX", "refused"),
         Limit("calls of gRPC on one connection", _count, f"{_GRPC} CALLS_PER_CONNECTION_MAX", "the client waits"),
         Limit("calls of gRPC at one server", _count, f"{_GRPC} CALLS_MAX", "turned away"),
         Limit("the same, for a new watch, lock or election", _count, f"{_GRPC} WAITING_CALLS_MAX", "turned away"),

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 decode_watch: Decode[Query | etcd.RangeWatch] = decoder(Query | etcd.RangeWatch)
 
+_MEASURED_CHANGES = 16
+
 _revision = attrgetter("revision")
 
 
@@ -53,6 +55,12 @@ class ChangesFor:
         self._revision = revision
         self._encoded: dict[tuple[bool, bool], tuple[int, bytes]] = {}
         """The last answer of each form, with the place of its first change."""
+
+    def size(self, average: int) -> int:
+        """About how many bytes they have.  Many count as `average` each: thousands of spans may ask in one turn."""
+        if len(self._changes) > _MEASURED_CHANGES:
+            return average * len(self._changes)
+        return sum(len(one.before or b"") + len(one.after or b"") for one in self._changes)
 
     def response(self, question: Question) -> Response:
         """The changes after the question's revision.  Most questions have the same one, and get the same bytes."""

@@ -17,6 +17,8 @@ store is told "compacted", but only if it has missed a change of its own keys.
    nothing is sent, to get one.  Lateness alone proves nothing: a busy Raft's actor would only get more work.
 6. The history may drop changes before the reader or a shared search has seen them.  Each span then gets a search of
    its own, since the store can tell whether any of them were in that span.
+7. Small answers leave before large ones.  Few different large answers wait at a time: further questions are put off,
+   and search again together.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from typing import TYPE_CHECKING, Final
 
 from attrs import define
 
-from actors.gateway.budget import Places
+from actors.gateway.budget import SMALL_BYTES, Places
 from actors.gateway.questions import ChangesFor, Question, Questions, decode_watch
 from actors.gateway.requests import Answer, refusal
 from actors.raft.messages import Follow, Read
@@ -63,6 +65,8 @@ _PROBE: Final = watch("", 1 << 62, is_prefix=True)
 
 _ENDED_KEPT: Final = 1_000
 """The list of deadlines keeps answered questions until it has this many more than twice the open ones."""
+
+_LARGE_ANSWERS_MAX: Final = 16
 
 _OWN_RANGES_MAX: Final = 4
 """Ranges whose own searches begin together: each looks through the whole history."""
@@ -127,6 +131,10 @@ class Watches:
         """The time of the last tick."""
         self._answered: deque[tuple[Question, _MakeResponse]] = deque()
         """Questions whose answer is still to be sent."""
+        self._large: deque[tuple[deque[Question], ChangesFor]] = deque()
+        """The same for large answers, which take turns."""
+        self._until_next_large = 0
+        self._put_off: list[Question] = []
         self._queries: list[tuple[int, bytes, str]] = []
         self._follow: Follow | None = None
         self._last_key = WATCH_KEYS_FROM + first_key
@@ -137,7 +145,7 @@ class Watches:
     @property
     def has_more(self) -> bool:
         """Whether answers are left that the last portion had no room for."""
-        return bool(self._answered) or self._is_one_due
+        return bool(self._answered or self._large) or self._is_one_due
 
     # --- events -------------------------------------------------------------------------------------------------------
 
@@ -168,10 +176,8 @@ class Watches:
             self._note_deadline(question, now + min(max(request.timeout_ms / 1000, 0.0), self._limits.timeout_max_s))
             if self._waiting and question.after >= self._reader.cursor:
                 self._waiting.add(question)
-            elif not is_one_key(question.span):
-                self._new_ranges.append(question)
             else:
-                self._new_keys.setdefault(question.span, []).append(question)
+                self._search_soon(question)
 
     def results(self, batch: list[tuple[int, str, bytes]]) -> list[tuple[int, str, bytes]]:
         """Raft answers.  Returns the answers to other queries of the gateway."""
@@ -244,6 +250,15 @@ class Watches:
                 question.is_open = False
                 self._answered.append((question, response))
 
+    def _answer_large(self, questions: Iterable[Question], changes: ChangesFor) -> None:
+        unanswered = deque(question for question in questions if question.is_open)
+        if len(self._large) >= _LARGE_ANSWERS_MAX:
+            self._put_off += unanswered
+        elif unanswered:
+            for question in unanswered:
+                question.is_open = False
+            self._large.append((unanswered, changes))
+
     def _refuse(self, questions: Iterable[Question], code: str, why: str) -> None:
         self._answer(questions, lambda question: refusal(question.request_id, code, why))
 
@@ -256,7 +271,10 @@ class Watches:
         answer = _decoded(result) if code == "ok" else None
         if isinstance(answer, KeyChanges):
             for answered, changes in questions.take(answer):
-                self._answer(answered, changes.response)
+                if len(result) > SMALL_BYTES and changes.size(len(result) // len(answer.changes)) > SMALL_BYTES:
+                    self._answer_large(answered, changes)
+                else:
+                    self._answer(answered, changes.response)
             return answer.revision, not answer.changes
         if isinstance(answer, Failed) and answer.code == "compacted":
             self._on_compacted(search, answer)
@@ -277,11 +295,22 @@ class Watches:
             queue = self._own_keys if is_one_key(span) else self._own_ranges
             queue.append(_Search(Questions(questions), span, after))
 
+    def _take_answered(self) -> Iterator[tuple[Question, _MakeResponse]]:
+        """One large answer at a time joins the queue, so neither kind can starve the other."""
+        while self._answered or self._large:
+            if self._large and not self._until_next_large:
+                questions, changes = self._large.popleft()
+                self._answered.append((questions.popleft(), changes.response))
+                self._until_next_large = len(self._answered)
+                if questions:
+                    self._large.append((questions, changes))
+            self._until_next_large = max(0, self._until_next_large - 1)
+            yield self._answered.popleft()
+
     def _next_responses(self) -> Iterator[Answer]:
         """The next portion, the oldest first."""
         size = 0
-        for _ in range(min(len(self._answered), self._limits.watches_per_turn)):
-            question, make_response = self._answered.popleft()
+        for question, make_response in islice(self._take_answered(), self._limits.watches_per_turn):
             response = make_response(question)
             self.count -= 1
             self._places.release(question.sender.routing_id or question.sender.actor)
@@ -317,8 +346,18 @@ class Watches:
 
     # --- searches -----------------------------------------------------------------------------------------------------
 
+    def _search_soon(self, question: Question) -> None:
+        if is_one_key(question.span):
+            self._new_keys.setdefault(question.span, []).append(question)
+        else:
+            self._new_ranges.append(question)
+
     def _begin_searches(self) -> None:
         """Start a search for each new key, and one for all new ranges if no other search for ranges runs."""
+        if self._put_off and len(self._large) <= _LARGE_ANSWERS_MAX // 2:
+            for question in self._put_off:
+                self._search_soon(question)
+            self._put_off.clear()
         for key in [*islice(self._new_keys, max(0, self._limits.watches_per_turn - len(self._searches)))]:
             questions = self._new_keys.pop(key)
             self._search(_Search(Questions(questions), key, _least(questions)))

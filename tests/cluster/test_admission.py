@@ -308,6 +308,21 @@ async def a_write_that_is_under_way_ends_in_doubt(server, connect):
 
 
 @rule(*WITH_TOKENS)
+async def one_client_cannot_take_the_last_watches(server, connect):
+    """The limit is 16 here, which leaves two places to spare."""
+    greedy, other = await connect("greedy"), await connect("other")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("actors.gateway.http.api.STREAMS_MAX", 16)
+        patch.setattr("actors.gateway.etcd.watch.WATCHERS_MAX", 16)
+        for _ in range(16):
+            await opened(server, greedy.watch("till"))
+
+        async with refused("watches are open"):
+            await opened(server, greedy.watch("till"))
+        await opened(server, other.watch("till"))
+
+
+@rule(*WITH_TOKENS)
 async def calls_beyond_a_share_wait_and_all_succeed(server, connect):
     """Each share holds one value.  The waiting puts of gRPC are more than the window of their connection."""
     budget = server.memory.budget = Budget(*(Pool(8 << 20, share, share) for share in (4 << 20, 1, 1, 1)))
@@ -357,7 +372,8 @@ async def a_long_range_comes_in_parts_at_one_revision(server, connect):
     span = {"key": b"k", "range_end": b"l"}
 
     async def parts_after_a_delete(found):
-        if "deleted" in (answer := await client.call("kv/deleterange", **span)):
+        if "deleted" in await client.call("kv/deleterange", **span):
+            answer = await client.call("kv/put", key=b"till")
             await client.call("kv/compaction", revision=answer["header"]["revision"])
         async for part in parts(found):
             yield part

@@ -11,7 +11,7 @@ from weakref import WeakSet
 
 from msgspec.structs import replace
 
-from actors.gateway.budget import FREE_BYTES
+from actors.gateway.budget import FREE_BYTES, Places
 from actors.gateway.etcd import errors
 from actors.gateway.etcd.errors import EtcdError
 from actors.gateway.etcd.grpc import limits
@@ -47,7 +47,7 @@ class GrpcApi:
             with suppress(KeyError):  # it is refused, or for JSON alone
                 self._codecs[method] = Codec(method)
         self._methods = {one.route.encode(): one for one in METHODS if one in self._codecs or one.instead}
-        self._calls = 0
+        self._calls = Places()
         self._frames = Pace(monotonic)
 
     def connection(self) -> GrpcConnection:
@@ -81,15 +81,15 @@ class GrpcApi:
             raise EtcdError(errors.UNIMPLEMENTED, f"quorate: unknown method {shortened(path.decode('latin-1'))}")
         token = (get(b"token") or get(b"authorization", b"")).decode("latin-1")
         caller = self._services.admit(method, token, get(b"hasleader") == b"true", connection.transport)
-        if self._calls >= (limits.WAITING_CALLS_MAX if method.name in WAITING else limits.CALLS_MAX):
+        client = caller.client
+        if not self._calls.take(client, limits.WAITING_CALLS_MAX if method.name in WAITING else limits.CALLS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
-        self._calls += 1
         try:
             answer = self._unary if method.kind is Kind.UNARY else self._stream
             with caller:
                 await answer(call, method, caller)
         finally:
-            self._calls -= 1
+            self._calls.release(client)
 
     async def _unary(self, call: Call, method: Method, caller: Caller) -> None:
         codec = self._codecs[method]

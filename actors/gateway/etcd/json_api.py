@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iter
 from contextlib import aclosing
 from functools import partial
 from http import HTTPStatus
+from sys import maxsize
 from typing import TYPE_CHECKING, Any, Final
 
 from aiohttp import web
@@ -138,14 +139,15 @@ class JsonApi:
             return await respond(request, caller, _HEADERS, answer)
 
     async def _stream(self, method: Method, request: web.BaseRequest) -> web.StreamResponse:
+        caller = self._services.admit(method, *_metadata(request), request.transport)
+        client = caller.client
         # Watches must leave connections for other calls, and must not end leases.
-        if self._counts.streams >= STREAMS_MAX and method.request is not LeaseKeepAliveRequest:
+        if not self._counts.streams.take(client, maxsize if method.request is LeaseKeepAliveRequest else STREAMS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         # nginx would collect several kilobytes before it passes on the first line.
         response = web.StreamResponse(headers={**_HEADERS, "X-Accel-Buffering": "no"})
-        self._counts.streams += 1
         try:
-            with self._services.admit(method, *_metadata(request), request.transport) as caller:
+            with caller:
                 async with aclosing(
                     self._services.stream(method, _requests(method, request, caller), caller)
                 ) as stream:
@@ -161,7 +163,7 @@ class JsonApi:
             end = {"grpc_code": error.code, "http_code": status, "message": error.message, "http_status": status.phrase}
             await response.write(dumps({"error": end}) + b"\n")
         finally:
-            self._counts.streams -= 1
+            self._counts.streams.release(client)
         return response
 
     async def _version(self, _request: web.BaseRequest) -> web.Response:

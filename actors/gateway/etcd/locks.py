@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from actors.gateway.budget import Places
 from actors.gateway.etcd import errors
 from actors.gateway.etcd import messages as m
 from actors.gateway.etcd.auth import Caller, end_of
@@ -36,7 +37,7 @@ class Locks:
     def __init__(self, backend: Backend, leases: Leases) -> None:
         self._store = backend.store
         self._leases = leases
-        self._waiting = 0
+        self._waiting = Places()
 
     async def lock(self, request: m.LockRequest, caller: Caller) -> m.LockResponse:
         """Wait for a lock.  The name lock/NAME is Quorate's own lock NAME, with NAME percent-encoded."""
@@ -82,7 +83,7 @@ class Locks:
         leader, after = b"", 0
         while True:
             caller.check("read", first)
-            news = await caller.answer.read(partial(self._observed, first, leader, after), room_for)
+            news = await caller.answer.read(partial(self._observed, caller, first, leader, after), room_for)
             caller.check("read", first)
             leader = leader or (news.events[0].kv.key if news.events else b"")
             events = [event for event in reversed(news.events) if event.kv.key == leader]
@@ -94,10 +95,10 @@ class Locks:
                 leader, after, events = b"", 0, []
             caller.answer.release()
 
-    async def _observed(self, first: kv.RangeRequest, leader: bytes, after: int) -> kv.Events:
+    async def _observed(self, caller: Caller, first: kv.RangeRequest, leader: bytes, after: int) -> kv.Events:
         """The present leader as an event; or, after a revision, the changes of its key or of the empty queue."""
         if after:
-            return await self._changes(leader or first.key, b"" if leader else first.range_end, after)
+            return await self._changes(caller.client, leader or first.key, b"" if leader else first.range_end, after)
         found = await self._store.call(first)
         return kv.Events([kv.Event(kv.EventType.PUT, pair) for pair in found.kvs], found.header.revision)
 
@@ -128,7 +129,7 @@ class Locks:
             (found,) = _last_read(joined)
             if found.lease == lease:
                 return m.LeaderKey(name, key, found.create_revision, lease)
-            await self._changes(key, b"", joined.header.revision)
+            await self._changes(caller.client, key, b"", joined.header.revision)
             caller.check("write", _first(name))
 
     async def _wait(self, own: m.LeaderKey, caller: Caller) -> kv.ResponseHeader:
@@ -143,7 +144,7 @@ class Locks:
                 raise EtcdError(*errors.SESSION_EXPIRED)
             if not (earlier := _last_read(answer)):
                 return answer.header
-            await self._changes(earlier[0].key, b"", answer.header.revision)
+            await self._changes(caller.client, earlier[0].key, b"", answer.header.revision)
 
     async def _leave_queue(self, own: m.LeaderKey) -> None:
         """Delete the key of a failed call, unless it is first: its client may have won through another call."""
@@ -152,11 +153,10 @@ class Locks:
         is_first.result, is_first.range_end = kv.CompareResult.GREATER, queue.range_end
         await self._store.call(kv.TxnRequest([is_first], [], [kv.RequestOp(request_txn=_withdrawal(own))]))
 
-    async def _changes(self, key: bytes, range_end: bytes, after: int) -> kv.Events:
+    async def _changes(self, client: str, key: bytes, range_end: bytes, after: int) -> kv.Events:
         """The next changes of a range; none if they take long.  The revision is 0 if they are forgotten."""
-        if self._waiting >= WAITING_MAX:
+        if not self._waiting.take(client, WAITING_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
-        self._waiting += 1
         try:
             return await self._store.watch(kv.RangeWatch(key, range_end, after), WAIT_S)
         except EtcdError as error:
@@ -164,7 +164,7 @@ class Locks:
                 return kv.Events([], 0)
             raise
         finally:
-            self._waiting -= 1
+            self._waiting.release(client)
 
 
 def _first(name: bytes) -> kv.RangeRequest:

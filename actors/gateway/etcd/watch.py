@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import define, field
 from msgspec.structs import replace
 
-from actors.gateway.budget import FREE_BYTES
+from actors.gateway.budget import FREE_BYTES, Places
 from actors.gateway.etcd import errors
 from actors.gateway.etcd.errors import EtcdError
 from actors.gateway.etcd.messages import WatchCreateRequest, WatchRequest, WatchResponse
@@ -44,10 +44,10 @@ _PAIR_BYTES: Final = 64
 
 @define
 class Watches:
-    """The service Watch.  count: the watchers of all streams."""
+    """The service Watch.  places: the watchers of all streams."""
 
     backend: Backend
-    count: int = 0
+    places: Places = field(factory=Places)
 
     def watch(self, requests: AsyncIterator[WatchRequest], caller: Caller) -> AsyncGenerator[WatchResponse]:
         """Follow ranges.  With `progress_notify` a quiet watch hears its revision about twice a minute."""
@@ -72,6 +72,7 @@ class _Stream:
         self._service = service
         self._backend = service.backend
         self._caller = caller
+        self._client = caller.client
         self._watchers: dict[int, _Watcher] = {}
         self._ids = count()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -94,7 +95,7 @@ class _Stream:
                 del response  # a quiet stream must not keep its last one
                 self._outbox.task_done()
         finally:
-            self._service.count -= len(self._watchers)
+            self._service.places.release(self._client, len(self._watchers))
             self._watchers.clear()
             for task in self._tasks:
                 task.cancel()
@@ -137,17 +138,20 @@ class _Stream:
         now = await self._backend.revisions()
         start = request.start_revision or now.revision + 1
         query = RangeWatch(request.key or b"\0", request.range_end, start - 1, request.prev_kv)
-        if reason := self._why_not(request.watch_id, query):
+        reason = self._why_not(request.watch_id, query)
+        if not reason and not self._service.places.take(self._client, WATCHERS_MAX):
+            reason = f"quorate: {WATCHERS_MAX} watches are open here: try another server"
+        if reason:
             self._send(now.revision, _NO_ID, created=True, canceled=True, cancel_reason=reason)
             return
         watch_id = request.watch_id or next(one for one in self._ids if one not in self._watchers)
         self._send(now.revision, watch_id, created=True)
         if start < max(now.compact_revision, 0):
             self._send(0, watch_id, canceled=True, compact_revision=now.compact_revision or -1)
+            self._service.places.release(self._client)
             return
         watcher = self._watchers[watch_id] = _Watcher(watch_id, request, query, query.after)
         watcher.task = self._start(self._follow(watcher))
-        self._service.count += 1
 
     def _why_not(self, watch_id: int, query: RangeWatch) -> str:
         try:
@@ -162,14 +166,12 @@ class _Stream:
             return "mvcc: duplicate watch ID provided on the WatchStream"
         if len(query.key) + len(query.range_end) > 2 * SMALL_ANSWER_BYTES:
             return "quorate: no key is as long as that of this watch"
-        if self._service.count >= WATCHERS_MAX:
-            return f"quorate: {WATCHERS_MAX} watches are open here: try another server"
         return ""
 
     def _cancel(self, watch_id: int, revision: int, compact_revision: int = 0) -> None:
         if watcher := self._watchers.pop(watch_id, None):
             watcher.task.cancel()
-            self._service.count -= 1
+            self._service.places.release(self._client)
             self._send(revision, watch_id, canceled=True, compact_revision=compact_revision)
 
     async def _tell_progress(self) -> None:

@@ -166,14 +166,14 @@ class HttpApi:
             raise
 
     async def _watch(self, request: web.Request, watched: str, *, is_prefix: bool) -> web.StreamResponse:
-        if self._counts.streams >= STREAMS_MAX:
-            raise ApiError(503, Code.OVERLOADED, f"{self._counts.streams} watches are open here; try again later")
-        self._counts.streams += 1
+        client = request[CALLER].client
+        if not self._counts.streams.take(client, STREAMS_MAX):
+            raise ApiError(503, Code.OVERLOADED, f"{self._counts.streams.used} watches are open here; try again later")
         try:
             stream = WatchStream(watched, is_prefix=is_prefix, after=await self._since(request))
             return await stream.run(request, partial(self._watched, request))
         finally:
-            self._counts.streams -= 1
+            self._counts.streams.release(client)
 
     async def _since(self, request: web.Request) -> int:
         """The revision after which a watch begins.  A browser that connects again says where it was."""

@@ -13,6 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
+from actors.gateway.budget import Places
 from actors.gateway.metrics import DEFINITIONS, PREFIX, Samples
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -31,7 +32,7 @@ class HttpCounts:
     """Counts requests by route and class of status, and open watches."""
 
     def __init__(self) -> None:
-        self.streams = 0
+        self.streams = Places()
         self._answered: Counter[tuple[str, str]] = Counter()
 
     @web.middleware
@@ -53,7 +54,7 @@ class HttpCounts:
     def samples(self) -> Samples:
         """For a scrape."""
         answered = [([route, status], count) for (route, status), count in sorted(self._answered.items())]
-        return {"http_requests": answered, "http_streams": [([], self.streams)]}
+        return {"http_requests": answered, "http_streams": [([], self.streams.used)]}
 
 
 def exposition(samples: Samples) -> bytes:

@@ -502,6 +502,23 @@ def test_large_answers_leave_in_smaller_portions() -> None:
     assert len(desk.answers) == 2
 
 
+def test_a_small_answer_overtakes_a_crowd_of_large_ones() -> None:
+    """Those that are not kept in memory are searched for again, and none is forgotten."""
+    desk = Desk()
+    for number in range(41):
+        desk.apply(put(f"k{number}", bytes(300_000 if number < 40 else 1)))
+        desk.come(number, f"k{number}", number, is_prefix=False)
+    desk.turn()
+    desk.take()
+    desk.turn()
+    assert 40 in desk.answers
+
+    desk.flush()
+    assert len(desk.answers) == 1 + 16
+    desk.serve()
+    assert all(len(desk.answers[number].payload) > 300_000 for number in range(40))
+
+
 def test_a_thousand_deadlines_come_in_portions() -> None:
     """A change that comes meanwhile is answered before the rest of them."""
     desk = Desk(watches_per_turn=100)

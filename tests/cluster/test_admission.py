@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from base64 import b64decode
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from unittest import mock
+from unittest.mock import patch
 
 import pytest
 from aiohttp import ClientError
@@ -14,7 +16,9 @@ from grpclib.exceptions import StreamTerminatedError
 
 from actors.gateway.budget import Budget, Pool
 from actors.gateway.etcd_store import LongRange
+from actors.gateway.pacing import Pace
 from storage import lease_rights
+from storage.kv_protocol import encode
 from tests.support.certificates import append, crl, travel
 from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Guarded, Http, Json, Native, Refusal
 from tests.support.waiting import DEADLINE_S, PERIOD_S
@@ -166,6 +170,26 @@ async def a_reader_adds_only_denials_to_the_audit(_server, connect):
         async with refused("forbidden"):
             await reader.call("maintenance/alarm", action="DEACTIVATE")
     assert (audit.counts - before).keys() <= {audit.DENIED}
+
+
+# --- work ---
+
+
+@rule()
+async def too_many_operations_are_refused_in_the_clients_share_of_the_time(server, connect):
+    """The time that the refusal takes is charged to the client."""
+    shop = await connect("shop")
+    if isinstance(shop, Native):
+        call, why = shop.client.propose(encode(["e.txn_list", [], [[]] * 40_000])), "fields and items"
+    elif isinstance(shop, Http):
+        body = json.dumps({"then": [{"op": "get", "key": "a"}] * 2_000})
+        call, why = shop.call("POST", "/v1/txn", body), "too_large.*2000 keys"
+    else:
+        call, why = shop.call("kv/txn", success=[{}] * 2_000), "too many operations"
+
+    with patch.object(Pace, "run", autospec=True, side_effect=Pace.run) as paced, pytest.raises(Exception, match=why):
+        await call
+    paced.assert_called_once()
 
 
 # --- for how long ---

@@ -49,12 +49,14 @@ async def _grpclib(port: int) -> object:
 
 async def _tuned(port: int) -> object:
     from actors.gateway.etcd.grpc.connection import Call, GrpcConnection
+    from actors.gateway.pacing import Pace
 
     async def put(call: Call) -> None:
         await call.read(int.from_bytes(await call.read(5)))
         await call.send(ANSWER)
 
-    return await asyncio.get_running_loop().create_server(lambda: GrpcConnection(put), HOST, port)
+    pace = Pace(asyncio.get_running_loop().time)
+    return await asyncio.get_running_loop().create_server(lambda: GrpcConnection(put, pace), HOST, port)
 
 
 async def _aiohttp(port: int) -> object:

@@ -44,7 +44,7 @@ class Native:
     def __init__(self, server: GuardedServer, user: str) -> None:
         self._key = keys.load(server.folder / f"{user}.key")
         self._ids = count(1)
-        self._socket = zmq.Context.instance().socket(zmq.DEALER)
+        self._socket: Any = zmq.Context.instance().socket(zmq.DEALER)
         self._socket.curve_serverkey = self._key.server_public
         self._socket.curve_publickey, self._socket.curve_secretkey = self._key.client.public, self._key.client.secret
         self._socket.linger, self._socket.rcvhwm, self._socket.rcvtimeo = 0, 1, TIMEOUT_S * 1000

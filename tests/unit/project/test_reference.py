@@ -56,6 +56,8 @@ MET_BY_NOBODY = {
     "PORTS_TRIED_MAX",
     "QUERIES_KEPT_BYTES_MAX",
     "RETIRED_MAX",
+    "UNPACED_BYTES_MAX",
+    "UNSCREENED_BYTES_MAX",
 }
 """Limits of what servers say to each other, or that others in the table keep everybody from."""
 

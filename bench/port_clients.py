@@ -44,11 +44,13 @@ class Native:
     def __init__(self, server: GuardedServer, user: str) -> None:
         self._key = keys.load(server.folder / f"{user}.key")
         self._ids = count(1)
-        self._socket: Any = zmq.Context.instance().socket(zmq.DEALER)
-        self._socket.curve_serverkey = self._key.server_public
-        self._socket.curve_publickey, self._socket.curve_secretkey = self._key.client.public, self._key.client.secret
-        self._socket.linger, self._socket.rcvhwm, self._socket.rcvtimeo = 0, 1, TIMEOUT_S * 1000
-        self._socket.sndhwm = 8
+        context: zmq.SyncContext = zmq.Context.instance()
+        self._socket = context.socket(zmq.DEALER)
+        self._socket.set(zmq.CURVE_SERVERKEY, self._key.server_public)
+        self._socket.set(zmq.CURVE_PUBLICKEY, self._key.client.public)
+        self._socket.set(zmq.CURVE_SECRETKEY, self._key.client.secret)
+        for option, value in {zmq.LINGER: 0, zmq.RCVHWM: 1, zmq.SNDHWM: 8, zmq.RCVTIMEO: TIMEOUT_S * 1000}.items():
+            self._socket.set(option, value)
         self._socket.connect(f"tcp://{server.address}")
 
     def send(self, call: Call) -> None:

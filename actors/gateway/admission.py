@@ -236,8 +236,10 @@ class Caller:
             self.admission.open_calls[self] = task
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, _error: object, _traceback: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, error: object, _traceback: object) -> None:
         self.release()
+        if self._reservations and isinstance(error, ConnectionError | asyncio.CancelledError):
+            error.__traceback__ = None  # its frames would keep what was just released
         task = self.admission.open_calls.pop(self, None)
         if task and self._ended_by and task.uncancel() == 0 and kind is asyncio.CancelledError:
             reason, why = self._ended_by

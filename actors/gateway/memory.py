@@ -90,6 +90,9 @@ class Memory:
         self._timer = self._timer or asyncio.get_running_loop().call_later(STALL_CHECK_S, self._drop_stalled)
         try:
             await sending
+        except ConnectionError as error:
+            # Its frames hold the answer, and may be in a cycle that only a rare full collection frees.
+            raise error.with_traceback(None) from None
         finally:
             self._readers.pop(reader, None)
 

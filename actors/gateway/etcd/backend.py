@@ -180,7 +180,9 @@ class Backend:
         asking = self._spawn(self._request(op, payload, timeout_s), name=op)
         asking.add_done_callback(self._asked)
         # Clients cancel watches all the time.  An answer that nobody waits for would be logged as a dead letter.
-        return decode_payload(_payload_of(await asyncio.shield(asking)))
+        shielded = asyncio.shield(asking)
+        del asking  # or the traceback of a cancelled call would keep the late answer
+        return decode_payload(_payload_of(await shielded))
 
     def _asked(self, _asking: object) -> None:
         self._asks -= 1

@@ -40,7 +40,7 @@ class Keys:
         caller.check("read", request)
         read = self._read_own_copy if request.serializable else self._store.range
         if request.range_end:
-            return await read(request, _reserving(caller))
+            return await read(request, reserving_for(caller))
         while True:
             found = await read(request)
             size = answer_bytes(found.kvs)
@@ -77,7 +77,7 @@ class Keys:
         return own or await self._store.range(request, reserving)
 
 
-def _reserving(caller: Caller) -> Reserving:
+def reserving_for(caller: Caller) -> Reserving:
     """A range's first page counts as a result, since most are small.  A repeated one has its room among the answers."""
     is_first = True
 

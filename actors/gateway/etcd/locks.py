@@ -17,6 +17,7 @@ from actors.gateway.etcd import errors
 from actors.gateway.etcd import messages as m
 from actors.gateway.etcd.auth import Caller, end_of
 from actors.gateway.etcd.errors import EtcdError
+from actors.gateway.etcd.keys import reserving_for
 from actors.gateway.etcd.watch import room_for
 from storage import etcd_protocol as kv
 
@@ -70,7 +71,7 @@ class Locks:
     async def leader(self, request: m.LeaderRequest, caller: Caller) -> m.LeaderResponse:
         """Read the leader's key and value."""
         caller.check("read", _first(request.name))
-        found = await self._store.call(_first(request.name))
+        found = await self._store.range(_first(request.name), reserving_for(caller))
         if not found.kvs:
             raise EtcdError(*errors.NOBODY_ELECTED)
         return m.LeaderResponse(found.header, found.kvs[0])
@@ -83,7 +84,7 @@ class Locks:
         leader, after = b"", 0
         while True:
             caller.check("read", first)
-            news = await caller.answer.read(partial(self._observed, caller, first, leader, after), room_for)
+            news = await self._observed(caller, first, leader, after)
             caller.check("read", first)
             leader = leader or (news.events[0].kv.key if news.events else b"")
             events = [event for event in reversed(news.events) if event.kv.key == leader]
@@ -98,8 +99,9 @@ class Locks:
     async def _observed(self, caller: Caller, first: kv.RangeRequest, leader: bytes, after: int) -> kv.Events:
         """The present leader as an event; or, after a revision, the changes of its key or of the empty queue."""
         if after:
-            return await self._changes(caller.client, leader or first.key, b"" if leader else first.range_end, after)
-        found = await self._store.call(first)
+            span = (leader, b"") if leader else (first.key, first.range_end)
+            return await caller.answer.read(partial(self._changes, caller.client, *span, after), room_for)
+        found = await self._store.range(first, reserving_for(caller))
         return kv.Events([kv.Event(kv.EventType.PUT, pair) for pair in found.kvs], found.header.revision)
 
     async def _win(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from actors.gateway.etcd.messages import LeaderRequest
 from actors.gateway.etcd_store import RANGE_BYTES_MAX
 from storage import etcd_protocol as kv
 from storage.kv_protocol import TXN_ANSWER_BYTES_MAX
@@ -26,7 +25,7 @@ def result_bytes_max(request: Any) -> int:
         return _of_transaction(request)
     if kind is kv.LeaseLeasesRequest or (kind is kv.LeaseTimeToLiveRequest and request.keys):
         return TXN_ANSWER_BYTES_MAX
-    return _PAIR_BYTES_MAX if kind is LeaderRequest else 0
+    return 0
 
 
 def _of_transaction(txn: kv.TxnRequest) -> int:

@@ -215,6 +215,8 @@ class _Stream:
             if not error.compact_revision:
                 raise
             self._cancel(watcher.id, 0, error.compact_revision)
+        except asyncio.CancelledError:
+            return  # a cancelled task keeps its traceback, and so the events, until the next full collection
 
     async def _pass_on(self, watcher: _Watcher, wait_s: float) -> bool:
         """Send the next changes; returns whether any came within this time."""

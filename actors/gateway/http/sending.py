@@ -105,3 +105,5 @@ async def send_within_budget(request: web.Request, handler: Handler) -> web.Stre
             return response if size <= PART_BYTES else await respond(request, caller, response.headers, body)
         del response, body
         await reserve(caller.answer, size)
+        if request.transport is None:
+            raise ApiError(503, Code.OVERLOADED, "the client has gone while its answer waited for memory")

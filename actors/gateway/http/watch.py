@@ -36,6 +36,8 @@ _HEADERS: Final = {
     "X-Accel-Buffering": "no",
 }
 _RETRY_MS: Final = 1_000
+_CHANGE_BYTES: Final = 256
+"""About what a change takes in an event besides its value."""
 
 
 def is_event_source(request: web.Request) -> bool:
@@ -72,19 +74,24 @@ class WatchStream:
         if request.method == "HEAD":
             return response
         output, room = Output(request, request[CALLER], response), request[CALLER].answer
+        size = 0
         # If this server fails to answer, the stream ends, and the client connects again, perhaps to another server.
-        with suppress(ApiError):
-            while isinstance(answer, Changes):
-                events, revision = _events(answer), answer.revision
+        with suppress(ApiError, ConnectionError):
+            while isinstance(answer, Changes) and request.transport:
+                # Encoding takes long, so it begins only if there is room for the values at least.
+                size = max(size, sum(_CHANGE_BYTES + len(one.value or b"") for one in answer.changes))
+                events, revision = _events(answer) if room.take(size) else b"", answer.revision
                 del answer
-                if not room.take(size := len(events)):
+                if not events or not room.take(size := len(events)):
                     # The changes are read again later: a thousand streams would keep a thousand answers in memory.
                     del events
                     await reserve(room, size)
-                    answer = await ask(self._query(), 1.0)
+                    if request.transport is None:
+                        return response
+                    answer = await ask(self._query(), 15.0)
                     continue
                 await output.write(events)
-                self._after = revision
+                self._after, size = revision, 0
                 del events
                 room.release()
                 # Not for longer: proxies end connections that are quiet for a minute.

@@ -37,6 +37,10 @@ class Output:
         """Return when the connection has taken all but the last part.  Raises ConnectionError."""
         await self._caller.send(self, self._write(data))
 
+    def is_closed(self) -> bool:
+        """Whether the client has gone."""
+        return self._request.transport is None
+
     def taken(self) -> int:
         """What the client's system has acknowledged.  On a slow link one part may take long."""
         transport = self._request.transport

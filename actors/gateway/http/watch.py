@@ -77,7 +77,7 @@ class WatchStream:
         size = 0
         # If this server fails to answer, the stream ends, and the client connects again, perhaps to another server.
         with suppress(ApiError, ConnectionError):
-            while isinstance(answer, Changes) and request.transport:
+            while isinstance(answer, Changes) and not output.is_closed():
                 # Encoding takes long, so it begins only if there is room for the values at least.
                 size = max(size, sum(_CHANGE_BYTES + len(one.value or b"") for one in answer.changes))
                 events, revision = _events(answer) if room.take(size) else b"", answer.revision
@@ -86,7 +86,7 @@ class WatchStream:
                     # The changes are read again later: a thousand streams would keep a thousand answers in memory.
                     del events
                     await reserve(room, size)
-                    if request.transport is None:
+                    if output.is_closed():
                         return response
                     answer = await ask(self._query(), 15.0)
                     continue

@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from storage.state_machine import StateMachine
 from transport.errors import QuorateError
-from transport.text import escaped, shortened
+from transport.util.text import escaped, shortened
 
 STORE: Final = "KeyValueStore"
 """The name of the key-value store, which a server runs without `--app`."""

@@ -21,8 +21,8 @@ from actors.gossip.member import NAME_CHARS_MAX
 from actors.gossip.tags import fault_of_tags
 from transport.address import PORT_MAX, Address, parse_address
 from transport.errors import QuorateError
-from transport.paths import at_home, lacks_home
-from transport.text import escaped, is_utf8, shortened
+from transport.util.paths import at_home, lacks_home
+from transport.util.text import escaped, is_utf8, shortened
 
 DEFAULT_PORT = 7946
 HTTP_PORT_OFFSET = 1

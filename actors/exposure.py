@@ -1,6 +1,6 @@
 """Who can use a server without a key or a token: what a start refuses, warns of, and prints.
 
-A key (transport/keys.py) protects the server's port, which takes every command.  Tokens (gateway/http/tokens.py)
+A key (transport/keys.py) protects the server's port, which takes every command.  Tokens (gateway/tokens.py)
 or client certificates protect HTTP and etcd's API, which read and write.
 """
 
@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from transport.address import parse_address
-from transport.logs import logger
+from transport.telemetry.logs import logger
 
 if TYPE_CHECKING:
     from actors.config import NodeConfig

@@ -18,7 +18,7 @@ from actors.reconciler.messages import ReconcilerStatusRequest
 from actors.runtime.actor import AskError
 from actors.runtime.system import System
 from transport.errors import QuorateError
-from transport.logs import logger
+from transport.telemetry.logs import logger
 from transport.wire import Json
 
 STEP_TIMEOUT_S = 6.0

@@ -15,10 +15,10 @@ from actors.keyring.messages import UseRing
 from actors.raft.messages import KeepLinks, PeerGone
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.system import System
-from transport.client.protocol import RESPONSE, Code, Request, Response
 from transport.limits import LinkLimits
 from transport.links.links import LinkConfig, Links
 from transport.links.listener import Arrival
+from transport.protocol import RESPONSE, Code, Request, Response
 from transport.wire import Header, Letter, WireError, decode_body, encode_body
 
 LINGER_MS = 200

@@ -33,10 +33,9 @@ from msgspec.structs import replace
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_fixed
 
 from actors.runtime.actor import Actor, Context, Sender, StartAnew, handles
-from storage.errors import FullAtSync, StorageError, WriteError
-from storage.keyring_file import KeyringWrite, KeyringWritten, write_keyring
-from storage.quarantine import begin_quarantine, end_quarantine, keep_evidence
-from storage.raft_messages import (
+from storage.disk.keyring_file import KeyringWrite, KeyringWritten, write_keyring
+from storage.disk.quarantine import begin_quarantine, end_quarantine, keep_evidence
+from storage.disk.raft_messages import (
     QuarantineStore,
     RaftLoad,
     RaftLoaded,
@@ -48,15 +47,16 @@ from storage.raft_messages import (
     SnapshotStage,
     SnapshotStaged,
 )
-from storage.serf_db import SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
-from storage.sqlite_file import why_no_room
-from transport.logs import logger
+from storage.disk.serf_db import SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
+from storage.disk.sqlite_file import why_no_room
+from storage.errors import FullAtSync, StorageError, WriteError
+from transport.telemetry.logs import logger
 from transport.wire import Json, message
 
 if TYPE_CHECKING:
-    from storage.data_dir import DataDir
-    from storage.raft_db import RaftDb
-    from storage.serf_db import SerfDb
+    from storage.disk.data_dir import DataDir
+    from storage.disk.raft_db import RaftDb
+    from storage.disk.serf_db import SerfDb
 
 # --- how long commits take --------------------------------------------------------------------------------------------
 

@@ -21,7 +21,7 @@ from bench import machine, pages
 from bench.loads import VALUE
 from bench.watched_cluster import WatchedCluster
 from quorate import Client
-from storage.backup_file import BackupReader, Pair
+from storage.backup.file_format import BackupReader, Pair
 
 BATCH = 125
 CLI = Path(__file__).resolve().parents[1] / "cli.py"

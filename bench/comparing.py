@@ -18,19 +18,19 @@ from tempfile import TemporaryDirectory
 from zlib import crc32
 
 from actors.config import NodeConfig
-from actors.node import Node
 from actors.raft.applier import Applier
 from actors.raft.entries import encode_commands
+from actors.server.node import Node
 from storage.digests import ResultChecksums, StateDigest, compared_result
+from storage.disk.raft_db import RaftDb
+from storage.disk.raft_messages import RaftWrite
 from storage.envelope import OPEN, SESSION
-from storage.kv import KeyValueStore
-from storage.kv_protocol import put
+from storage.kv.protocol import put
+from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
-from storage.raft_db import RaftDb
-from storage.raft_messages import RaftWrite
 from storage.sessions import SessionMachine
-from transport.client.protocol import NONCE_BYTES, SessionCommands
-from transport.client.protocol import encode_commands as encode_session
+from transport.protocol import NONCE_BYTES, SessionCommands
+from transport.protocol import encode_commands as encode_session
 
 ENTRIES = 200
 

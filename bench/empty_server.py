@@ -48,7 +48,7 @@ async def _grpclib(port: int) -> object:
 
 
 async def _tuned(port: int) -> object:
-    from actors.gateway.etcd.grpc.connection import Call, GrpcConnection
+    from actors.etcd.grpc.connection import Call, GrpcConnection
     from actors.gateway.pacing import Pace
 
     async def put(call: Call) -> None:

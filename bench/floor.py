@@ -25,8 +25,8 @@ import zmq
 
 from bench.loads import VALUE
 from bench.ports import HOST, Ports
-from storage.raft_db import RaftDb
-from storage.raft_messages import HardState, RaftWrite
+from storage.disk.raft_db import RaftDb
+from storage.disk.raft_messages import HardState, RaftWrite
 
 _WARM_UP_CALLS: Final = 300
 _NOBLOCK: Final = int(zmq.NOBLOCK)

@@ -16,9 +16,9 @@ from typing import Final
 import zmq
 
 from quorate import Client
-from storage.kv_protocol import list_keys
+from storage.kv.protocol import list_keys
 from transport.client.errors import ClientError
-from transport.client.protocol import LINEARIZABLE, Request, encode_payload, encode_request
+from transport.protocol import LINEARIZABLE, Request, encode_payload, encode_request
 
 ASKS_PER_S: Final = 10
 TIMEOUT_MS: Final = 5_000

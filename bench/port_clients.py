@@ -20,14 +20,14 @@ from h2.events import DataReceived, ResponseReceived, TrailersReceived
 from hyperframe.frame import PingFrame
 from msgspec import json
 
-from actors.gateway.etcd.grpc.schema import messages_of
-from actors.gateway.etcd.methods import METHODS
+from actors.etcd.grpc.schema import messages_of
+from actors.etcd.methods import METHODS
 from bench.guarded_server import GuardedServer, token_of
 from bench.ports import HOST
-from storage import etcd_protocol as etcd
-from storage import kv_protocol as kv
+from storage.kv import etcd_protocol as etcd
+from storage.kv import protocol as kv
 from transport import keys
-from transport.client.protocol import LINEARIZABLE, Request, decode_answer, decode_payload, encode_request
+from transport.protocol import LINEARIZABLE, Request, decode_answer, decode_payload, encode_request
 
 Call = tuple[str, bytes]
 """An operation or a path, and the body."""

@@ -26,7 +26,7 @@ from typing import Any, Final
 import msgspec
 
 from actors.config import NodeConfig
-from actors.serving import run
+from actors.server.process import run
 from bench.loads import KEY, VALUE
 from bench.watched_cluster import WatchedCluster
 from quorate import Client

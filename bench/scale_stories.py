@@ -17,9 +17,9 @@ import zmq
 
 from bench.readers import readers
 from quorate import Client, Get, KeyValue, Lock, Put
-from storage.kv_protocol import put
+from storage.kv.protocol import put
 from transport.client.errors import error_of
-from transport.client.protocol import (
+from transport.protocol import (
     NONCE_BYTES,
     SESSION_OPEN,
     SESSION_PROPOSE,

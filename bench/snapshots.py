@@ -27,7 +27,7 @@ from bench.pulse import PUT_TIMEOUT_S, Pulse
 from bench.usage import forget_peak_rss, peak_rss_mb
 from bench.watched_cluster import WatchedCluster
 from quorate import Client
-from storage.kv_protocol import get
+from storage.kv.protocol import get
 from transport.client.errors import ClientError
 
 VOTERS = 3

@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 
 from actors.config import NodeConfig
-from actors.serving import run
+from actors.server.process import run
 from bench.stalls import StallProbe
-from commands.logs import configure_logs
+from commands.common.log_setup import configure_logs
 
 
 async def _run(config: NodeConfig, stalls: Path) -> int:

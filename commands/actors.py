@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from actors.console.views import actors_view, dead_letters_view, list_view, tree_view
-from commands.groups import Group
-from commands.option_types import Text
-from commands.options import Remote, remote_command
-from transport.text import shortened
+from commands.common.groups import Group
+from commands.common.option_types import Text
+from commands.common.options import Remote, remote_command
+from transport.util.text import shortened
 
 
 def incarnation(text: str) -> str:

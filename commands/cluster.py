@@ -16,18 +16,18 @@ import msgspec
 
 from actors.config import DEFAULT_PORT, VOTERS_MAX_DEFAULT
 from actors.console.views import columns
-from commands.environment import environment
-from commands.groups import Group
+from commands.common.environment import environment
+from commands.common.groups import Group
+from commands.common.log_setup import LEVELS
+from commands.common.option_types import FILE, FOLDER, NON_EMPTY, TIMEOUT, Choice
+from commands.common.options import format_option
+from commands.common.options import show as show_in
+from commands.common.printing import draw, is_terminal, overwrite, say
 from commands.local_cluster import SERVERS_MAX, LocalCluster, LocalClusterError, LocalServer, last_lines
-from commands.logs import LEVELS
-from commands.option_types import FILE, FOLDER, NON_EMPTY, TIMEOUT, Choice
-from commands.options import format_option
-from commands.options import show as show_in
-from commands.printing import draw, is_terminal, overwrite, say
 from transport.client.errors import ClientError, TurnedAway
-from transport.client.sync_client import SyncClient
+from transport.client.one_server import SyncClient
 from transport.keys import ClusterKey, load
-from transport.text import counted
+from transport.util.text import counted
 
 READY_POLL_S = 0.05
 

@@ -8,8 +8,8 @@ from typing import Final
 
 import click
 
-from commands.environment import Setting, environment
-from commands.options import Remote, remote_command
+from commands.common.environment import Setting, environment
+from commands.common.options import Remote, remote_command
 from transport.errors import QuorateError, UnreachableError
 
 CONSOLE_HOST: Final = "127.0.0.1"

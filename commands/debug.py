@@ -18,14 +18,14 @@ import click
 from msgspec.structs import replace
 
 from actors.events.handlers import listed_handlers
-from commands.groups import Group
-from commands.option_types import OUTPUT_PATH, STDIO
-from commands.options import Remote, remote_command
-from commands.printing import say
-from commands.whole_file import whole_file
+from commands.common.atomic_file import whole_file
+from commands.common.groups import Group
+from commands.common.option_types import OUTPUT_PATH, STDIO
+from commands.common.options import Remote, remote_command
+from commands.common.printing import say
 from quorate.version import __version__
 from transport.errors import QuorateError, UnreachableError
-from transport.text import counted
+from transport.util.text import counted
 
 OPERATIONS: Final = (
     "status",

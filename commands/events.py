@@ -12,13 +12,13 @@ from click.core import ParameterSource
 from msgspec.structs import replace
 
 from actors.events.event_json import RESTART
-from commands.follow import follow
-from commands.groups import Group
-from commands.option_types import NON_EMPTY, TAGS, TEXT, joined
-from commands.options import DEFAULT_TIMEOUT_S, Remote, remote_command
-from commands.printing import say, say_json, say_lines
+from commands.common.groups import Group
+from commands.common.option_types import NON_EMPTY, TAGS, TEXT, joined
+from commands.common.options import DEFAULT_TIMEOUT_S, Remote, remote_command
+from commands.common.printing import say, say_json, say_lines
+from commands.monitor import follow
 from transport.errors import QuorateError
-from transport.text import counted, escaped
+from transport.util.text import counted, escaped
 
 PING: Final = "_quorate_ping"
 """A query that every member acknowledges, and that runs no event handler."""

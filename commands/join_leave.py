@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
-from commands.option_types import HOST_PORT, NON_EMPTY
-from commands.options import Remote, remote_command
-from commands.printing import say
+from commands.common.option_types import HOST_PORT, NON_EMPTY
+from commands.common.options import Remote, remote_command
+from commands.common.printing import say
 from transport.errors import QuorateError
 
 

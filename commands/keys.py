@@ -16,10 +16,10 @@ import click
 from actors.console.views import columns
 from actors.keyring.keyring import proof_of
 from actors.keyring.rotation import Done, Look, Rotation, Tell
-from commands.groups import Group
-from commands.option_types import FILE, NON_EMPTY, Choice
-from commands.options import Remote, remote_command
-from commands.printing import say, say_lines
+from commands.common.groups import Group
+from commands.common.option_types import FILE, NON_EMPTY, Choice
+from commands.common.options import Remote, remote_command
+from commands.common.printing import say, say_lines
 from transport import keys as key_files
 from transport.client.errors import ClientError, OutcomeUnknown, Overloaded, RequestFailed, Unreachable
 from transport.errors import KeyFileError, QuorateError

@@ -12,14 +12,13 @@ from typing import Any, BinaryIO, Final, TypeVar
 import click
 
 from actors.console.views import table
-from commands.groups import Group
-from commands.option_types import OPEN_INPUT, STDIO, TEXT, Choice, Text
-from commands.options import Remote, remote_command
-from commands.printing import is_terminal, say, say_lines
+from commands.common.groups import Group
+from commands.common.option_types import OPEN_INPUT, STDIO, TEXT, Choice, Text
+from commands.common.options import Remote, remote_command
+from commands.common.printing import is_terminal, say, say_lines
 from quorate.errors import StoreFull
-from storage import kv_protocol as store
-from storage.keys import key_bytes, prefix_span
-from storage.kv_json import (
+from storage.kv import protocol as store
+from storage.kv.json_codec import (
     TooManyOperationsError,
     TransactionError,
     answer_report,
@@ -28,11 +27,12 @@ from storage.kv_json import (
     parse_txn,
     update_report,
 )
+from storage.kv.keys import key_bytes, prefix_span
 from transport.client.errors import ClientError, OutcomeUnknown
-from transport.client.protocol import LINEARIZABLE, STALE
 from transport.errors import QuorateError
 from transport.limits import COMMAND_BYTES_MAX
-from transport.text import shell_quoted, shortened
+from transport.protocol import LINEARIZABLE, STALE
+from transport.util.text import shell_quoted, shortened
 
 T = TypeVar("T")
 
@@ -130,8 +130,8 @@ def delete_key(remote: Remote, key: str, is_prefix: bool, is_all: bool) -> None:
 
 
 def _delete_prefix(remote: Remote, prefix: str) -> dict[str, Any]:
-    from actors.gateway.etcd_store import result_of
-    from storage.etcd_protocol import LEVEL_TOO_LOW, DeleteRangeRequest, EtcdError
+    from actors.etcd.store_client import result_of
+    from storage.kv.etcd_protocol import LEVEL_TOO_LOW, DeleteRangeRequest, EtcdError
 
     start, end = prefix_span(key_bytes(prefix))
     start, deleted = start or b"\0", 0
@@ -258,8 +258,8 @@ def compact(remote: Remote, revision: int | None) -> None:
 
     Keys stay as they are.  Earlier revisions cannot be read any more, and watches that are far behind end.
     """
-    from actors.gateway.etcd_store import result_of
-    from storage.etcd_protocol import COMPACTED, CompactionRequest, EtcdError
+    from actors.etcd.store_client import result_of
+    from storage.kv.etcd_protocol import COMPACTED, CompactionRequest, EtcdError
 
     with remote.client() as client:
         revision = revision or answer_of(client.read(store.list_keys(limit=1)), store.Page).revision

@@ -20,13 +20,13 @@ from pathlib import Path
 import msgspec
 
 from actors.config import CONSOLE_PORTS, DEFAULT_PORT, VOTERS_MAX_DEFAULT
-from actors.program import IS_INSTALLED
-from commands.environment import PREFIX
+from commands.common.environment import PREFIX
 from transport.address import PORT_MAX, Address
-from transport.decoding import UNDECODABLE
 from transport.errors import QuorateError
 from transport.links.port import why_not_free
-from transport.text import counted
+from transport.util.decoding import UNDECODABLE
+from transport.util.program_name import IS_INSTALLED
+from transport.util.text import counted
 
 HOST = "127.0.0.1"
 PORT_STEP = 10

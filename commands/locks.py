@@ -1,7 +1,7 @@
 """The commands `lock`, `elect` and `lease`.
 
 `lock` and `elect` hold a lock (quorate/lock.py) while they run a command.  The command runs under a guardian process
-(guardian.py), which ends it when the lock is lost, or when `lock` itself is killed.
+(lock_guardian.py), which ends it when the lock is lost, or when `lock` itself is killed.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from commands import guardian
-from commands.groups import Group
+from commands import lock_guardian
+from commands.common.groups import Group
+from commands.common.option_types import NON_EMPTY, SECONDS_MAX, TEXT, Seconds
+from commands.common.options import Remote, remote_command
+from commands.common.printing import is_terminal, say
 from commands.kv import LEASE, answer_of, propose
-from commands.option_types import NON_EMPTY, SECONDS_MAX, TEXT, Seconds
-from commands.options import Remote, remote_command
-from commands.printing import is_terminal, say
 from quorate.errors import LeaseLost, LockBusy
-from storage.kv_json import lease_report
-from storage.kv_protocol import Changed, Leased, grant, lease_of, renew, revoke
-from storage.leases import TTL_MAX_MS, TTL_MIN_MS
+from storage.kv.json_codec import lease_report
+from storage.kv.leases import TTL_MAX_MS, TTL_MIN_MS
+from storage.kv.protocol import Changed, Leased, grant, lease_of, renew, revoke
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 
@@ -237,7 +237,7 @@ async def _run_command(name: str, held: Lock, command: Sequence[str], ttl_s: flo
         except asyncio.CancelledError:
             await _end(process)
             raise
-        if fault := os.read(faults_out, guardian.FAULT_BYTES_MAX):
+        if fault := os.read(faults_out, lock_guardian.FAULT_BYTES_MAX):
             raise CommandError(f"cannot run {command[0]}: {os.strerror(int(fault))}")
     finally:
         os.close(faults_out)
@@ -250,8 +250,8 @@ def _start_guardian(
     # If this process is killed, the lease lasts at least two thirds of its time: it is renewed after each third.
     orphan_s = min(END_WAIT_S, ttl_s / 2)
     settings = (os.getpid(), faults, END_WAIT_S, orphan_s)
-    guard = [sys.executable, "-I", "-S", guardian.__file__, *map(str, settings)]
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, guardian.HEARD)
+    guard = [sys.executable, "-I", "-S", lock_guardian.__file__, *map(str, settings)]
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, lock_guardian.HEARD)
     try:
         # Not asyncio's subprocess: it warns when Ctrl-C has ended the process before `terminate` is called.
         return subprocess.Popen([*guard, *command], env=os.environ | variables, pass_fds=[faults])
@@ -267,7 +267,7 @@ async def _end(process: subprocess.Popen[bytes]) -> None:
         await asyncio.to_thread(process.wait)
     except asyncio.CancelledError:
         # A second Ctrl-C.
-        process.send_signal(guardian.AT_ONCE)
+        process.send_signal(lock_guardian.AT_ONCE)
         await asyncio.to_thread(process.wait)
         raise
 

@@ -17,12 +17,12 @@ from warnings import catch_warnings
 import click
 
 from actors.console.views import Row, members_detailed_view, members_view, why_view
-from commands.follow import Follower
-from commands.option_types import NON_EMPTY, Tags, Text
-from commands.options import Remote, remote_command
-from commands.printing import draw, is_terminal, plain
+from commands.common.option_types import NON_EMPTY, Tags, Text
+from commands.common.options import Remote, remote_command
+from commands.common.printing import draw, is_terminal, plain
+from commands.monitor import Follower
 from transport.client.errors import Overloaded, RequestFailed
-from transport.text import escaped
+from transport.util.text import escaped
 
 PERIOD_S: Final = 0.5
 FAILURES_MAX: Final = 10

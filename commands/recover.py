@@ -1,6 +1,6 @@
 """The command `recover`: make a new cluster of the servers that are left when a majority is lost for good.
 
-The new configuration is made in actors/raft/recovery.py, and written in storage/recovery.py.
+The new configuration is made in actors/raft/recovery.py, and written in storage/disk/recovery.py.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ import click
 
 from actors.gossip.member import Status
 from actors.raft.recovery import Recovery, RecoveryError, names, plan_recovery
-from commands.environment import environment
-from commands.option_types import FOLDER, TEXT
-from commands.printing import say_lines
+from commands.common.environment import environment
+from commands.common.option_types import FOLDER, TEXT
+from commands.common.printing import say_lines
 from commands.start import DEFAULTS
+from storage.disk.raft_db import FILE_NAME as RAFT_DB
+from storage.disk.raft_messages import RaftLoaded
+from storage.disk.recovery import Recovered, Stopped, UnsoundError, recovered_server, stopped_server
+from storage.disk.serf_db import KnownMember
 from storage.errors import DataDirError
-from storage.raft_db import FILE_NAME as RAFT_DB
-from storage.raft_messages import RaftLoaded
-from storage.recovery import Recovered, Stopped, UnsoundError, recovered_server, stopped_server
-from storage.serf_db import KnownMember
 from transport.address import parse_address
-from transport.audit import OK, REFUSED, UNKNOWN, Change, logfmt
-from transport.client.sync_client import login_name
+from transport.client.one_server import login_name
+from transport.telemetry.audit import OK, REFUSED, UNKNOWN, Change, logfmt
 
 _STAMP = "%Y%m%d-%H%M%S"
 

@@ -16,12 +16,12 @@ from typing import Any, Final
 
 import click
 
-from actors.program import PROGRAM, complete_variable
-from commands.groups import Group
-from commands.options import name_origin
-from commands.printing import escape_unencodable, is_output_lost, is_terminal, output_lost, say_lines
+from commands.common.groups import Group
+from commands.common.options import name_origin
+from commands.common.printing import escape_unencodable, is_output_lost, is_terminal, output_lost, say_lines
 from transport.errors import QuorateError
-from transport.text import escaped_lines
+from transport.util.program_name import PROGRAM, complete_variable
+from transport.util.text import escaped_lines
 
 CHECKOUT_SCRIPT = "cli.py"
 
@@ -40,7 +40,7 @@ COMMANDS: Final = {
     "event": "events",
     "query": "events",
     "reachability": "events",
-    "monitor": "follow",
+    "monitor": "monitor",
     "top": "top",
     "raft": "raft",
     "kv": "kv",
@@ -51,16 +51,16 @@ COMMANDS: Final = {
     "keys": "keys",
     "tokens": "tokens",
     "cluster": "cluster",
-    "install-service": "service",
+    "install-service": "install_service",
     "console": "console",
-    "backup": "backup",
-    "restore": "restore",
-    "move": "move",
-    "check": "check_data_dir",
+    "backup": "backups.backup",
+    "restore": "backups.restore",
+    "move": "move.command",
+    "check": "check",
     "recover": "recover",
     "debug": "debug",
-    "completion": "program",
-    "version": "program",
+    "completion": "version",
+    "version": "version",
 }
 """The module of each command, in the order of the help."""
 

@@ -11,15 +11,27 @@ import click
 
 from actors.config import BOOTSTRAP_EXPECT_MAX, DEFAULT_PORT, PROFILES, ConfigError, NodeConfig, RaftTiming
 from actors.gateway.log_tap import NUMBERS, ROOT, level_override
-from commands.environment import Setting, environment, unknown_variables
-from commands.logs import ARGUMENTS, FORMATS, LEVELS, LoggedCommand, configure_logs
-from commands.option_types import FILE, FOLDER, NON_EMPTY, TAGS, TEXT, Choice, Seconds, Size, Text, joined, non_empty
-from commands.options import CLIENT_OPTIONS, Command, config_option
-from commands.traces import configure_traces
-from transport.audit import ANONYMOUS, OK, REFUSED, Change
+from commands.common.environment import Setting, environment, unknown_variables
+from commands.common.log_setup import ARGUMENTS, FORMATS, LEVELS, LoggedCommand, configure_logs
+from commands.common.option_types import (
+    FILE,
+    FOLDER,
+    NON_EMPTY,
+    TAGS,
+    TEXT,
+    Choice,
+    Seconds,
+    Size,
+    Text,
+    joined,
+    non_empty,
+)
+from commands.common.options import CLIENT_OPTIONS, Command, config_option
+from commands.common.trace_setup import configure_traces
 from transport.errors import QuorateError
-from transport.logs import logger
-from transport.paths import is_quoted
+from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
+from transport.telemetry.logs import logger
+from transport.util.paths import is_quoted
 
 _log = logger("quorate.node")
 
@@ -243,7 +255,7 @@ def start(**options: Any) -> None:
     for line in doubts:
         _log.warning("%s", line)
     configure_traces()
-    from actors.serving import run
+    from actors.server.process import run
 
     context = click.get_current_context()
     context.exit(asyncio.run(run(config, lambda: _reload_settings(context))))
@@ -280,7 +292,7 @@ def _doubts_about_variables(config: NodeConfig) -> list[str]:
 
     Raises ConfigError if the server would start a cluster of its own, and a misspelt variable may have the others.
     """
-    from storage.raft_db import FILE_NAME as RAFT_DB
+    from storage.disk.raft_db import FILE_NAME as RAFT_DB
 
     options = [option for parameter in start.params for option in parameter.opts]
     unknown = unknown_variables([*options, *CLIENT_OPTIONS])

@@ -5,9 +5,9 @@ from __future__ import annotations
 import click
 
 from actors.console.views import tags_view
-from commands.groups import Group
-from commands.option_types import TAGS, TEXT, joined
-from commands.options import Remote, remote_command
+from commands.common.groups import Group
+from commands.common.option_types import TAGS, TEXT, joined
+from commands.common.options import Remote, remote_command
 
 
 @click.group(cls=Group, no_args_is_help=True)

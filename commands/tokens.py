@@ -11,11 +11,11 @@ from pathlib import Path
 
 import click
 
-from commands.groups import Group
-from commands.option_types import FILE, NON_EMPTY, Choice
-from commands.printing import say
+from commands.common.groups import Group
+from commands.common.option_types import FILE, NON_EMPTY, Choice
+from commands.common.printing import say
 from transport.errors import QuorateError
-from transport.text import FILE_BYTES_MAX, encoding_of
+from transport.util.text import FILE_BYTES_MAX, encoding_of
 
 
 @click.group(cls=Group, no_args_is_help=True)
@@ -46,7 +46,7 @@ def generate(file: Path, name: str, role: str, prefixes: tuple[str, ...]) -> Non
     The token cannot be shown again.  Start each server with --http-tokens FILE.  Running servers notice when it
     changes.
     """
-    from actors.gateway.http.tokens import TOKENS_MAX, read_grants
+    from actors.gateway.tokens import TOKENS_MAX, read_grants
 
     if not name.isprintable():
         raise click.BadParameter("a name must have only printable characters", param_hint="--name")

@@ -21,11 +21,11 @@ import click
 from attrs import frozen
 
 from actors.console.views import cell, table
-from commands.follow import Follower
-from commands.options import Remote, remote_command
-from commands.printing import is_terminal, plain
+from commands.common.options import Remote, remote_command
+from commands.common.printing import is_terminal, plain
+from commands.monitor import Follower
 from transport.errors import QuorateError
-from transport.text import escaped
+from transport.util.text import escaped
 
 if TYPE_CHECKING:
     from rich.console import Group

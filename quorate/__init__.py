@@ -18,8 +18,8 @@ from quorate.version import __version__
 
 if TYPE_CHECKING:
     from actors.config import NodeConfig
-    from actors.node import Node
-    from actors.node_status import Member, Status
+    from actors.server.node import Node
+    from actors.server.node_status import Member, Status
     from quorate.client import Client
     from quorate.errors import Compacted, Conflict, LeaseLost, LockBusy, StoreFull
     from quorate.key_value import KeyValue
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from quorate.lock import Lock
     from quorate.sync_client import SyncClient, SyncKeyValue, SyncLease, SyncLock, SyncWatch
     from quorate.watch import Update, Watch
-    from storage.kv_protocol import Answered, Change, Compare, Delete, Found, Get, Leased, Page, Put
+    from storage.kv.protocol import Answered, Change, Compare, Delete, Found, Get, Leased, Page, Put
     from storage.state_machine import StateMachine, Timed, frozen_view
     from transport.client.errors import (
         BadRequest,
@@ -44,8 +44,8 @@ if TYPE_CHECKING:
         TooLarge,
         Unreachable,
     )
-    from transport.client.protocol import Stale
     from transport.errors import QuorateError
+    from transport.protocol import Stale
 
 __all__ = [
     "Answered",
@@ -115,7 +115,7 @@ def __dir__() -> list[str]:
 def _home(name: str) -> ModuleType:
     """The module that a public name is in."""
     if name in ("Member", "Node", "Status"):
-        from actors import node
+        from actors.server import node
 
         return node
     if name == "NodeConfig":
@@ -143,11 +143,11 @@ def _home(name: str) -> ModuleType:
 
         return errors
     if name in ("Answered", "Change", "Compare", "Delete", "Found", "Get", "Leased", "Page", "Put"):
-        from storage import kv_protocol
+        from storage.kv import protocol as kv_protocol
 
         return kv_protocol
     if name == "Stale":
-        from transport.client import protocol as stale
+        from transport import protocol as stale
 
         return stale
     if name == "QuorateError":

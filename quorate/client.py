@@ -10,7 +10,7 @@ from functools import cached_property
 from quorate.key_value import KeyValue, check_key, value_bytes
 from quorate.lease import Lease
 from quorate.lock import Lock, check_name, holder_of
-from storage.kv_protocol import Found
+from storage.kv.protocol import Found
 from transport.client.client import Client as TransportClient
 
 

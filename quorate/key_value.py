@@ -1,6 +1,6 @@
 """`KeyValue`, the calls of the key-value store.
 
-Each call checks its arguments, encodes a command or a query (storage/kv_protocol.py), sends it through the client, and
+Each call checks its arguments, encodes a command or a query (storage/kv/protocol.py), sends it through the client, and
 returns the decoded result or raises its error.
 """
 
@@ -12,7 +12,8 @@ from typing import Protocol, TypeVar, cast
 
 from quorate.errors import Compacted, Conflict, StoreFull
 from quorate.watch import Caller, Watch
-from storage.kv_protocol import (
+from storage.kv.leases import TTL_MAX_MS, TTL_MIN_MS
+from storage.kv.protocol import (
     LIST_BYTES_MAX,
     LIST_LIMIT_MAX,
     NUMBER_MAX,
@@ -47,11 +48,10 @@ from storage.kv_protocol import (
     revoke,
     txn_fault,
 )
-from storage.leases import TTL_MAX_MS, TTL_MIN_MS
 from transport.client.errors import BadRequest, ClientError, NotFound, Refused, RequestFailed, TooLarge
-from transport.client.protocol import ForStore, Stale
 from transport.limits import COMMAND_BYTES_MAX
-from transport.text import counted, is_utf8, shortened
+from transport.protocol import ForStore, Stale
+from transport.util.text import counted, is_utf8, shortened
 
 T = TypeVar("T")
 

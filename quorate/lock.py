@@ -19,7 +19,7 @@ from quorate.errors import Compacted, LeaseLost, LockBusy
 from quorate.lease import ENTERED_TWICE, RETRY_S, Lease
 from quorate.lock_queue import LockQueue
 from quorate.watch import Caller
-from storage.kv_protocol import KEY_BYTES_MAX, Compare, Found, Put
+from storage.kv.protocol import KEY_BYTES_MAX, Compare, Found, Put
 from transport.client.errors import (
     ClusterReplaced,
     NoLeader,
@@ -30,8 +30,8 @@ from transport.client.errors import (
     TurnedAway,
     Unreachable,
 )
-from transport.clock import boot_time
-from transport.text import shortened
+from transport.util.clock import boot_time
+from transport.util.text import shortened
 
 if TYPE_CHECKING:
     from collections.abc import Callable

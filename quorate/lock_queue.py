@@ -12,12 +12,12 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from quorate.errors import Compacted
-from storage import etcd_protocol as etcd
-from storage.keys import key_bytes, key_text, prefix_span
-from storage.kv_protocol import LIST_LIMIT_MAX, Failed, Found, encode
+from storage.kv import etcd_protocol as etcd
+from storage.kv.keys import key_bytes, key_text, prefix_span
+from storage.kv.protocol import LIST_LIMIT_MAX, Failed, Found, encode
 from transport.client.errors import BadRequest
-from transport.client.protocol import ForStore
-from transport.decoding import Decode, decoder
+from transport.protocol import ForStore
+from transport.util.decoding import Decode, decoder
 
 if TYPE_CHECKING:
     from quorate.key_value import KeyValue

@@ -20,14 +20,14 @@ from quorate.key_value import KeyValue
 from quorate.lease import ENTERED_TWICE, Lease
 from quorate.lock import Lock, holder_of
 from quorate.watch import Update, Watch
-from storage.kv_protocol import Answered, Compare, Found, Leased, Op, Page
+from storage.kv.protocol import Answered, Compare, Found, Leased, Op, Page
 from transport.address import parse_addresses
 from transport.client.blocking import Answer, BlockingClient, ClientThread
 from transport.client.client import DEFAULT_ADDRESS
-from transport.client.protocol import Stale
-from transport.client.sync_client import SyncClient as OneServer
-from transport.greenlets import run_apart
+from transport.client.one_server import SyncClient as OneServer
 from transport.keys import ClusterKey, load
+from transport.protocol import Stale
+from transport.util.greenlets import run_apart
 
 T = TypeVar("T")
 H = TypeVar("H", Lease, Lock)

@@ -27,7 +27,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from actors.config import VOTERS_MAX_DEFAULT, NodeConfig
-from actors.node import Node
+from actors.server.node import Node
 from quorate.client import Client
 from quorate.machine_check import check_state_machine as check_state_machine
 from storage.state_machine import StateMachine

@@ -21,9 +21,9 @@ import click
 from actors.config import DEFAULT_PORT
 from commands.cluster import READY_POLL_S, StatusReader, cluster_view, rows, wait_until_ready
 from commands.local_cluster import LocalCluster, LocalServer, PortTakenError, Settings
-from storage.kv_protocol import Found, decode_result, get, put
+from storage.kv.protocol import Found, decode_result, get, put
 from transport.client.errors import ClientError
-from transport.client.sync_client import SyncClient
+from transport.client.one_server import SyncClient
 from transport.errors import QuorateError
 
 SERVERS = 3

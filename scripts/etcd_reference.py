@@ -8,12 +8,12 @@ from typing import Final
 
 from msgspec.structs import fields
 
-from actors.gateway.etcd.auth import Auth
-from actors.gateway.etcd.cluster import Cluster
-from actors.gateway.etcd.keys import Keys, Leases
-from actors.gateway.etcd.locks import Locks
-from actors.gateway.etcd.methods import METHODS, Kind, Method
-from actors.gateway.etcd.watch import Watches
+from actors.etcd.auth import Auth
+from actors.etcd.cluster import Cluster
+from actors.etcd.keys import Keys, Leases
+from actors.etcd.locks import Locks
+from actors.etcd.methods import METHODS, Kind, Method
+from actors.etcd.watch import Watches
 
 HEAD: Final = """\
 # Methods of etcd's API

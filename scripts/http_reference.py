@@ -1,4 +1,4 @@
-"""The reference of HTTP, made from the OpenAPI document in actors/gateway/http/openapi.py."""
+"""The reference of HTTP, made from the OpenAPI document in actors/http/openapi.py."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator
 from typing import Any, Final
 
-from actors.gateway.http.openapi import DOCUMENT, NO_METHOD, SCHEMAS
+from actors.http.openapi import DOCUMENT, NO_METHOD, SCHEMAS
 
 METHODS: Final = ("get", "put", "post", "delete")
 HEAD: Final = """\

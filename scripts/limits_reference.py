@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterator
 from importlib import import_module
 from typing import Final, NamedTuple
 
+from actors.etcd.grpc.limits import CALLS_MAX
 from actors.gateway.budget import FREE_BYTES, SMALL_BYTES, Budget, Pool, with_spare
-from actors.gateway.etcd.grpc.limits import CALLS_MAX
-from actors.gateway.http.actor import CONNECTIONS_MAX, READ_BYTES
-from actors.gateway.http.sending import PART_BYTES
 from actors.gateway.request_limits import TIMEOUT_MAX_S, GatewayLimits
+from actors.http.actor import CONNECTIONS_MAX, READ_BYTES
+from actors.http.sending import PART_BYTES
 from transport.limits import LinkLimits
-from transport.silence import CROWDED_STALL_S, STALL_S
+from transport.liveness import CROWDED_STALL_S, STALL_S
 
 HEAD: Final = """\
 # Limits
@@ -52,23 +52,23 @@ class Limit(NamedTuple):
     beyond: str
 
 
-_GRPC: Final = "actors.gateway.etcd.grpc.limits"
+_GRPC: Final = "actors.etcd.grpc.limits"
 
 SECTIONS: Final = {
     "Keys and values": (
-        Limit("a key, or a prefix of keys", _size, "storage.kv_protocol KEY_BYTES_MAX", "refused"),
-        Limit("a value, or the body of an HTTP request", _size, "storage.kv_protocol VALUE_BYTES_MAX", "refused"),
+        Limit("a key, or a prefix of keys", _size, "storage.kv.protocol KEY_BYTES_MAX", "refused"),
+        Limit("a value, or the body of an HTTP request", _size, "storage.kv.protocol VALUE_BYTES_MAX", "refused"),
         Limit(
             "keys of a `put_many`; comparisons of a transaction; operations in its `then`, and in its `otherwise`",
             _count,
-            "storage.kv_protocol TXN_OPS_MAX",
+            "storage.kv.protocol TXN_OPS_MAX",
             "refused",
         ),
         Limit("one command or query, with its framing", _size, "transport.limits COMMAND_BYTES_MAX", "refused"),
         Limit(
             "all values that a transaction reads",
             _size,
-            "storage.kv_protocol TXN_ANSWER_BYTES_MAX",
+            "storage.kv.protocol TXN_ANSWER_BYTES_MAX",
             "refused, at [level 2](upgrades.md#levels-and-formats)",
         ),
         Limit("backups that read one server at a time", _count, "actors.raft.backups VIEWS_MAX", "one begins anew"),
@@ -82,94 +82,101 @@ SECTIONS: Final = {
         Limit(
             "keys in one page of a list",
             _count,
-            "storage.kv_protocol LIST_LIMIT_MAX",
+            "storage.kv.protocol LIST_LIMIT_MAX",
             "a `Client` asks for more pages itself; over HTTP `next` says where to go on; `kv list` refuses it",
         ),
         Limit(
             "keys and values in one page of a list",
             _size,
-            "storage.kv_protocol LIST_BYTES_MAX",
+            "storage.kv.protocol LIST_BYTES_MAX",
             "the page ends after the pair that exceeds it; `next` says where to go on",
         ),
         Limit(
             "newer keys that one page of `list_down` skips to reach `until`",
             _count,
-            "storage.kv_protocol LIST_PASSED_MAX",
+            "storage.kv.protocol LIST_PASSED_MAX",
             "the page ends, perhaps empty; `next` says where to go on",
         ),
         Limit(
             "past changes that a server keeps for watches and reads at a revision",
             _count,
-            "storage.history CHANGES_MAX",
+            "storage.kv.history CHANGES_MAX",
             "the oldest are dropped: `Compacted`, HTTP 410",
         ),
-        Limit("values that those changes replaced", _size, "storage.history BYTES_MAX", "the oldest are dropped"),
+        Limit("values that those changes replaced", _size, "storage.kv.history BYTES_MAX", "the oldest are dropped"),
         Limit(
             "deleted keys that a server remembers from before those changes",
             _count,
-            "storage.tombstones TOMBSTONES_MAX",
+            "storage.kv.tombstones TOMBSTONES_MAX",
             "neighbours are joined: a watch between them that resumes from before their deletion is `Compacted`",
         ),
     ),
     "Keys and leases through etcd's API": (
-        Limit("a key; a byte that is not UTF-8 counts six times", _size, "storage.keys KEY_BYTES_MAX", "refused"),
+        Limit("a key; a byte that is not UTF-8 counts six times", _size, "storage.kv.keys KEY_BYTES_MAX", "refused"),
         Limit(
             "a range that is not in ascending order of keys, or a transaction's past reads, plus 100 bytes a key",
             _size,
-            "actors.gateway.etcd_store RANGE_BYTES_MAX",
+            "actors.etcd.store_client RANGE_BYTES_MAX",
             "refused: read it in parts, with `limit`",
         ),
         Limit(
             "keys of a range that are deleted at one revision; fewer if they average over 128 bytes",
             _count,
-            "storage.etcd_protocol VISITS_MAX",
+            "storage.kv.etcd_protocol VISITS_MAX",
             "the others follow at further revisions, before the answer; refused with `prev_kv`",
         ),
         Limit(
-            "keys that a transaction compares, reads and deletes", _count, "storage.etcd_protocol VISITS_MAX", "refused"
+            "keys that a transaction compares, reads and deletes",
+            _count,
+            "storage.kv.etcd_protocol VISITS_MAX",
+            "refused",
         ),
         Limit(
             "keys and values that a transaction reads, or a delete returns",
             _size,
-            "storage.kv_protocol TXN_ANSWER_BYTES_MAX",
+            "storage.kv.protocol TXN_ANSWER_BYTES_MAX",
             "refused",
         ),
         Limit(
             "comparisons and operations of a transaction with its nested ones",
             _count,
-            "storage.etcd_protocol NESTED_OPS_MAX",
+            "storage.kv.etcd_protocol NESTED_OPS_MAX",
             "refused",
         ),
         Limit(
             "events that a watch gets at once, with the values before",
             _size,
-            "storage.kv_protocol TXN_ANSWER_BYTES_MAX",
+            "storage.kv.protocol TXN_ANSWER_BYTES_MAX",
             "further events of that revision have no `prev_kv`",
         ),
-        Limit("keys that `move` loads at once", _count, "storage.etcd_protocol LOAD_KEYS_MAX", "refused"),
-        Limit("shortest TTL of a lease", _time, "storage.etcd_protocol TTL_MIN_S", "it is made this long"),
-        Limit("longest TTL of a lease, in seconds", _count, "storage.etcd_protocol TTL_MAX_S", "refused"),
+        Limit("keys that `move` loads at once", _count, "storage.kv.etcd_protocol LOAD_KEYS_MAX", "refused"),
+        Limit("shortest TTL of a lease", _time, "storage.kv.etcd_protocol TTL_MIN_S", "it is made this long"),
+        Limit("longest TTL of a lease, in seconds", _count, "storage.kv.etcd_protocol TTL_MAX_S", "refused"),
         Limit(
             "large deletes that the cluster finishes by itself at a time",
             _count,
-            "storage.etcd_kv SWEEPS_MAX",
+            "storage.kv.etcd_commands SWEEPS_MAX",
             "a further one stops if the server that was asked dies",
         ),
-        Limit("keys that `timetolive` lists", _count, "storage.etcd_kv LISTED_LEASE_KEYS_MAX", "refused"),
+        Limit("keys that `timetolive` lists", _count, "storage.kv.etcd_commands LISTED_LEASE_KEYS_MAX", "refused"),
     ),
     "Locks, leases and sessions": (
         Limit(
             "leases; each holder of a lock has one, and each program that waits for it",
             _count,
-            "storage.leases LEASES_MAX",
+            "storage.kv.leases LEASES_MAX",
             "refused until one ends",
         ),
-        Limit("shortest time to live of a lease", lambda ms: _time(ms / 1000), "storage.leases TTL_MIN_MS", "refused"),
-        Limit("longest time to live of a lease", lambda ms: _time(ms / 1000), "storage.leases TTL_MAX_MS", "refused"),
+        Limit(
+            "shortest time to live of a lease", lambda ms: _time(ms / 1000), "storage.kv.leases TTL_MIN_MS", "refused"
+        ),
+        Limit(
+            "longest time to live of a lease", lambda ms: _time(ms / 1000), "storage.kv.leases TTL_MAX_MS", "refused"
+        ),
         Limit(
             "keys deleted in one step when their lease ends",
             _count,
-            "storage.leases ENDED_KEYS_MAX",
+            "storage.kv.leases ENDED_KEYS_MAX",
             "the others follow in further steps, at [level 2](upgrades.md#levels-and-formats)",
         ),
         Limit(
@@ -193,7 +200,7 @@ SECTIONS: Final = {
             "actors.gateway.request_limits TIMEOUT_MAX_S",
             "the answer is a timeout",
         ),
-        Limit("`--timeout` of a command", _time, "commands.option_types SECONDS_MAX", "refused"),
+        Limit("`--timeout` of a command", _time, "commands.common.option_types SECONDS_MAX", "refused"),
         Limit(
             "commands and queries in progress at a server",
             _count,
@@ -233,9 +240,9 @@ SECTIONS: Final = {
         Limit(
             "watches at one server", _count, "actors.gateway.request_limits GatewayLimits.watches_max", "turned away"
         ),
-        Limit("watches at one server over HTTP", _count, "actors.gateway.http.api STREAMS_MAX", "turned away"),
-        Limit("watches at one server by etcd's API", _count, "actors.gateway.etcd.watch WATCHERS_MAX", "turned away"),
-        Limit("waiting calls of its Lock and Election", _count, "actors.gateway.etcd.locks WAITING_MAX", "turned away"),
+        Limit("watches at one server over HTTP", _count, "actors.http.api STREAMS_MAX", "turned away"),
+        Limit("watches at one server by etcd's API", _count, "actors.etcd.watch WATCHERS_MAX", "turned away"),
+        Limit("waiting calls of its Lock and Election", _count, "actors.etcd.locks WAITING_MAX", "turned away"),
         Limit(
             "fields and items in a command or query of the store, or in etcd's JSON",
             _count,
@@ -264,7 +271,7 @@ SECTIONS: Final = {
         Limit(
             "connections to a server's HTTP, or its `--etcd`; at most a quarter of its open files",
             _count,
-            "actors.gateway.http.actor CONNECTIONS_MAX",
+            "actors.http.actor CONNECTIONS_MAX",
             "idle new connections are closed first; then turned away",
         ),
         Limit(
@@ -285,7 +292,10 @@ SECTIONS: Final = {
             "characters of a server's tags, with their names", _count, "actors.gossip.member TAG_CHARS_MAX", "refused"
         ),
         Limit(
-            "open files of a server, if `ulimit -n` allows", _count, "actors.open_files FILES_MAX", "no more are opened"
+            "open files of a server, if `ulimit -n` allows",
+            _count,
+            "transport.util.open_files FILES_MAX",
+            "no more are opened",
         ),
     ),
     "Events and queries": (
@@ -300,9 +310,11 @@ SECTIONS: Final = {
         Limit("event handlers of one server", _count, "actors.events.handlers HANDLERS_MAX", "refused"),
     ),
     "Configuration, keys and tokens": (
-        Limit("a configuration file, a key file, a file of tokens", _size, "transport.text FILE_BYTES_MAX", "refused"),
-        Limit("parts of a dotted key in such a file", _count, "transport.text KEY_PARTS_MAX", "refused"),
-        Limit("tokens in one file", _count, "actors.gateway.http.tokens TOKENS_MAX", "refused"),
+        Limit(
+            "a configuration file, a key file, a file of tokens", _size, "transport.util.text FILE_BYTES_MAX", "refused"
+        ),
+        Limit("parts of a dotted key in such a file", _count, "transport.util.text KEY_PARTS_MAX", "refused"),
+        Limit("tokens in one file", _count, "actors.gateway.tokens TOKENS_MAX", "refused"),
         Limit(
             "prefixes in a client's key file, plus 2 bytes each",
             _size,

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-FOLDER = Path(__file__).parent.parent / "actors/gateway/etcd/grpc/proto"
+FOLDER = Path(__file__).parent.parent / "actors/etcd/grpc/proto"
 
 
 def compile_to(target: Path) -> None:

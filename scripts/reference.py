@@ -14,8 +14,8 @@ from typing import Final
 import click
 
 from actors.gateway.metrics import reference as metrics_reference
-from commands.environment import environment
-from commands.options import CLIENT_TABLE, remote_command
+from commands.common.environment import environment
+from commands.common.options import CLIENT_TABLE, remote_command
 from commands.root import root
 from commands.start import start
 from scripts.dashboard import dashboard

@@ -10,10 +10,10 @@ from struct import pack
 from typing import Final
 
 from storage.envelope import MALFORMED, RAW, SESSION
-from storage.kv_protocol import Failed, encode
+from storage.kv.protocol import Failed, encode
 from storage.state_machine import StateMachine, is_frozen_view
-from transport.client.protocol import Failure, decode_outcomes, encode_outcomes
-from transport.decoding import decoder
+from transport.protocol import Failure, decode_outcomes, encode_outcomes
+from transport.util.decoding import decoder
 
 CHECKSUM_BYTES: Final = 4
 RESULTS_MAX: Final = 16_384

@@ -11,14 +11,14 @@ from typing import Final
 
 import msgspec
 
-from storage.kv_protocol import LONG_MARK, is_long
-from transport.decoding import decoder
+from storage.kv.protocol import LONG_MARK, is_long
+from transport.util.decoding import decoder
 
 RAW: Final = b"\x00"
 """A command or query of the application. As a result: that of such a command."""
 
 SESSION: Final = b"\x01"
-"""Commands of a session (transport/client/protocol.py). As a result: their outcomes."""
+"""Commands of a session (transport/protocol.py). As a result: their outcomes."""
 
 OPEN: Final = b"\x02"
 """The command to open a session. As a result: its id."""
@@ -35,7 +35,7 @@ MANY: Final = b"\x05"
 """Queries that are answered together, with one outcome each."""
 
 RESTORE: Final = b"\x10"
-"""A step of a restore (staging.py), from level 3 on. As a result: why it is refused, or nothing."""
+"""A step of a restore (backup/staging.py), from level 3 on. As a result: why it is refused, or nothing."""
 
 ENVELOPE_BYTES_MAX: Final = 64
 """How many bytes the envelope of a single command may add."""

@@ -1,7 +1,7 @@
 """The errors of a server's files, each with the way out in its text.
 
-An error of a command is no exception but a result (kv.py): an exception while a committed command is applied would hit
-every server at once.
+An error of a command is no exception but a result (kv/store.py): an exception while a committed command is applied
+would hit every server at once.
 """
 
 from __future__ import annotations

@@ -10,8 +10,8 @@ What each level has brought: docs/upgrades.md.
 At a level a command never changes: it gets no field, and none means or answers anything else. To bring a new one:
 
 1. Count LEVEL up, unless this release has done so already.
-2. In kv_protocol.py, write the command with a tag of its own and ``forbid_unknown_fields=True``. Put it into `Command`
-   and, under the new level, into `COMMANDS`. What it does goes into kv.py.
+2. In kv/protocol.py, write the command with a tag of its own and ``forbid_unknown_fields=True``. Put it into `Command`
+   and, under the new level, into `COMMANDS`. What it does goes into kv/store.py.
 3. Add it to tests/releases/make_level.py, and run that for the new level. What it keeps holds from the release on.
 4. Add a row to NEW_AT, and one to docs/upgrades.md.
 

@@ -11,15 +11,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from storage import etcd_protocol as etcd
-from storage import kv_protocol as kv
+from storage.backup.staging import Begin, decode_step
 from storage.envelope import RAW, RESTORE, SESSION
-from storage.keyspace import Keyspace
-from storage.staging import Begin, decode_step
-from transport.client.protocol import decode_commands, encode_commands, encode_payload
-from transport.decoding import UNDECODABLE
-from transport.logs import logger
-from transport.text import amount
+from storage.kv import etcd_protocol as etcd
+from storage.kv import protocol as kv
+from storage.kv.keyspace import Keyspace
+from transport.protocol import decode_commands, encode_commands, encode_payload
+from transport.telemetry.logs import logger
+from transport.util.decoding import UNDECODABLE
+from transport.util.text import amount
 
 _ADDING = kv.Put, kv.PutMany, kv.PutIf, kv.Cas, kv.Grant, etcd.PutRequest, etcd.LeaseGrantRequest, etcd.LoadRequest
 

@@ -29,8 +29,8 @@ from storage.chunk_stream import ChunkStream, chunks_of
 from storage.digests import compared_outcome, compared_state_of
 from storage.envelope import EXPIRED, MALFORMED, MANY, MARK_BYTES, OPEN, RAW, SESSION, unwrap_queries
 from storage.errors import BadSnapshotError
-from storage.kv import PUT_RESULT_BYTES, KeyValueStore
-from storage.kv_protocol import asks_much, is_long
+from storage.kv.protocol import asks_much, is_long
+from storage.kv.store import PUT_RESULT_BYTES, KeyValueStore
 from storage.state_machine import (
     SNAPSHOT_CHUNK_BYTES_MAX,
     Levelled,
@@ -42,7 +42,8 @@ from storage.state_machine import (
     frozen_view,
     snapshot_of,
 )
-from transport.client.protocol import (
+from transport.limits import PAYLOAD_BYTES_MAX
+from transport.protocol import (
     ANSWERED_BEFORE,
     NONCE_BYTES,
     NOT_NOW,
@@ -53,9 +54,8 @@ from transport.client.protocol import (
     SessionCommands,
     encode_outcomes,
 )
-from transport.decoding import UNDECODABLE, Decode, decoder
-from transport.limits import PAYLOAD_BYTES_MAX
-from transport.logs import logger
+from transport.telemetry.logs import logger
+from transport.util.decoding import UNDECODABLE, Decode, decoder
 
 # --- the sessions in a snapshot ---------------------------------------------------------------------------------------
 #

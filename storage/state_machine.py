@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from inspect import isasyncgenfunction, isgeneratorfunction
 from typing import Final, Protocol, TypeVar, runtime_checkable
 
-from transport.text import text_of
+from transport.util.text import text_of
 
 SNAPSHOT_CHUNK_BYTES_MAX = 256 << 10
 _FAULT_CHARS_MAX = 500

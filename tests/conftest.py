@@ -11,7 +11,7 @@ from zlib import crc32
 import pytest
 from hypothesis import settings
 
-from transport.logs import Rules
+from transport.telemetry.logs import Rules
 
 # A test run says the same thing twice: examples are derived from the test itself, and a slow machine is no failure.
 settings.register_profile("quorate", derandomize=True, deadline=None, print_blob=True)

@@ -1,11 +1,11 @@
 """All that moves bytes: mailboxes, links between servers, the wire codec, keys and the client. Knows no actor.
 
+- links/: the sockets of a server; client/: those of a client, and its retries
+- protocol.py, operations.py: what clients and servers say to each other, and the table of operations
 - wire.py: frames and message classes; mailbox.py: where frames for one actor wait
-- links/: all the traffic between servers; client/: clients and their protocol
-- names.py, address_choice.py: which address of a host name is connected to
+- address.py, host_names.py, address_choice.py: addresses, and which one of a host name is connected to
 - keys.py: the key file, limited keys, the ring of a rotation
-- silence.py: whether the other end is slow or gone; forks.py, forked_loop.py, descriptors.py: processes, their event
-  loops and files; greenlets.py: threads under gevent
-- logs.py: rules for every log line; audit.py: the lines of operators' changes; tracing.py, spans.py: traces
-- address.py, text.py, paths.py, decoding.py, errors.py, limits.py, clock.py: what all of it uses
+- liveness.py: whether the other end is slow or gone
+- limits.py, descriptors.py, errors.py: size limits, the check for free file descriptors, and the base errors
+- telemetry/, util/: logs, traces and helpers for all packages, of which this is the lowest
 """

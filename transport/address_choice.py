@@ -14,8 +14,8 @@ from typing import Final
 import zmq
 
 from transport.address import Address
-from transport.greenlets import original
-from transport.names import Answer, NoAnswer, addresses_of, probe
+from transport.host_names import Answer, NoAnswer, addresses_of, probe
+from transport.util.greenlets import original
 
 _LOOK_S: Final = 1.0
 _PAUSE_S: Final = 0.1

@@ -28,9 +28,9 @@ from msgspec.structs import replace
 from zmq.utils import z85
 
 from transport.errors import KeyFileError, KeySaveError
-from transport.logs import logger
-from transport.paths import at_home
-from transport.text import content_of, toml_of
+from transport.telemetry.logs import logger
+from transport.util.paths import at_home
+from transport.util.text import content_of, toml_of
 
 _log = logger("quorate.keys")
 

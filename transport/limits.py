@@ -68,7 +68,7 @@ class LinkLimits:
     heartbeat_ms: int = 2_000
     heartbeat_timeout_ms: int = 3_000
     """A half-open link is cut after this silence; without heartbeats it lives for hours. On the lane of large frames a
-    process that stands still has the time of the largest one (transport/silence.py): the other lane tells sooner."""
+    process that stands still has the time of the largest one (transport/liveness.py): the other lane tells sooner."""
     caller_heartbeat_ms: int = 30_000
     caller_timeout_ms: int = LARGE_FRAME_MS
     """Whoever has connected is asked for a sign of life so often, and cut after this silence: a client whose process

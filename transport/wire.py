@@ -24,7 +24,7 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from transport.decoding import UNDECODABLE, Decode
+from transport.util.decoding import UNDECODABLE, Decode
 
 PROTOCOL_VERSION = 3
 

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from actors.config import CONSOLE_PORTS
 from actors.console.ports import CONSOLE_HOST, check_console_ports
 from actors.gateway.messages import OperatorRequest
-from actors.program import PROGRAM
 from actors.runtime.actor import Actor, Context
-from transport.client.protocol import Code, Response, decode_payload, encode_payload
 from transport.errors import QuorateError
-from transport.forks import mark_ports
-from transport.logs import logger
+from transport.protocol import Code, Response, decode_payload, encode_payload
+from transport.telemetry.logs import logger
+from transport.util.forks import mark_ports
+from transport.util.program_name import PROGRAM
 
 if TYPE_CHECKING:
     from actors.console.commands import NodeMonitor

@@ -29,9 +29,9 @@ from actors.console.guard import SECRET, install
 from actors.console.views import actors_view, dead_letters_view, list_view, members_view, peers_view, status_view
 from actors.runtime.actor import AskError
 from transport.address import Address
-from transport.audit import ANONYMOUS, OK, REFUSED, Change
 from transport.errors import QuorateError
-from transport.text import escaped, escaped_lines, with_texts
+from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
+from transport.util.text import escaped, escaped_lines, with_texts
 
 ANSWER_TIMEOUT_S = 2.0
 

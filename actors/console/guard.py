@@ -17,7 +17,7 @@ from aiohttp.typedefs import Handler, Middleware
 from aiomonitor.webui.app import init_webui  # type: ignore[import-untyped]
 from prompt_toolkit.contrib.telnet.server import TelnetConnection, TelnetServer
 
-from actors.gateway.http.guard import ApiError, check_request
+from actors.http.guard import ApiError, check_request
 from transport.address import Address
 
 SECRET: Final = "secret"

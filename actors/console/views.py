@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from transport.text import amount, counted, escaped
+from transport.util.text import amount, counted, escaped
 
 ID_CHARS = 8
 """So much of an id is shown."""

@@ -34,7 +34,7 @@ from actors.gossip.messages import (
     QueryStarted,
 )
 from actors.runtime.actor import Actor, AskError, Context, Sender, handles
-from transport.logs import logger
+from transport.telemetry.logs import logger
 from transport.wire import Json
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from actors.events.member_events import MemberEvent
 from transport.errors import QuorateError
-from transport.text import shortened
+from transport.util.text import shortened
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import frozen
 from msgspec import Struct
 
-from actors.open_files import with_first_limit
-from transport.logs import logger, told
+from transport.telemetry.logs import logger, told
+from transport.util.open_files import with_first_limit
 
 if TYPE_CHECKING:
     from actors.events.handlers import Job

@@ -39,12 +39,12 @@ from actors.gateway.watches import WATCH_KEYS_FROM, Watches
 from actors.gossip.messages import MemberChanged
 from actors.raft.messages import Follow, LeaderChanged, Read, Results, Stirred, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
-from transport import tracing
-from transport.audit import ANONYMOUS, DENIED, Change
-from transport.client.operations import operation
-from transport.client.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response
-from transport.logs import logger
-from transport.text import escaped
+from transport.operations import operation
+from transport.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response
+from transport.telemetry import tracing
+from transport.telemetry.audit import ANONYMOUS, DENIED, Change
+from transport.telemetry.logs import logger
+from transport.util.text import escaped
 from transport.wire import Json
 
 if TYPE_CHECKING:

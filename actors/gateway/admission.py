@@ -23,18 +23,18 @@ from actors.gateway.memory import Memory, Reader, Reservation
 from actors.gateway.pacing import UNPACED_BYTES_MAX, Pace
 from actors.gateway.permissions import why_refused
 from actors.keyring.keyring import Keyring
-from transport.audit import ANONYMOUS
 from transport.links.port import peer_host
-from transport.text import shortened
+from transport.telemetry.audit import ANONYMOUS
+from transport.util.text import shortened
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from actors.gateway.http.tokens import Grant, Role, Tokens
     from actors.gateway.rate_limit import RateLimit
+    from actors.gateway.tokens import Grant, Role, Tokens
     from actors.identity import Identity
-    from storage.leases import Rights
-    from transport.client.protocol import LimitedRequest, Request
+    from storage.kv.leases import Rights
+    from transport.protocol import LimitedRequest, Request
 
 T = TypeVar("T")
 

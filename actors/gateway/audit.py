@@ -1,13 +1,13 @@
-"""What the audit lines of operators' changes say (transport/audit.py)."""
+"""What the audit lines of operators' changes say (transport/telemetry/audit.py)."""
 
 from __future__ import annotations
 
 from itertools import islice
 from typing import Final
 
-from storage.staging import Commit, decode_step
-from transport.audit import OK, REFUSED, UNKNOWN, VALUE_CHARS_MAX, Change
-from transport.client.protocol import Code, decode_payload
+from storage.backup.staging import Commit, decode_step
+from transport.protocol import Code, decode_payload
+from transport.telemetry.audit import OK, REFUSED, UNKNOWN, VALUE_CHARS_MAX, Change
 from transport.wire import WireError
 
 _SHOWN: Final = "actor address force member name peers prune replace revision stage target"

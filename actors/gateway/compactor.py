@@ -8,13 +8,13 @@ from collections import deque
 from contextlib import suppress
 from typing import Final
 
+from actors.gateway.local_client import Requests
 from actors.gateway.requests import PROPOSE, READ
-from actors.requests import Requests
 from actors.runtime.actor import Actor, Context
-from storage.etcd_protocol import CompactionRequest
-from storage.kv_protocol import Page, decode_result, encode, list_keys
+from storage.kv.etcd_protocol import CompactionRequest
+from storage.kv.protocol import Page, decode_result, encode, list_keys
 from transport.client.errors import ClientError
-from transport.client.protocol import STALE
+from transport.protocol import STALE
 
 _STEPS: Final = 10
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from actors.gossip.messages import GossipStatusRequest, MembersRequest
 from actors.raft.messages import RaftStatusRequest
 from actors.runtime.actor import AskError
-from transport.text import counted
+from transport.util.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

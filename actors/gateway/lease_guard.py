@@ -1,4 +1,4 @@
-"""Sends a client's rights along with its requests about leases, for the store to judge (storage/lease_rights.py).
+"""Sends a client's rights along with its requests about leases, for the store to judge (storage/kv/lease_rights.py).
 
 Other commands and queries pass unchanged.  A key file's new sessions get its mark (storage/sessions.py).
 """
@@ -14,13 +14,13 @@ from msgspec.structs import replace
 
 from actors.app import STORE
 from actors.gateway.permissions import parts_of
-from storage import etcd_protocol as etcd
-from storage import kv_protocol as kv
 from storage.envelope import MARK_BYTES
-from storage.keys import key_bytes
-from storage.lease_rights import FROM_LEVEL, leased_keys
-from storage.leases import Rights
-from transport.client.protocol import (
+from storage.kv import etcd_protocol as etcd
+from storage.kv import protocol as kv
+from storage.kv.keys import key_bytes
+from storage.kv.lease_rights import FROM_LEVEL, leased_keys
+from storage.kv.leases import Rights
+from transport.protocol import (
     NONCE_BYTES,
     SESSION_OPEN,
     SESSION_PROPOSE,
@@ -29,7 +29,7 @@ from transport.client.protocol import (
     decode_payload,
     encode_payload,
 )
-from transport.decoding import UNDECODABLE, decoder
+from transport.util.decoding import UNDECODABLE, decoder
 
 if TYPE_CHECKING:
     from actors.identity import Identity

@@ -15,8 +15,8 @@ from functools import cache
 from typing import Any, Final, Literal
 
 from actors.events.stream import Feed, Page
-from transport.audit import AUDIT
-from transport.logs import trace_of
+from transport.telemetry.audit import AUDIT
+from transport.telemetry.logs import trace_of
 
 ROOT: Final = "quorate"
 MESSAGE_CHARS_MAX: Final = 2_000

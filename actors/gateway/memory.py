@@ -7,9 +7,9 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Protocol, Self, TypeVar
 
 from actors.gateway.budget import FREE_BYTES, Budget, Pool
-from transport.logs import logger
-from transport.silence import STALL_CHECK_S, Stall
-from transport.text import escaped
+from transport.liveness import STALL_CHECK_S, Stall
+from transport.telemetry.logs import logger
+from transport.util.text import escaped
 
 T = TypeVar("T")
 

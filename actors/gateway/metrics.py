@@ -17,7 +17,7 @@ from msgspec import Struct
 from actors.gateway.requests import BOUNDS_S, GatewayCore, Histogram
 
 if TYPE_CHECKING:
-    from actors.gateway.http.certificates import Certificates
+    from actors.http.certificates import Certificates
 
 
 PREFIX: Final = "quorate_"

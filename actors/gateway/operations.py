@@ -54,12 +54,12 @@ from actors.raft.differences import Verify
 from actors.raft.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
 from actors.reconciler.messages import AdmissionRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
-from transport import audit
-from transport.client.operations import operation
-from transport.client.protocol import Code, Response, encode_payload
-from transport.decoding import decoder
 from transport.errors import QuorateError
-from transport.logs import logger
+from transport.operations import operation
+from transport.protocol import Code, Response, encode_payload
+from transport.telemetry import audit
+from transport.telemetry.logs import logger
+from transport.util.decoding import decoder
 
 if TYPE_CHECKING:
     from actors.gateway.leaderless import Leaderless

@@ -10,10 +10,10 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from actors.app import STORE
-from actors.gateway.questions import decode_watch
-from storage import etcd_protocol as etcd
-from storage.keys import ALL_KEYS, Span, key_bytes, key_text, shared_prefix, span_of
-from storage.kv_protocol import (
+from actors.gateway.pending_watches import decode_watch
+from storage.kv import etcd_protocol as etcd
+from storage.kv.keys import ALL_KEYS, Span, key_bytes, key_text, shared_prefix, span_of
+from storage.kv.protocol import (
     Cas,
     ChangesIn,
     Command,
@@ -35,11 +35,11 @@ from storage.kv_protocol import (
     decode_command,
     decode_query,
 )
-from transport.client.operations import operation
-from transport.client.protocol import Request, decode_commands
-from transport.decoding import UNDECODABLE, decoder
 from transport.keys import Role
-from transport.text import is_utf8, shortened
+from transport.operations import operation
+from transport.protocol import Request, decode_commands
+from transport.util.decoding import UNDECODABLE, decoder
+from transport.util.text import is_utf8, shortened
 
 EVERY_KEY: Final = ""
 """The prefix of every key."""

@@ -11,7 +11,7 @@ from collections.abc import Callable, Hashable, Sequence
 from itertools import takewhile
 from typing import Final
 
-from transport.client.protocol import LEASE_UPKEEP
+from transport.protocol import LEASE_UPKEEP
 
 CLIENTS_MAX: Final = 16_384
 """Beyond these, the client that was quiet for longest is forgotten, and begins with a full bucket."""

@@ -29,6 +29,7 @@ from msgspec.structs import replace
 from actors.gateway.budget import fits_spare
 from actors.gateway.messages import Forward, Forwarded
 from actors.raft.messages import LeaderChanged, Propose, Read, Results
+from storage.backup.staging import decode_step
 from storage.envelope import (
     ENVELOPE_BYTES_MAX,
     EXPIRED,
@@ -40,8 +41,8 @@ from storage.envelope import (
     is_long_read,
     wrap_queries,
 )
-from storage.staging import decode_step
-from transport.client.protocol import (
+from transport.limits import PAYLOAD_BYTES_MAX
+from transport.protocol import (
     ATTESTED,
     LINEARIZABLE,
     NONCE_BYTES,
@@ -58,8 +59,7 @@ from transport.client.protocol import (
     decode_outcomes,
     encode_payload,
 )
-from transport.decoding import UNDECODABLE
-from transport.limits import PAYLOAD_BYTES_MAX
+from transport.util.decoding import UNDECODABLE
 
 if TYPE_CHECKING:
     from actors.gateway.rate_limit import RateLimit
@@ -336,7 +336,7 @@ def _parse_raw(payload: bytes) -> _Parsed:
 
 def _parse_session(payload: bytes) -> _Parsed:
     batch = _decode_session(payload)
-    # Unknown fields stay out of the log: they may be nested too deeply for another server (storage/nesting.py).
+    # Unknown fields stay out of the log: they may be nested too deeply for another server (storage/kv/nesting.py).
     known = payload if payload[0] == _SESSION_HEAD else encode_payload(batch)
     return Kind.SESSION, [SESSION + known], batch.commands, ""
 

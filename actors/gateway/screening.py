@@ -11,10 +11,10 @@ from typing import Annotated, Final
 from msgspec import Meta, Raw, Struct
 
 from actors.gateway.request_limits import GatewayLimits
-from storage.kv_protocol import TXN_OPS_MAX
-from storage.nesting import DEPTH_MAX, FLAT
-from transport.client.protocol import RESTORE_STEP, SESSION_PROPOSE, Request
-from transport.decoding import array_length, count_values, decoder
+from storage.kv.nesting import DEPTH_MAX, FLAT
+from storage.kv.protocol import TXN_OPS_MAX
+from transport.protocol import RESTORE_STEP, SESSION_PROPOSE, Request
+from transport.util.decoding import array_length, count_values, decoder
 
 UNSCREENED_BYTES_MAX: Final = 2 << 10
 ARGUMENT_BYTES_MAX: Final = 128 << 10

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     from actors.config import NodeConfig
-    from actors.gateway.http.certificates import Certificates
-    from actors.gateway.http.tokens import Tokens
     from actors.gateway.log_tap import LogTap
+    from actors.gateway.tokens import Tokens
+    from actors.http.certificates import Certificates
     from actors.identity import Identity
 
 

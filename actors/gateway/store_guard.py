@@ -13,11 +13,11 @@ from contextlib import suppress
 from attrs import frozen
 
 from actors.gateway.permissions import parts_of
-from storage.kv import KeyValueStore
-from storage.kv_protocol import decode_command, decode_query, decode_result, get
+from storage.kv.protocol import decode_command, decode_query, decode_result, get
+from storage.kv.store import KeyValueStore
 from storage.state_machine import StateMachine
-from transport.client.protocol import Request
-from transport.decoding import UNDECODABLE
+from transport.protocol import Request
+from transport.util.decoding import UNDECODABLE
 
 
 @frozen

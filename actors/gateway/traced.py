@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from actors.gateway.messages import Forward
 from actors.gateway.requests import OK, READ, Answer, ClientCall, Effect, GatewayCore, PeerCall, ToGateway
-from transport.client.protocol import SESSION_OPEN, Code, Request
-from transport.spans import as_parents, begin, fail
-from transport.tracing import Parents, chosen
+from transport.protocol import SESSION_OPEN, Code, Request
+from transport.telemetry.spans import as_parents, begin, fail
+from transport.telemetry.tracing import Parents, chosen
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span

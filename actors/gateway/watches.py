@@ -5,7 +5,7 @@ no queue for a slow watcher, and a watch can go on at any other server.  A watch
 store is told "compacted", but only if it has missed a change of its own keys.
 
 1. One reader (`_Reader`) serves all waiting questions.  When Raft's actor says that it has applied entries, the reader
-   asks the store for every change after its cursor.  Questions are found by the changed key (questions.py).
+   asks the store for every change after its cursor.  Questions are found by the changed key (pending_watches.py).
 2. A question from before the cursor begins with a search of the store's history (`_Search`), and waits if that finds
    nothing.  When a server dies, thousands come to another one at once.  So all ranges share one search, which looks
    through the history once, and all questions about one key share another.
@@ -34,22 +34,22 @@ from typing import TYPE_CHECKING, Final
 from attrs import define
 
 from actors.gateway.budget import SMALL_BYTES, Places
-from actors.gateway.questions import ChangesFor, Question, Questions, decode_watch
+from actors.gateway.pending_watches import ChangesFor, Question, Questions, decode_watch
 from actors.gateway.requests import Answer, refusal
 from actors.raft.messages import Follow, Read
 from storage.envelope import RAW
-from storage.etcd_protocol import RangeWatch
-from storage.history import KeyChanges
-from storage.keys import ALL_KEYS, Span, is_one_key, span_of
-from storage.kv_protocol import ChangesIn, Failed, Watch, encode, watch
-from transport.client.protocol import STALE, Code, Response, decode_payload
-from transport.decoding import UNDECODABLE, Decode, decoder
+from storage.kv.etcd_protocol import RangeWatch
+from storage.kv.history import KeyChanges
+from storage.kv.keys import ALL_KEYS, Span, is_one_key, span_of
+from storage.kv.protocol import ChangesIn, Failed, Watch, encode, watch
+from transport.protocol import STALE, Code, Response, decode_payload
+from transport.util.decoding import UNDECODABLE, Decode, decoder
 from transport.wire import WireError
 
 if TYPE_CHECKING:
     from actors.gateway.request_limits import GatewayLimits
     from actors.runtime.actor import Sender
-    from transport.client.protocol import Request
+    from transport.protocol import Request
 
 
 WATCH: Final = "watch"

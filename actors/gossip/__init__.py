@@ -7,5 +7,5 @@
 - join.py, leave.py, bootstrap.py, name_conflicts.py: coming, going, starting a cluster, two servers with one name or id
 - events.py: user events and queries; tags.py, pattern.py: choosing members
 - config.py: every number, by profile; coordinates.py: round trips by Vivaldi
-- messages.py, shared.py, report.py: messages and effects, what the parts of the core share, what can be asked
+- messages.py, context.py, report.py: messages and effects, what the parts of the core share, what can be asked
 """

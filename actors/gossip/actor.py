@@ -13,20 +13,20 @@ from msgspec.structs import asdict
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_fixed
 
 from actors.gossip import messages
+from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.events import DispatchError
 from actors.gossip.leave import ForceLeaveError
 from actors.gossip.member import Claim, Intent, Liveness, Status, fault_of
-from actors.gossip.shared import Beginning, Source, Wanted
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from actors.gossip.tags import TagsError, changed, fault_of_tags, tags_at_start
 from actors.identity import Identity
 from actors.runtime.actor import Actor, AskError, Context, Sender, Timer, handles
-from storage.serf_db import KnownMember, SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
+from storage.disk.serf_db import KnownMember, SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
 from transport.address import parse_address
 from transport.errors import QuorateError
-from transport.logs import logger
-from transport.text import counted
+from transport.telemetry.logs import logger
+from transport.util.text import counted
 from transport.wire import Json, message
 
 if TYPE_CHECKING:

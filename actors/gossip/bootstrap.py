@@ -23,15 +23,15 @@ from hashlib import blake2b
 from math import inf
 from typing import TYPE_CHECKING
 
+from actors.gossip.context import INFO, WARNING
 from actors.gossip.member import ADDRESS_CHARS_MAX, Claim, fault_of
 from actors.gossip.messages import BootstrapStatus, FoundCluster
-from actors.gossip.shared import INFO, WARNING
-from transport.text import shortened
+from transport.util.text import shortened
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from actors.gossip.shared import Shared, Source, Wanted
+    from actors.gossip.context import Shared, Source, Wanted
 
 _ID_BYTES = 8
 _READY_CHARS = 2 * _ID_BYTES

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from actors.gossip import messages
 from actors.gossip.bootstrap import Bootstrap
+from actors.gossip.context import Shared
 from actors.gossip.coordinates import pack
 from actors.gossip.dissemination import CLAIMS_PER_PART, Gossiper, StateExchange
 from actors.gossip.events import DispatchError, UserMessages
@@ -21,7 +22,6 @@ from actors.gossip.leave import LeaveAnnouncement, to_force
 from actors.gossip.member import PROCESS_GONE, Claim, Intent, Status
 from actors.gossip.name_conflicts import IdConflicts, NameConflicts
 from actors.gossip.report import Report
-from actors.gossip.shared import Shared
 from actors.gossip.state import LocalMember, MemberStates
 
 if TYPE_CHECKING:
@@ -30,8 +30,8 @@ if TYPE_CHECKING:
     from typing import Any
 
     from actors.gossip.config import GossipConfig
+    from actors.gossip.context import Beginning, Source
     from actors.gossip.messages import Effect, QueryStarted, UserEvent
-    from actors.gossip.shared import Beginning, Source
 
 # How many members ping one that somebody has accused of being gone: all of a small cluster, some of a large one.
 _GREETERS = 8

@@ -20,10 +20,10 @@ if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable
 
     from actors.gossip.config import GossipConfig
+    from actors.gossip.context import Shared, Source
     from actors.gossip.events import UserMessages
     from actors.gossip.member import Claim
     from actors.gossip.members import Roster
-    from actors.gossip.shared import Shared, Source
     from actors.gossip.state import MemberStates
 
 QUEUE_MAX: Final = 1024

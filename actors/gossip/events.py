@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final, Generic, TypeVar
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
+from actors.gossip.context import WARNING
 from actors.gossip.member import COUNTER_MAX, DIGEST_MODULUS, Status
 from actors.gossip.messages import (
     ANSWER_BYTES_MAX,
@@ -33,14 +34,13 @@ from actors.gossip.messages import (
     reply_fault,
 )
 from actors.gossip.pattern import compiled
-from actors.gossip.shared import WARNING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable, Iterable, Iterator
 
+    from actors.gossip.context import Beginning, Shared, Source
     from actors.gossip.member import Claim
     from actors.gossip.messages import Joined
-    from actors.gossip.shared import Beginning, Shared, Source
 
 KEPT_MAX: Final = 512
 EVENTS_KEPT_BYTES_MAX: Final = 256 * 1024

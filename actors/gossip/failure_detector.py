@@ -15,8 +15,8 @@ from actors.gossip.member import ADDRESS_CHARS_MAX, ADDRESS_TAKEN, Liveness, Sta
 from actors.gossip.messages import Ack, Nack, Ping, PingRequest, Stranger
 
 if TYPE_CHECKING:
+    from actors.gossip.context import Shared, Source
     from actors.gossip.member import Claim
-    from actors.gossip.shared import Shared, Source
     from actors.gossip.state import MemberStates
 
 SILENT = "no answer to a probe"

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from attrs import frozen
 from msgspec import Struct
 
+from actors.gossip.context import INFO, WARNING, Deadlines
 from actors.gossip.member import REFUSED, Intent, Status, fault_of
 from actors.gossip.messages import (
     ID_TAKEN,
@@ -30,16 +31,15 @@ from actors.gossip.messages import (
     LookElsewhere,
     Sync,
 )
-from actors.gossip.shared import INFO, WARNING, Deadlines
-from transport.text import escaped, shortened
+from transport.util.text import escaped, shortened
 
 if TYPE_CHECKING:
+    from actors.gossip.context import Shared, Source
     from actors.gossip.dissemination import StateExchange
     from actors.gossip.events import UserMessages
     from actors.gossip.member import Claim
     from actors.gossip.members import Roster
     from actors.gossip.name_conflicts import NameConflicts
-    from actors.gossip.shared import Shared, Source
     from actors.gossip.state import LocalMember, MemberStates
 
 TARGETS_MAX = 10_000

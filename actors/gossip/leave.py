@@ -12,10 +12,10 @@ from actors.gossip.member import Intent, Status
 from actors.gossip.messages import LeaveDone, Notice
 
 if TYPE_CHECKING:
+    from actors.gossip.context import Shared, Source
     from actors.gossip.member import Claim
     from actors.gossip.members import Roster
     from actors.gossip.messages import LeavePhase, NoticeAck
-    from actors.gossip.shared import Shared, Source
     from actors.gossip.state import LocalMember
 
 # In a large cluster these many random members are told directly, and the rest by gossip.

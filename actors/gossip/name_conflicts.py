@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct, field
 
+from actors.gossip.context import WARNING
 from actors.gossip.member import Intent, Status
 from actors.gossip.messages import End, NameAnswer, NameAsk, SameId
-from actors.gossip.shared import WARNING
 
 if TYPE_CHECKING:
+    from actors.gossip.context import Shared, Source
     from actors.gossip.member import Claim
-    from actors.gossip.shared import Shared, Source
 
 ASKED_MAX = 64
 CHECKS_MAX = 64

@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from actors.gossip.bootstrap import Bootstrap
+    from actors.gossip.context import Shared
     from actors.gossip.coordinates import Coordinate
     from actors.gossip.events import UserMessages
     from actors.gossip.join import Joiner
     from actors.gossip.member import Claim, Member
     from actors.gossip.members import Roster
-    from actors.gossip.shared import Shared
     from actors.gossip.state import LocalMember
 
 

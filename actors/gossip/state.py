@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
+from actors.gossip.context import WARNING, Deadlines
 from actors.gossip.member import (
     ADDRESS_TAKEN,
     PROCESS_GONE,
@@ -19,16 +20,15 @@ from actors.gossip.member import (
     merge,
 )
 from actors.gossip.messages import DropMember, Gossip, ReserveIncarnations, StoreClock, StoreMember
-from actors.gossip.shared import WARNING, Deadlines
-from transport.text import counted
+from transport.util.text import counted
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from actors.gossip.config import GossipConfig
+    from actors.gossip.context import Shared
     from actors.gossip.member import Claim
     from actors.gossip.name_conflicts import IdConflicts
-    from actors.gossip.shared import Shared
 
 MEMBERS_MAX = 20_000
 ACCUSERS_NEEDED = 2

@@ -7,7 +7,7 @@ from typing import Any
 
 from actors.gossip.member import TAG_CHARS_MAX
 from transport.errors import QuorateError
-from transport.text import shortened
+from transport.util.text import shortened
 
 Tags = dict[str, str]
 

@@ -27,10 +27,10 @@ from actors.keyring.messages import (
     report_of,
 )
 from actors.runtime.actor import Actor, AskError, Context, Ref, RemoteError, Sender, handles
-from storage.keyring_file import KeyringWrite, KeyringWritten
+from storage.disk.keyring_file import KeyringWrite, KeyringWritten
 from transport.errors import QuorateError
 from transport.keys import Ring, Stage, decode_ring, encode_ring, parse
-from transport.logs import logger
+from transport.telemetry.logs import logger
 from transport.wire import ErrorReply, Json
 
 APPLY_AFTER_S: Final = 0.05

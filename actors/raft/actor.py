@@ -65,21 +65,21 @@ from actors.raft.snapshot_tasks import ChunkSender, Preloader, SnapshotMaker, Sn
 from actors.raft.status import raft_status, raft_view
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
-from storage.keyspace import Keyspace
-from storage.kv import KeyValueStore
-from storage.levels import LEVEL
-from storage.log_table import Entry
-from storage.quota import Quota, with_quota, without_additions
-from storage.raft_messages import (
+from storage.disk.log_table import Entry
+from storage.disk.raft_messages import (
     QuarantineStore,
     RaftLoad,
     RaftLoaded,
     RaftWritten,
 )
+from storage.kv.keyspace import Keyspace
+from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
+from storage.quota import Quota, with_quota, without_additions
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine
-from transport.client.protocol import AGE_UNKNOWN_MS
-from transport.logs import logger
+from transport.protocol import AGE_UNKNOWN_MS
+from transport.telemetry.logs import logger
 from transport.wire import Json
 
 LOAD_TIMEOUT_S = 120.0

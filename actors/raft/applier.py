@@ -27,13 +27,13 @@ from actors.raft.entries import CONFIGURATION, ForeignEntryError, configuration_
 from actors.raft.replays import Place, StateLostError
 from actors.raft.revokes import Revokes
 from storage.digests import ResultChecksums, compared_result
+from storage.disk.log_table import Entry
 from storage.envelope import is_long_read
-from storage.kv_protocol import asks_much
-from storage.log_table import Entry
+from storage.kv.protocol import asks_much
 from storage.sessions import CommandError, SessionMachine
 from storage.state_machine import Levelled, Remembering, StateMachine, Timed, Weighing, fault_of
-from transport.client.protocol import Numbers
-from transport.logs import logger
+from transport.protocol import Numbers
+from transport.telemetry.logs import logger
 
 _log = logger("quorate.raft")
 

@@ -1,6 +1,7 @@
 """The server's side of a backup: a frozen view of the store or of a program's own state, read page by page.
 
-A view shares its memory with the store (storage/sorted_map.py), and stays the same however much is written meanwhile.
+A view shares its memory with the store (storage/kv/sorted_map.py), and stays the same however much is written
+meanwhile.
 """
 
 from __future__ import annotations
@@ -10,13 +11,13 @@ from typing import Final
 
 from actors.raft.applier import Applier
 from actors.raft.messages import BackupRequest
-from storage.backup_file import BackupPage, Pair, StatePage
-from storage.keys import ALL_KEYS, key_bytes, key_text
-from storage.keyspace import Keyspace, key_value, record_of, value_of
-from storage.kv_protocol import LIST_BYTES_MAX
-from storage.restorable import RestorableMachine
+from storage.backup.file_format import BackupPage, Pair, StatePage
+from storage.backup.restorable_machine import RestorableMachine
+from storage.kv.keys import ALL_KEYS, key_bytes, key_text
+from storage.kv.keyspace import Keyspace, key_value, record_of, value_of
+from storage.kv.protocol import LIST_BYTES_MAX
 from storage.state_machine import fault_of
-from transport.logs import logger
+from transport.telemetry.logs import logger
 
 PAGE_KEYS: Final = 4_096
 PAGE_BYTES: Final = 512 << 10

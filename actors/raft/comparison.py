@@ -33,7 +33,7 @@ from actors.raft.differences import (
 )
 from storage.digests import StateDigest
 from storage.state_machine import fault_of
-from transport.logs import logger
+from transport.telemetry.logs import logger
 
 FROM_LEVEL: Final = 3
 ROUND_S: Final = 1.0

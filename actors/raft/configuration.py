@@ -13,8 +13,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from actors.raft.entries import CONFIGURATION, configuration_of
-from storage.log_table import Entry
-from transport.decoding import decoder
+from storage.disk.log_table import Entry
+from transport.util.decoding import decoder
 
 SERVERS_MAX = 64
 HISTORIES_FROM_LEVEL = 3

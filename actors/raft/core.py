@@ -37,9 +37,9 @@ from actors.raft.messages import (
 from actors.raft.reads import Reads
 from actors.raft.snapshots import SnapshotReceiver, SnapshotSender
 from actors.raft.state import Outbox, Quarantine, RaftState, Random
+from storage.disk.log_table import Entry
+from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
 from storage.levels import LEVEL
-from storage.log_table import Entry
-from storage.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
 
 UNCOMMITTED_ENTRIES_MAX = 4_096
 

@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 
 from storage.envelope import ENVELOPE_BYTES_MAX
-from transport.decoding import decoder
 from transport.limits import COMMAND_BYTES_MAX
+from transport.util.decoding import decoder
 
 WRAPPED_BYTES_MAX: Final = COMMAND_BYTES_MAX + ENVELOPE_BYTES_MAX
 """The largest command in its envelope."""

@@ -18,8 +18,8 @@ what is new or in conflict goes into the journal. Rules:
 
 from actors.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, SnapshotChunk
 from actors.raft.state import RaftState
-from storage.log_table import Entry
-from transport.logs import logger
+from storage.disk.log_table import Entry
+from transport.telemetry.logs import logger
 
 _log = logger("quorate.raft")
 

@@ -19,10 +19,10 @@ from attrs import define, field
 from pysyncobj.journal import Journal as EngineJournal
 
 from actors.raft.entries import NO_OP
-from storage.log_table import Entry
-from storage.raft_messages import Chunk, HardState, RaftLoaded, RaftWrite, RaftWritten, SnapshotSave
-from storage.snapshot_table import SnapshotSource
-from transport.logs import logger
+from storage.disk.log_table import Entry
+from storage.disk.raft_messages import Chunk, HardState, RaftLoaded, RaftWrite, RaftWritten, SnapshotSave
+from storage.disk.snapshot_table import SnapshotSource
+from transport.telemetry.logs import logger
 
 FRESH_ANCHOR_INDEX = 1
 

@@ -10,8 +10,8 @@ from attrs import define, field
 from actors.raft.journal import FRESH_ANCHOR_INDEX
 from actors.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, LevelAppend
 from actors.raft.state import RaftState
-from storage.log_table import Entry
-from transport.logs import logger
+from storage.disk.log_table import Entry
+from transport.telemetry.logs import logger
 
 _log = logger("quorate.raft")
 

@@ -11,7 +11,7 @@ from actors.raft.applier import Applier
 from actors.raft.core import RaftCore
 from actors.raft.journal import FRESH_ANCHOR_INDEX
 from actors.raft.messages import Read
-from transport.client.protocol import STALE
+from transport.protocol import STALE
 
 HELD_BYTES_MAX: Final = 16 << 20
 _QUERY_BYTES: Final = 200

@@ -27,7 +27,7 @@ from actors.raft.journal import FRESH_ANCHOR_INDEX
 from actors.raft.leader import Leader
 from actors.raft.messages import Configure
 from actors.raft.state import RaftState
-from transport.logs import logger
+from transport.telemetry.logs import logger
 
 FOUNDING_S = 1.0
 """How long the first commands of a cluster wait for every founder to say its level."""

@@ -12,7 +12,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from storage.log_table import Entry
+from storage.disk.log_table import Entry
 from transport.wire import message
 
 # --- between servers: elections -------------------------------------------------------------------------------------
@@ -185,7 +185,7 @@ class Propose(Struct, frozen=True, array_like=True):
 
 @message("raft.read")
 class Read(Struct, frozen=True, array_like=True):
-    """From the gateway: queries as (key, query, consistency); see transport/client/protocol.py."""
+    """From the gateway: queries as (key, query, consistency); see transport/protocol.py."""
 
     batch: list[tuple[int, bytes, str]]
 

@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Any, Final
 from weakref import finalize
 
-from storage.kv import KeyValueStore
-from storage.restorable import RestorableMachine
-from storage.restorable_store import RestorableStore
+from storage.backup.restorable_machine import RestorableMachine
+from storage.backup.restorable_store import RestorableStore
+from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine, Timed
 from transport.errors import QuorateError
-from transport.logs import logger
-from transport.text import text_of
+from transport.telemetry.logs import logger
+from transport.util.text import text_of
 
 MARK_FILE: Final = "applying"
 WAY_OUT: Final = (

@@ -16,7 +16,7 @@ from actors.raft.core import RaftCore
 from actors.raft.entries import WRAPPED_BYTES_MAX, ForeignEntryError, batches, decode_commands
 from actors.raft.turn import LogClock
 from storage.envelope import SESSION
-from transport.client.protocol import Numbers, numbers_of
+from transport.protocol import Numbers, numbers_of
 
 Proposal = tuple[int, bytes]
 """(the gateway's key, command)."""

@@ -30,7 +30,7 @@ from actors.raft.configuration import (
     checked,
 )
 from actors.raft.entries import encode_configuration
-from storage.raft_messages import RaftLoaded
+from storage.disk.raft_messages import RaftLoaded
 from transport.errors import QuorateError
 
 TERMS: Final = 1_000_000

@@ -13,7 +13,7 @@ from math import inf
 from typing import Final
 
 from storage.state_machine import depends_on_machine
-from transport.logs import told
+from transport.telemetry.logs import told
 
 FIRST_PAUSE_S: Final = 1.0
 PAUSE_MAX_S: Final = 60.0

@@ -1,6 +1,7 @@
 """Holds back the answer to a revoke until the last key of its lease is gone.
 
-A large lease ends in steps, one with each entry (storage/kv.py). Its result is made at the first step, and waits here.
+A large lease ends in steps, one with each entry (storage/kv/store.py). Its result is made at the first step, and waits
+here.
 """
 
 from collections.abc import Iterator
@@ -8,13 +9,13 @@ from contextlib import suppress
 from typing import cast
 
 from storage.envelope import SESSION
-from storage.etcd_protocol import LeaseRevokeRequest
-from storage.kv import KeyValueStore
-from storage.kv_protocol import Limited, Revoke, decode_command
+from storage.kv.etcd_protocol import LeaseRevokeRequest
+from storage.kv.protocol import Limited, Revoke, decode_command
+from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine
-from transport.client.protocol import decode_commands
-from transport.decoding import UNDECODABLE
+from transport.protocol import decode_commands
+from transport.util.decoding import UNDECODABLE
 
 _Answer = tuple[int, str, bytes]
 

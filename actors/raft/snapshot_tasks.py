@@ -17,8 +17,8 @@ from actors.raft.messages import (
     Tick,
 )
 from actors.runtime.actor import AskError, Context, Sender
-from storage.keyspace import Keyspace
-from storage.raft_messages import (
+from storage.backup.restorable_machine import RestorableMachine, StagingMachine
+from storage.disk.raft_messages import (
     SnapshotHold,
     SnapshotPiece,
     SnapshotRead,
@@ -26,9 +26,9 @@ from storage.raft_messages import (
     SnapshotStage,
     SnapshotStaged,
 )
-from storage.restorable import RestorableMachine, StagingMachine
+from storage.kv.keyspace import Keyspace
 from storage.state_machine import StateMachine, fault_of, snapshot_of
-from transport.logs import logger
+from transport.telemetry.logs import logger
 from transport.wire import Json
 
 READ_TIMEOUT_S = 60.0

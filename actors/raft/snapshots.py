@@ -27,8 +27,8 @@ from actors.raft.configuration import Configuration
 from actors.raft.leader import Leader
 from actors.raft.messages import LevelChunk, SnapshotChunk, SnapshotReply
 from actors.raft.state import RaftState
-from storage.raft_messages import SnapshotSave
-from storage.snapshot_table import SnapshotSource, Staging
+from storage.disk.raft_messages import SnapshotSave
+from storage.disk.snapshot_table import SnapshotSource, Staging
 
 WINDOW_CHUNKS = 4
 AHEAD_CHUNKS_MAX = 16

@@ -11,7 +11,7 @@ from actors.config import RaftTiming
 from actors.raft.configuration import Configuration, ConfigurationLog
 from actors.raft.engine import Engine
 from actors.raft.journal import Journal
-from storage.raft_messages import SnapshotSave
+from storage.disk.raft_messages import SnapshotSave
 
 
 @define

@@ -14,8 +14,8 @@ from actors.raft.core import RaftCore
 from actors.raft.entries import encode_commands, time_of
 from actors.raft.journal import FRESH_ANCHOR_INDEX
 from actors.raft.messages import Read, SnapshotChunk
-from storage.raft_messages import RaftWrite
-from transport.client.protocol import ATTESTED, LINEARIZABLE, Word, encode_word
+from storage.disk.raft_messages import RaftWrite
+from transport.protocol import ATTESTED, LINEARIZABLE, Word, encode_word
 
 NEWS_S: Final = 2.0
 """So long after a question clients of a server count as waiting for news; a gateway with watches asks more often."""

@@ -2,6 +2,6 @@
 
 - actor.py, messages.py: the actor, which asks gossip and Raft, and carries the change out
 - plan.py: the rules: what to change next, and why
-- admission.py: when a server that has started has the vote that it needs to be ready
+- readiness.py: when a server that has started has the vote that it needs to be ready
 - handover.py: what a stopping server does with its leadership and its vote
 """

@@ -15,12 +15,12 @@ from typing import Any
 from actors.events.messages import Decided
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
 from actors.raft.messages import Configure, LeaderChanged, RaftView, ViewRequest, WhoLeads
-from actors.reconciler.admission import Admission
 from actors.reconciler.handover import StopNotices
 from actors.reconciler.messages import AdmissionRequest, ReconcilerStatusRequest, RemoveServer, StopNotice, WhoStops
 from actors.reconciler.plan import Decision, Planner, Policy
+from actors.reconciler.readiness import Admission
 from actors.runtime.actor import Actor, AskError, Context, Sender, handles
-from transport.logs import logger
+from transport.telemetry.logs import logger
 from transport.wire import Json
 
 PASS_EVERY_S = 2.0

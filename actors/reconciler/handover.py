@@ -1,4 +1,4 @@
-"""What a stopping server does with its leadership and its vote.  actors/stopping.py carries the steps out.
+"""What a stopping server does with its leadership and its vote.  actors/server/stopping.py carries the steps out.
 
 It tells all members that it stops, so that no leader, present or next, counts on it.  Then:
 

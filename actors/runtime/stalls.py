@@ -10,7 +10,7 @@ from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Final
 
-from transport.logs import logger
+from transport.telemetry.logs import logger
 
 if TYPE_CHECKING:
     import asyncio

@@ -27,7 +27,7 @@ from tenacity.wait import wait_exponential
 from actors.runtime.actor import StartAnew
 from actors.runtime.system import OperatorKill, State
 from transport.errors import QuorateError
-from transport.logs import logger, told
+from transport.telemetry.logs import logger, told
 
 if TYPE_CHECKING:
     import random

@@ -25,10 +25,10 @@ from msgspec.structs import replace
 from actors.runtime.actor import TIMER_DUE, Actor, ActorDied, Asks, Context, Died, Ref, Sender, Timer, TimerDue
 from actors.runtime.frames import PREFIX_BYTES, Head, Route, origin_of, pack_prefix, read_head, read_prefix, route_of
 from actors.runtime.stalls import HandlerWatch, LoopLag
-from transport.clock import boot_time
-from transport.decoding import UNDECODABLE, Decode
-from transport.logs import logger, told
 from transport.mailbox import Mailbox
+from transport.telemetry.logs import logger, told
+from transport.util.clock import boot_time
+from transport.util.decoding import UNDECODABLE, Decode
 from transport.wire import (
     NO_ACTOR,
     ErrorReply,
@@ -721,7 +721,7 @@ class System:
     """The actors of one server, and the way of a message from one to another.
 
     server_id, address: of this server; functions, since both may be known only once its files are open.
-    clock, boot_clock: monotonic seconds; boot_clock goes on while the machine sleeps (transport/clock.py).
+    clock, boot_clock: monotonic seconds; boot_clock goes on while the machine sleeps (transport/util/clock.py).
     wall_clock: seconds since the epoch, for people only.
     rng: seeds each incarnation's random numbers.
     """

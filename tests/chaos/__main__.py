@@ -22,7 +22,7 @@ from tests.chaos.doors import Consistency
 from tests.chaos.run import Account, Plan, run
 from tests.linearizability.checker import Answer
 from tests.support.tool import run_tool
-from transport.text import counted
+from transport.util.text import counted
 
 EXIT_FAILED = 1
 SERVERS = (3, 5)

@@ -20,7 +20,7 @@ from http.client import HTTPConnection, HTTPException
 from typing import Any, Literal
 from urllib.parse import quote
 
-from actors.gateway.etcd.errors import NO_LEADER, STOPPED, TOO_MANY_REQUESTS
+from actors.etcd.errors import NO_LEADER, STOPPED, TOO_MANY_REQUESTS
 from quorate.client import Client
 from tests.etcd.servers import post
 from transport.client.errors import ClientError

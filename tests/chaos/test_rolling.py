@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from storage.kv_snapshot import read_snapshot
+from storage.disk.raft_db import FILE_NAME, RaftDb
+from storage.kv.snapshot import read_snapshot
 from storage.levels import LEVEL
-from storage.raft_db import FILE_NAME, RaftDb
 from storage.sessions import read_sessions
 from tests.chaos.audience import Audience
 from tests.chaos.fight import Fight

@@ -14,16 +14,16 @@ import pytest
 from aiohttp import ClientError
 from grpclib.exceptions import StreamTerminatedError
 
+from actors.etcd.store_client import LongRange
 from actors.gateway.budget import Budget, Pool
-from actors.gateway.etcd_store import LongRange
 from actors.gateway.pacing import Pace
-from storage import lease_rights
-from storage.kv_protocol import encode
+from storage.kv import lease_rights
+from storage.kv.protocol import encode
 from tests.support.certificates import append, crl, travel
 from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Guarded, Http, Json, Native, Refusal
 from tests.support.waiting import DEADLINE_S, PERIOD_S
-from transport import audit
-from transport.silence import bytes_moved
+from transport.liveness import bytes_moved
+from transport.telemetry import audit
 
 pytestmark = pytest.mark.cluster
 
@@ -336,8 +336,8 @@ async def one_client_cannot_take_the_last_watches(server, connect):
     """The limit is 16 here, which leaves two places to spare."""
     greedy, other = await connect("greedy"), await connect("other")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("actors.gateway.http.api.STREAMS_MAX", 16)
-        patch.setattr("actors.gateway.etcd.watch.WATCHERS_MAX", 16)
+        patch.setattr("actors.http.api.STREAMS_MAX", 16)
+        patch.setattr("actors.etcd.watch.WATCHERS_MAX", 16)
         for _ in range(16):
             await opened(server, greedy.watch("till"))
 
@@ -373,7 +373,7 @@ async def a_stalled_reader_keeps_to_its_share_and_is_dropped(server, connect):
         lines = []
         patch.setattr("actors.gateway.memory.log.warning", lambda text, *values: lines.append(text % values))
         patch.setattr("actors.gateway.memory.STALL_CHECK_S", 0.05)
-        patch.setattr("transport.silence.CROWDED_STALL_S", DEADLINE_S)
+        patch.setattr("transport.liveness.CROWDED_STALL_S", DEADLINE_S)
         for _ in range(2):
             await stalled.list_without_reading("big/")
         await until(lambda: answers.waiting)
@@ -382,7 +382,7 @@ async def a_stalled_reader_keeps_to_its_share_and_is_dropped(server, connect):
         assert await other.get("till") == await anext(watch) == value
         assert answers.waiting
 
-        patch.setattr("transport.silence.CROWDED_STALL_S", 0.1)
+        patch.setattr("transport.liveness.CROWDED_STALL_S", 0.1)
         await until(lambda: lines and not answers.waiting)
     assert lines[0].startswith("dropped the client token:stalled at 127.0.0.1")
 
@@ -404,7 +404,7 @@ async def a_long_range_comes_in_parts_at_one_revision(server, connect):
 
     with pytest.MonkeyPatch.context() as patch:
         for name in ("HEAD_BYTES", "RANGE_BYTES_MAX"):
-            patch.setattr(f"actors.gateway.etcd_store.{name}", 1)
+            patch.setattr(f"actors.etcd.store_client.{name}", 1)
         for limit in (1_000, 2_000, 2_100, 0):
             if not limit:
                 await client.put("till", b"1")  # so that this read has a view of its own

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from storage.kv_protocol import put
+from storage.kv.protocol import put
 from tests.ports import free_ports
 from tests.unit.project.sources import ROOT
 from transport.client.errors import OutcomeUnknown
-from transport.client.sync_client import SyncClient
+from transport.client.one_server import SyncClient
 
 pytestmark = pytest.mark.cluster
 

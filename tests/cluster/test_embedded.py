@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from actors import node as node_module
+from actors.server import node as node_module
 from quorate import KeyValue, Node, NodeConfig, OutcomeUnknown, Unreachable
-from storage.kv_protocol import put
+from storage.kv.protocol import put
 from tests.ports import free_ports
 from tests.support.command import run
 from tests.support.waiting import DEADLINE_S

@@ -12,7 +12,7 @@ from hashlib import sha256
 import pytest
 from aiohttp import ClientSession
 
-from actors.gateway.etcd.methods import METHODS, Needs
+from actors.etcd.methods import METHODS, Needs
 from quorate import Client, KeyValue, LockBusy, Node, NodeConfig
 from storage import sessions
 from tests.etcd.servers import encode
@@ -252,7 +252,7 @@ async def test_foreign_pages_and_names_are_refused(serve):
 
 async def test_silent_connections_make_room(serve, monkeypatch):
     """At the limit the oldest one is closed."""
-    monkeypatch.setattr("actors.gateway.http.actor.connections_max", lambda: 4)
+    monkeypatch.setattr("actors.http.actor.connections_max", lambda: 4)
     api = await serve()
     silent = [await asyncio.open_connection(*api.node.config.etcd.split(":")) for _ in range(25)]
 
@@ -264,7 +264,7 @@ async def test_silent_connections_make_room(serve, monkeypatch):
 
 async def test_beyond_the_limit_of_connections_only_health_is_answered(serve, monkeypatch):
     """Other calls get the code that sends a client to another server."""
-    monkeypatch.setattr("actors.gateway.http.actor.connections_max", lambda: 1)
+    monkeypatch.setattr("actors.http.actor.connections_max", lambda: 1)
     api = await serve()
     async with await api.post("watch", {"create_request": {"key": b"a"}}):
         assert (await api("kv/put", key=b"a"))["code"] == 14

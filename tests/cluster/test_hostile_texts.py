@@ -28,8 +28,8 @@ from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S
 from tests.unit.client.servers import FakeServer, ok
 from transport.client.errors import ClientError
-from transport.client.protocol import Request, Response, decode_payload
 from transport.keys import generate
+from transport.protocol import Request, Response, decode_payload
 
 pytestmark = pytest.mark.cluster
 

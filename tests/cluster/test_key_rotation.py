@@ -20,7 +20,7 @@ from tests.support.verdict import check
 from tests.support.waiting import DEADLINE_S, wait_until
 from tests.support.witness import Witness
 from transport.client.errors import Refused
-from transport.client.sync_client import SyncClient
+from transport.client.one_server import SyncClient
 from transport.keys import load, parse
 
 pytestmark = pytest.mark.cluster

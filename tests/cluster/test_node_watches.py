@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from actors import node as node_module
+from actors.server import node as node_module
 from examples.reservations import Reservations
 from quorate import Client, Node, NodeConfig, Unreachable
 from tests.ports import free_ports

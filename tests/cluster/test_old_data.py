@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from quorate import __version__
-from storage.kv_protocol import Changed, Leased, decode_result, lease_of, revoke
+from storage.kv.protocol import Changed, Leased, decode_result, lease_of, revoke
 from storage.levels import LEVEL
 from tests.etcd.servers import call, endpoint, form
 from tests.support.cluster import Cluster, State
@@ -22,7 +22,7 @@ from tests.support.command import PROGRAM, environment, run
 from tests.support.fixtures import made
 from tests.support.releases import PREVIOUS, RELEASE, VERSIONS, unpack
 from tests.support.waiting import DEADLINE_S, wait_until
-from transport.client.protocol import SESSION_PROPOSE, SessionCommands
+from transport.protocol import SESSION_PROPOSE, SessionCommands
 
 pytestmark = pytest.mark.cluster
 

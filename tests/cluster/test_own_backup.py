@@ -2,9 +2,9 @@
 
 import pytest
 
-from commands.options import Remote
-from commands.restore_state import restore_state
-from storage.backup_file import BackupReader, BackupWriter, Head
+from commands.backups.restore_state import restore_state
+from commands.common.options import Remote
+from storage.backup.file_format import BackupReader, BackupWriter, Head
 from tests.support.command import run
 from tests.support.guests import APP
 from tests.support.waiting import DEADLINE_S, wait_until
@@ -78,7 +78,7 @@ def test_a_restore_outlives_a_snapshot_and_its_leader(cluster, tmp_path, monkeyp
         elif size > 2_000_000:
             terms.append(cluster.leader().status()["term"])
 
-    monkeypatch.setattr("commands.backup_source.Progress.show", midway)
+    monkeypatch.setattr("commands.backups.backup_source.Progress.show", midway)
     with open(write(path, names), "rb") as file:
         checked = BackupReader(file, "it")
         checked.check()

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from storage.data_check import check_files
-from storage.quarantine import begin_quarantine
+from storage.disk.data_check import check_files
+from storage.disk.quarantine import begin_quarantine
 from tests.cluster.test_divergence import get
 from tests.support.bad_memory import BAD_MEMORY, FRAGILE
 from tests.support.cluster import Cluster

@@ -2,14 +2,14 @@
 
 import pytest
 
-from actors.gateway.etcd_store import result_of
-from commands.options import Remote
-from commands.restore_keys import Survey, restore_keys
+from actors.etcd.store_client import result_of
+from commands.backups.restore_keys import Survey, restore_keys
+from commands.common.options import Remote
 from quorate import NotFound, SyncClient
-from storage.backup_file import BackupReader, BackupWriter, Head
-from storage.etcd_protocol import RangeRequest
-from storage.kv import KeyValueStore
-from storage.kv_protocol import encode
+from storage.backup.file_format import BackupReader, BackupWriter, Head
+from storage.kv.etcd_protocol import RangeRequest
+from storage.kv.protocol import encode
+from storage.kv.store import KeyValueStore
 from tests.support.command import run
 from tests.support.waiting import DEADLINE_S
 
@@ -73,7 +73,7 @@ def test_a_restore_is_unseen_until_its_end_and_outlives_its_leader(cluster, tmp_
             leader.ask("raft.snapshot")
             leader.kill()
 
-    monkeypatch.setattr("commands.backup_source.Progress.show", midway)
+    monkeypatch.setattr("commands.backups.backup_source.Progress.show", midway)
     with open(written(tmp_path / "b", 10_000), "rb") as file:
         survey = Survey(BackupReader(file, "it"))
         assert restore_keys(Remote(leader.address, None, 5.0, "table"), file, survey, force=True, replace=True) == 1

@@ -9,12 +9,12 @@ import random
 import pytest
 
 from quorate import Client, SessionExpired
-from storage.kv_protocol import Changed, cas, decode_result
+from storage.kv.protocol import Changed, cas, decode_result
 from tests.support.cluster import Cluster
 from tests.support.few_sessions import FEW_SESSIONS, SESSIONS_MAX
 from tests.support.waiting import wait_until
-from transport.client.protocol import NONCE_BYTES, SESSION_OPEN
 from transport.client.requests import SESSION_COMMANDS
+from transport.protocol import NONCE_BYTES, SESSION_OPEN
 
 pytestmark = pytest.mark.cluster
 

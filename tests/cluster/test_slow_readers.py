@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 import zmq
 
-from storage.kv_protocol import list_keys
+from storage.kv.protocol import list_keys
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S, wait_until
-from transport.client.protocol import LINEARIZABLE, Request, decode_answer, encode_payload, encode_request
 from transport.limits import LinkLimits
+from transport.protocol import LINEARIZABLE, Request, decode_answer, encode_payload, encode_request
 
 pytestmark = pytest.mark.cluster
 

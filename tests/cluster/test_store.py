@@ -10,10 +10,10 @@ from itertools import count
 import pytest
 
 from quorate import Client, TooLarge
-from storage.kv_protocol import TXN_OPS_MAX, VALUE_BYTES_MAX
+from storage.kv.protocol import TXN_OPS_MAX, VALUE_BYTES_MAX
 from tests.support.cluster import Cluster
 from transport.client import quorum_reads as client_attested
-from transport.client.protocol import Word, is_confirmed
+from transport.protocol import Word, is_confirmed
 
 pytestmark = pytest.mark.cluster
 

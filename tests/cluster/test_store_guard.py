@@ -11,8 +11,8 @@ import pytest
 from actors.gateway.store_guard import guard_for
 from quorate import Client, KeyValue, Node, NodeConfig, Refused, SyncClient
 from quorate.testing import Servers, quorate_servers  # noqa: F401
-from storage.kv import KeyValueStore
-from storage.kv_protocol import delete
+from storage.kv.protocol import delete
+from storage.kv.store import KeyValueStore
 from tests.ports import free_ports
 from tests.support.command import run
 from tests.support.guests import Guests

@@ -16,7 +16,7 @@ import pytest
 
 from quorate import Found, LeaseLost, LockBusy, Put, SyncClient, Unreachable
 from quorate.testing import Servers, quorate_servers
-from storage.kv_protocol import decode_result, get
+from storage.kv.protocol import decode_result, get
 from tests.support.command import environment
 from tests.support.waiting import wait_until
 

@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives import serialization
 
 from actors.config import ConfigError, NodeConfig
 from actors.console.views import status_view
-from actors.gateway.etcd.grpc.port import IDLE_S
-from actors.gateway.http.certificates import Certificates
-from actors.serving import banner
+from actors.etcd.grpc.port import IDLE_S
+from actors.http.certificates import Certificates
+from actors.server.process import banner
 from tests.support.certificates import CA, HOST, OTHER_CA, ask, client, connected, issue, load, reloaded, serving, until
 from tests.support.command import run
 from tests.support.waiting import DEADLINE_S
@@ -85,7 +85,7 @@ async def test_a_swapped_link_renews_all_files_and_connections_stay(tmp_path):
 
 async def test_a_stalled_handshake_makes_room(tmp_path, monkeypatch):
     """It counts as a connection without a request."""
-    monkeypatch.setattr("actors.gateway.http.actor.CONNECTIONS_MAX", 1)
+    monkeypatch.setattr("actors.http.actor.CONNECTIONS_MAX", 1)
     async with serving(tmp_path, issue(tmp_path)) as (_, *ports):
         for port in ports:
             async with connected(port) as (reader, writer):
@@ -98,7 +98,7 @@ async def test_a_stalled_handshake_makes_room(tmp_path, monkeypatch):
 async def test_a_stalled_handshake_times_out(tmp_path, monkeypatch):
     """After the time of a silent connection."""
     for module in ("http.actor", "etcd.grpc.port"):
-        monkeypatch.setattr(f"actors.gateway.{module}.IDLE_S", 0.1)
+        monkeypatch.setattr(f"actors.{module}.IDLE_S", 0.1)
     async with serving(tmp_path, issue(tmp_path)) as (_, *ports):
         for port in ports:
             async with connected(port) as (reader, writer):

@@ -16,11 +16,11 @@ from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 
-from actors.gateway.etcd.grpc import limits
-from actors.gateway.etcd.grpc.connection import GrpcConnection
-from actors.gateway.etcd.grpc.port import PREFACE, Undecided
-from actors.gateway.etcd.grpc.schema import COMPILED, FileDescriptorSet, messages_of
-from actors.gateway.etcd.methods import METHODS
+from actors.etcd.grpc import limits
+from actors.etcd.grpc.connection import GrpcConnection
+from actors.etcd.grpc.port import PREFACE, Undecided
+from actors.etcd.grpc.schema import COMPILED, FileDescriptorSet, messages_of
+from actors.etcd.methods import METHODS
 from quorate import KeyValue, Node, NodeConfig
 from scripts.protos import compile_to
 from tests.ports import free_ports
@@ -157,7 +157,7 @@ async def test_a_client_of_etcd_shares_the_process(scene):
 
 async def test_more_calls_than_a_connection_takes_wait_at_the_client(scene, monkeypatch):
     """And a range that is encoded in parts arrives whole."""
-    monkeypatch.setattr("actors.gateway.etcd.grpc.connection.CALLS_PER_CONNECTION_MAX", 50)
+    monkeypatch.setattr("actors.etcd.grpc.connection.CALLS_PER_CONNECTION_MAX", 50)
     await scene.start()
     keys = [b"many/%04d" % number for number in range(1_100)]
     async with aetcd.Client(HOST, scene.port) as client:
@@ -212,7 +212,7 @@ async def test_all_that_http2_allows_is_taken(scene, caplog):
 
 async def test_a_breach_of_http2_ends_that_connection(scene, monkeypatch):
     """Nonsense, headers beyond their limit, and more streams than the server has allowed."""
-    monkeypatch.setattr("actors.gateway.etcd.grpc.connection.CALLS_PER_CONNECTION_MAX", 20)
+    monkeypatch.setattr("actors.etcd.grpc.connection.CALLS_PER_CONNECTION_MAX", 20)
     good, nonsense, wordy, greedy = await scene.start(), *[await scene.connect() for _ in range(3)]
     nonsense.writer.write(PREFACE + bytes(100))
     wordy.open("Put", headers={"token": "t" * limits.HEADER_BYTES_MAX})
@@ -229,7 +229,7 @@ async def test_a_breach_of_http2_ends_that_connection(scene, monkeypatch):
 
 async def test_a_request_has_to_arrive_in_time(scene, monkeypatch):
     """With or without its first bytes."""
-    monkeypatch.setattr("actors.gateway.etcd.grpc_api.BODY_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("actors.etcd.grpc_api.BODY_TIMEOUT_S", 0.05)
     client = await scene.start()
 
     for data in (b"", request("Put", key=b"k")[:-1]):
@@ -254,7 +254,7 @@ async def test_watches_leave_room_for_other_calls(scene, monkeypatch):
 
 async def test_an_unread_call_ends_alone_while_its_connection_is_in_use(scene, monkeypatch):
     """The client's other calls go on."""
-    monkeypatch.setattr("transport.silence.STALL_S", 1.0)
+    monkeypatch.setattr("transport.liveness.STALL_S", 1.0)
     monkeypatch.setattr("actors.gateway.memory.STALL_CHECK_S", 0.2)
     client = await scene.start()
     await scene.kv.put("large", bytes(500_000))
@@ -283,7 +283,7 @@ async def test_silent_connections_are_closed(scene, monkeypatch):
     idle, dead = await scene.start(), await scene.connect()
     await (await scene.connect()).call("Range", key=b"k")  # so the two before are accepted
     for module in ("port", "connection"):
-        monkeypatch.setattr(f"actors.gateway.etcd.grpc.{module}.IDLE_S", 0.05)
+        monkeypatch.setattr(f"actors.etcd.grpc.{module}.IDLE_S", 0.05)
     mute = await scene.connect()
     dead.open("Watch")
     idle.flush()
@@ -296,7 +296,7 @@ async def test_silent_connections_are_closed(scene, monkeypatch):
 
 async def test_connections_are_limited_as_those_of_http(scene, monkeypatch):
     """One without a call makes room. One with a call stays."""
-    monkeypatch.setattr("actors.gateway.http.actor.CONNECTIONS_MAX", 1)
+    monkeypatch.setattr("actors.http.actor.CONNECTIONS_MAX", 1)
     silent = await scene.start()
     await silent.until(lambda: silent.events)
     working = await scene.connect()

@@ -17,7 +17,7 @@ from tests.histories.watch_checker import check_watches
 from tests.histories.watch_history import WATCH_FUNCTIONS
 from tests.linearizability.history import History, HistoryError
 from tests.linearizability.operation import Outcome
-from transport.text import counted
+from transport.util.text import counted
 
 LISTED_MAX = 5
 """Of each promise."""

@@ -14,7 +14,7 @@ from unittest import mock
 
 from attrs import frozen
 
-from actors.gossip import shared
+from actors.gossip import context
 from actors.gossip.config import LAN, GossipConfig
 from actors.gossip.dissemination import Broadcasts
 from actors.gossip.member import DIGEST_MODULUS, Claim
@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from random import Random
 
+    from actors.gossip.context import Source
     from actors.gossip.core import Swim
-    from actors.gossip.shared import Source
 
 CLUSTER_ID = "c" * 32
 LOSS = 0.01
@@ -177,7 +177,7 @@ class Fellow(Host):
     def make_core(self, own: Claim, clock: int, remembered: tuple[Claim, ...]) -> Swim:
         """The core of a run."""
         roster = Roster if self._view is None else self._view.lend
-        with mock.patch.multiple(shared, Roster=roster, Broadcasts=self.net.broadcasts):
+        with mock.patch.multiple(context, Roster=roster, Broadcasts=self.net.broadcasts):
             return super().make_core(own, clock, remembered)
 
     def keep(self, effect: Effect) -> None:

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from storage.backup_file import BackupWriter, Head
+from storage.backup.file_format import BackupWriter, Head
 from tests.support.command import typed
 
 pytestmark = pytest.mark.operating

@@ -8,11 +8,11 @@ from io import BytesIO
 
 import pytest
 
-from commands.backup_source import Source
-from commands.options import Remote
+from commands.backups.backup_source import Source
+from commands.common.options import Remote
 from quorate import SyncClient
-from storage.backup_file import BackupReader, BackupWriter
-from storage.kv_protocol import decode_result, list_keys
+from storage.backup.file_format import BackupReader, BackupWriter
+from storage.kv.protocol import decode_result, list_keys
 from tests.operating.test_audit import logged
 from tests.support.command import PROGRAM, environment, typed
 from tests.support.waiting import DEADLINE_S, wait_until

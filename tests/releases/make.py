@@ -1,6 +1,7 @@
 """Makes what a release leaves on its users' disks, for the tests that open it with the code of today.
 
-Run it in a checkout of that release, with its own environment and its own code:
+Run it in a checkout of that release, with its own environment and its own code.  Modules have moved since 0.2.0: for
+that release and 0.1.0, take this file as it was before the move (`git log` finds it).
 
     git worktree add --detach ../old a90897a
     cd ../old && make setup
@@ -29,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate import __version__
-from storage.kv_protocol import (
+from storage.kv.protocol import (
     VALUE_BYTES_MAX,
     Compare,
     Delete,
@@ -46,7 +47,7 @@ from storage.kv_protocol import (
 )
 from tests.support.cluster import Cluster
 from tests.support.command import run
-from transport.client.protocol import SESSION_OPEN, SESSION_PROPOSE, SessionCommands
+from transport.protocol import SESSION_OPEN, SESSION_PROPOSE, SessionCommands
 
 KEYS = (
     "a",

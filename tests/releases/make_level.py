@@ -1,6 +1,7 @@
 """Keeps what commands mean at a level: what a store makes of thousands of them, each with its result.
 
 Run it in a checkout of the release that has brought the level, and never again: later releases are held against it.
+Modules have moved since level 2: for levels 1 and 2, take this file as it was before the move (`git log` finds it).
 
     cd ../old && PYTHONPATH=. .venv/bin/python ../quorate/tests/releases/make_level.py 1 ../quorate/tests/releases
 
@@ -20,7 +21,7 @@ from typing import Any
 
 import msgspec
 
-from storage.kv import KeyValueStore
+from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 
 STEPS = 4_000

@@ -40,7 +40,7 @@ from tests.simulation.runner import SCENARIOS, STORM, Outcome, run_seed, run_see
 from tests.simulation.schedule import Fault
 from tests.simulation.trace import Trace
 from tests.support.tool import run_tool, show
-from transport.text import counted
+from transport.util.text import counted
 
 EXIT_VIOLATED = 1
 SEEDS_MAX = 10_000_000

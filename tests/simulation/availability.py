@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Final
 
 from actors.gateway.requests import PROPOSE
 from actors.runtime.actor import Sender
-from storage.kv_protocol import put
+from storage.kv.protocol import put
 from tests.simulation.agreement import leader_of
 from tests.simulation.guarded import GuardedProcess
 from tests.simulation.invariants import Invariant, violated
-from transport.client.protocol import Request, Response, encode_payload
+from transport.protocol import Request, Response, encode_payload
 
 if TYPE_CHECKING:
     from tests.simulation.simulation import Simulation

@@ -17,17 +17,17 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import define, evolve
 
 from actors.runtime.actor import Sender
-from storage.kv_protocol import Changed, Failed, Found, Page, cas, decode_result, get, list_keys, put, put_many
+from storage.kv.protocol import Changed, Failed, Found, Page, cas, decode_result, get, list_keys, put, put_many
 from tests.linearizability.operation import Operation, Outcome, Value
 from transport.client.errors import ClientError, SessionExpired
-from transport.client.protocol import LINEARIZABLE, NONCE_BYTES, SESSION_OPEN, STALE, Stale
 from transport.client.quorum_reads import QuorumReads
 from transport.client.requests import COMMANDS, SESSION_COMMANDS, Call, CallLimits, Calls, ClientSession
+from transport.protocol import LINEARIZABLE, NONCE_BYTES, SESSION_OPEN, STALE, Stale
 from transport.wire import decode_body, unpack
 
 if TYPE_CHECKING:
     from tests.simulation.simulation import Simulation
-    from transport.client.protocol import Request, Response
+    from transport.protocol import Request, Response
 
 TICK_S: Final = 0.05
 TIMEOUT_S: Final = 3.0

@@ -29,7 +29,7 @@ from actors.raft.messages import (
 )
 from storage.envelope import SESSION
 from tests.simulation.invariants import Invariant, violated
-from transport.client.protocol import numbers_of
+from transport.protocol import numbers_of
 
 if TYPE_CHECKING:
     from actors.raft.core import RaftCore

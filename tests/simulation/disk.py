@@ -1,6 +1,6 @@
 """A disk without a disk: what raft.db would hold, and which writes are on their way to it.
 
-The rules are raft.db's own (storage/raft_db.py); only SQL is replaced, by a dictionary.
+The rules are raft.db's own (storage/disk/raft_db.py); only SQL is replaced, by a dictionary.
 tests/unit/raft/test_disk.py holds the two against each other.  A crash loses every write that is still on its way, or
 keeps the first few of them: an fsync that was done, but not reported yet.  A write of which only a part got there is
 none, as tests/unit/storage/test_crash.py shows of raft.db.
@@ -18,11 +18,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from storage.disk.log_table import Entry
+from storage.disk.raft_db import JournalState, fresh_state
+from storage.disk.raft_messages import HardState, RaftLoaded, RaftWrite, SnapshotSave
+from storage.disk.snapshot_table import SnapshotSource, Staging
 from storage.errors import InvalidWriteError, SyncError, WriteError
-from storage.log_table import Entry
-from storage.raft_db import JournalState, fresh_state
-from storage.raft_messages import HardState, RaftLoaded, RaftWrite, SnapshotSave
-from storage.snapshot_table import SnapshotSource, Staging
 
 NEVER_S: Final = -inf
 
@@ -48,7 +48,7 @@ class SimDisk:
         """Chunks of snapshots that were replaced, for who still sends them; a crash loses them."""
         self._to_hold: set[int] = set()
         self.quarantine = ""
-        """Why the store is not served, until a leader's snapshot is written (storage/quarantine.py)."""
+        """Why the store is not served, until a leader's snapshot is written (storage/disk/quarantine.py)."""
 
     def write(self, write: RaftWrite, now: float) -> None:
         """Do a write as RaftDb does.  Raises WriteError with nothing of it done, and SyncError."""

@@ -12,13 +12,13 @@ import msgspec
 
 from actors.gateway.requests import PROPOSE
 from actors.runtime.actor import Sender
-from storage import etcd_protocol as etcd
-from storage.etcd_protocol import KeyValue, RequestOp
-from storage.keys import key_text
-from storage.kv_protocol import Changed, Leased, decode_command, encode, no_lease
+from storage.kv import etcd_protocol as etcd
+from storage.kv.etcd_protocol import KeyValue, RequestOp
+from storage.kv.keys import key_text
+from storage.kv.protocol import Changed, Leased, decode_command, encode, no_lease
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.lease_book import LeaseBook
-from transport.client.protocol import Request, encode_payload
+from transport.protocol import Request, encode_payload
 
 if TYPE_CHECKING:
     from tests.simulation.guarded import GuardedProcess

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from actors.raft.configuration import Configuration
+from storage.disk.raft_messages import SnapshotSave
 from storage.levels import LEVEL
-from storage.raft_messages import SnapshotSave
 from tests.simulation.disk import SimDisk
 from tests.simulation.guarded import GuardedProcess
 from tests.simulation.process import Process

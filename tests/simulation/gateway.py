@@ -14,7 +14,7 @@ from tests.simulation.watching import SimWatches
 if TYPE_CHECKING:
     from actors.raft.messages import LeaderChanged, Results
     from tests.simulation.guarded import GuardedProcess
-    from transport.client.protocol import Request
+    from transport.protocol import Request
 
 _LIMITS: Final = GatewayLimits()
 

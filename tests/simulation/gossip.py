@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Final
 from attrs import evolve
 
 from actors.gossip.config import LOCAL
+from actors.gossip.context import Source
 from actors.gossip.member import Accusation, Claim, Liveness, Member, Status
 from actors.gossip.messages import Effect, Gossip, MemberChanged
-from actors.gossip.shared import Source
 from tests.unit.gossip.simnet import Host, Net
 
 if TYPE_CHECKING:

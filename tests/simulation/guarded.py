@@ -20,15 +20,15 @@ from actors.raft.replays import StateLostError
 from actors.raft.status import raft_status
 from actors.raft.turn import answer_local
 from actors.runtime.actor import Sender
-from storage.kv_protocol import get, put
-from storage.raft_messages import RaftLoad, RaftLoaded, RaftWritten, SnapshotRead, SnapshotSave
+from storage.disk.raft_messages import RaftLoad, RaftLoaded, RaftWritten, SnapshotRead, SnapshotSave
+from storage.kv.protocol import get, put
 from tests.simulation.comparing import Comparing
 from tests.simulation.gateway import SimGateway
 from tests.simulation.persistence import ChunkRead, SimPersistence
 from tests.simulation.process import Process
 from tests.simulation.reconciling import Reconciling
 from tests.simulation.server import FrozenState, SimServer, filled
-from transport.client.protocol import LINEARIZABLE, Request, encode_payload
+from transport.protocol import LINEARIZABLE, Request, encode_payload
 
 if TYPE_CHECKING:
     from tests.simulation.simulation import Simulation

@@ -24,7 +24,7 @@ from actors.gateway.requests import NOT_APPLIED, PROPOSE, READ
 from actors.runtime.actor import Sender
 from quorate.lease import RENEWALS
 from quorate.lock import prefix_of
-from storage.kv_protocol import (
+from storage.kv.protocol import (
     Answered,
     Compare,
     Failed,
@@ -46,7 +46,7 @@ from tests.histories.verdict import Verdict, judge
 from tests.linearizability.history import History
 from tests.linearizability.operation import Operation, Outcome, Value
 from tests.simulation.watching import AT_SOME_TIME, DELAY_MAX_S, LOST_SHARE
-from transport.client.protocol import LINEARIZABLE, Code, Request, Response, decode_payload, encode_payload
+from transport.protocol import LINEARIZABLE, Code, Request, Response, decode_payload, encode_payload
 
 if TYPE_CHECKING:
     from tests.simulation.guarded import GuardedProcess

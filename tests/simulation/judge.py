@@ -18,7 +18,7 @@ from attrs import define, field
 from actors.raft.configuration import Configuration
 from actors.raft.entries import configuration_of, is_configuration
 from actors.raft.messages import AppendReply, SnapshotReply, VoteReply, VoteRequest
-from storage.log_table import Entry
+from storage.disk.log_table import Entry
 from tests.simulation.disk import SimDisk
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.ledger import Ledger

@@ -13,9 +13,9 @@ from attrs import define, field
 
 from actors.raft.configuration import Configuration
 from actors.raft.entries import configuration_of, is_configuration, time_of
-from storage.kv_protocol import Answered, Changed, KvResult, Leased, Page, decode_result
-from storage.log_table import Entry
-from storage.raft_messages import SnapshotSave
+from storage.disk.log_table import Entry
+from storage.disk.raft_messages import SnapshotSave
+from storage.kv.protocol import Answered, Changed, KvResult, Leased, Page, decode_result
 from tests.simulation.etcd_book import EtcdBook, is_of_etcd
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.lease_book import LeaseBook

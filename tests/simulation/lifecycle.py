@@ -1,7 +1,7 @@
 """What a platform sees of a simulated server: its answer to the probe, and what it does between SIGTERM and its end.
 
 The decisions are the product's: `health_report`, `Admission` and `Handover`.  The loops around them follow the
-reconciler's actor, actors/stopping.py and actors/leaving.py, with generators in place of coroutines.
+reconciler's actor, actors/server/stopping.py and actors/leaving.py, with generators in place of coroutines.
 """
 
 from __future__ import annotations
@@ -11,15 +11,16 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, Final
 
-from actors import leaving, stopping
+from actors import leaving
 from actors.gateway.reports import health_report
 from actors.gossip.member import Status
 from actors.gossip.messages import MembersView
 from actors.raft.status import raft_view
 from actors.reconciler.actor import WAITING_PASS_S
-from actors.reconciler.admission import Admission
 from actors.reconciler.handover import Handover
 from actors.reconciler.messages import StopNotice
+from actors.reconciler.readiness import Admission
+from actors.server import stopping
 from tests.simulation.gossip import CLUSTER_ID
 from tests.simulation.guarded import GuardedProcess
 

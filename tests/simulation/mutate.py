@@ -23,7 +23,7 @@ from tests.simulation.mutations import ALL
 from tests.simulation.mutations.table import Mutation
 from tests.simulation.runner import Outcome, run_seed, run_seeds
 from tests.support.tool import run_tool
-from transport.text import counted
+from transport.util.text import counted
 
 EXIT_SURVIVED = 1
 SEEDS_MAX = 400

@@ -27,7 +27,7 @@ from tests.simulation.prudence import ExactPrudence
 from tests.simulation.simulation import Simulation
 from tests.simulation.trace import SILENT, Trace
 from tests.simulation.weather import Weather
-from transport.client.protocol import Response
+from transport.protocol import Response
 
 STEPS: Final = 3
 SIZES: Final = (1, 2, 3, 3, 4, 5, 7)

@@ -14,13 +14,13 @@ from attrs import frozen
 
 from actors.persistence import PersistenceActor
 from actors.runtime.actor import Sender
+from storage.disk.raft_messages import RaftLoad, RaftLoaded, RaftWrite, RaftWritten, SnapshotRead
 from storage.errors import SyncError
-from storage.raft_messages import RaftLoad, RaftLoaded, RaftWrite, RaftWritten, SnapshotRead
 from tests.simulation.disk import SimDisk
 
 if TYPE_CHECKING:
     from actors.runtime.actor import Context
-    from storage.data_dir import DataDir
+    from storage.disk.data_dir import DataDir
 
 _RAFT = Sender("", "", "raft", 0)
 

@@ -17,12 +17,12 @@ from unittest import mock
 from actors.gossip.member import Status
 from actors.raft.configuration import Configuration
 from actors.runtime.actor import Sender
-from storage.kv_protocol import put
-from storage.log_table import Entry
+from storage.disk.log_table import Entry
+from storage.kv.protocol import put
 from tests.simulation.judge import Seen
 from tests.simulation.process import Process
 from tests.simulation.raw_engine import Image, Message, RawEngine, SimJournal
-from transport.client.protocol import Response
+from transport.protocol import Response
 
 if TYPE_CHECKING:
     from tests.simulation.simulation import Simulation

@@ -18,8 +18,8 @@ from pysyncobj.poller import Poller
 from pysyncobj.transport import Transport
 
 from actors.config import RaftTiming
-from storage.kv import KeyValueStore
-from storage.log_table import Entry
+from storage.disk.log_table import Entry
+from storage.kv.store import KeyValueStore
 from tests.simulation.ledger import Effect
 
 Message = dict[str, Any]

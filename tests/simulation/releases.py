@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from actors.gateway.requests import PROPOSE
-from storage.kv_protocol import Put, commands_at, encode
+from storage.kv.protocol import Put, commands_at, encode
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine, frozen_view
@@ -25,7 +25,7 @@ from tests.simulation.guarded import NOBODY, GuardedProcess
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.ledger import Effect
 from tests.simulation.server import WatchedStore
-from transport.client.protocol import Request, encode_payload
+from transport.protocol import Request, encode_payload
 
 if TYPE_CHECKING:
     from tests.simulation.simulation import Simulation

@@ -24,12 +24,12 @@ from actors.raft.messages import SnapshotChunk
 from actors.raft.proposals import Proposals, Repeats
 from actors.raft.snapshot_tasks import TAIL_BYTES_MAX
 from actors.raft.turn import LogClock, Turn
-from storage.kv import KeyValueStore
-from storage.kv_protocol import Changed, encode
-from storage.leases import Lease
+from storage.disk.log_table import Entry
+from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
+from storage.kv.leases import Lease
+from storage.kv.protocol import Changed, encode
+from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
-from storage.log_table import Entry
-from storage.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
 from storage.sessions import SessionLimits, SessionMachine
 from storage.state_machine import StateMachine, snapshot_of
 from tests.simulation.conduct import Conduct

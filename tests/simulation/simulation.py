@@ -52,7 +52,7 @@ from tests.simulation.schedule import schedule
 from tests.simulation.trace import SILENT, Trace
 from tests.simulation.watching import RANGES, SimWatcher, verdict_on
 from tests.simulation.weather import Weather, network_of
-from transport.client.protocol import Request, Response
+from transport.protocol import Request, Response
 from transport.wire import decode_body, encode_body, kind_of
 
 QUIET_S: Final = 20.0

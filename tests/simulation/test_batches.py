@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from storage.kv import KeyValueStore
-from storage.kv_protocol import KvResult, PutMany
+from storage.kv.protocol import KvResult, PutMany
+from storage.kv.store import KeyValueStore
 from tests.simulation.invariants import Invariant
 from tests.simulation.runner import run_seeds
 

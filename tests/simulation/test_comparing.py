@@ -15,15 +15,15 @@ from actors.raft.differences import Compare
 from actors.raft.messages import Read, TimeoutNow
 from actors.raft.turn import answer_local
 from storage.envelope import RAW
-from storage.keyspace import first_head
-from storage.kv_protocol import get
+from storage.kv.keyspace import first_head
+from storage.kv.protocol import get
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.comparing import Comparing
 from tests.simulation.guarded import GuardedProcess
 from tests.simulation.simulation import Simulation
 from tests.simulation.test_slow_links import CALM
 from tests.simulation.weather import Weather
-from transport.client.protocol import LINEARIZABLE, STALE
+from transport.protocol import LINEARIZABLE, STALE
 
 DAMAGE: dict[str, Callable[[Any], object]] = {
     "key": lambda machine: machine.inner.keyspace.records.put(b"ghost", first_head(1) + b"boo"),

@@ -2,14 +2,14 @@
 
 from unittest import mock
 
-from storage.keyspace import next_record
+from storage.kv.keyspace import next_record
 from tests.simulation.etcd_book import has_etcd
 from tests.simulation.runner import run_seeds
 
 
 def test_a_store_that_forgets_versions_is_found_out():
     """All servers make the same mistake, so only the model can tell."""
-    with mock.patch("storage.keyspace.next_record", lambda _, *rest: next_record(None, *rest)):
+    with mock.patch("storage.kv.keyspace.next_record", lambda _, *rest: next_record(None, *rest)):
         found = next(outcome for outcome in run_seeds([*filter(has_etcd, range(60))]) if not outcome.held)
 
     assert "a command of etcd answered" in found.message

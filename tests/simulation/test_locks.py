@@ -10,8 +10,8 @@ from unittest import mock
 import pytest
 
 from actors.raft.turn import LogClock
-from storage.kv import KeyValueStore
-from storage.leases import Lease, Leases
+from storage.kv.leases import Lease, Leases
+from storage.kv.store import KeyValueStore
 from tests.simulation.holding import SimHolder, has_holders
 from tests.simulation.invariants import Invariant
 from tests.simulation.runner import run_seeds

@@ -15,7 +15,7 @@ from tests.simulation.clients import SimClient
 from tests.simulation.clock import START_S
 from tests.simulation.simulation import Simulation
 from tests.simulation.weather import Weather
-from transport.client.protocol import SESSION_PROPOSE, Request, numbers_of
+from transport.protocol import SESSION_PROPOSE, Request, numbers_of
 
 CALM = evolve(
     Weather.of(random.Random(0)),

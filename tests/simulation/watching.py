@@ -26,14 +26,14 @@ from actors.raft.messages import Follow, Read
 from actors.raft.turn import NEWS_S
 from actors.runtime.actor import Sender
 from storage.envelope import RAW
-from storage.kv_protocol import Changes, Failed, KvResult, decode_result, watch
+from storage.kv.protocol import Changes, Failed, KvResult, decode_result, watch
 from tests.histories.verdict import Verdict, judge
 from tests.histories.watch_history import BOOKMARK, COMPACTED, UPDATE, WRITE
 from tests.histories.watch_history import WATCH as BEGUN
 from tests.linearizability.history import History
 from tests.linearizability.operation import Operation, Outcome, Value
 from tests.simulation.invariants import Invariant, violated
-from transport.client.protocol import Code, Request, Response, decode_payload, encode_payload
+from transport.protocol import Code, Request, Response, decode_payload, encode_payload
 
 if TYPE_CHECKING:
     from tests.simulation.guarded import GuardedProcess

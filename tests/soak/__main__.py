@@ -31,8 +31,8 @@ import click
 from attrs import define, field
 
 from quorate import Client
-from storage.history import BYTES_MAX, CHANGES_MAX
-from storage.kv_protocol import TXN_OPS_MAX
+from storage.kv.history import BYTES_MAX, CHANGES_MAX
+from storage.kv.protocol import TXN_OPS_MAX
 from storage.sessions import SessionLimits
 from tests.histories.verdict import judge
 from tests.soak.crowd import Crowd
@@ -41,7 +41,7 @@ from tests.soak.load import ARCHIVE_KEYS, ARCHIVE_VALUE, LARGE_VALUE, Load, arch
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 from tests.support.tool import run_tool
-from transport.text import counted
+from transport.util.text import counted
 
 EXIT_FAILED: Final = 1
 SERVERS: Final = 3

@@ -21,11 +21,11 @@ from typing import Any, Final
 import aiohttp
 
 from quorate import Client, Get
-from storage.kv_protocol import LIST_LIMIT_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
+from storage.kv.protocol import LIST_LIMIT_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from tests.soak.lateness import Lateness
 from tests.support.command import PROGRAM, environment
 from tests.support.server import Server
-from transport.client.protocol import NONCE_BYTES, SESSION_OPEN
+from transport.protocol import NONCE_BYTES, SESSION_OPEN
 
 ARCHIVE: Final = "archive/"
 ARCHIVE_KEYS: Final = 4_096

@@ -6,7 +6,7 @@ import sys
 from unittest import mock
 
 from cli import main
-from storage.keyspace import Keyspace
+from storage.kv.keyspace import Keyspace
 
 FRAGILE = b"fragile"
 BAD_MEMORY = (sys.executable, "-mtests.support.bad_memory")

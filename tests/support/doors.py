@@ -16,11 +16,11 @@ from google.protobuf.json_format import MessageToDict, Parse
 from grpclib import GRPCError
 from grpclib.client import Channel, StreamStreamMethod
 
-from actors.gateway.etcd import errors as etcd
-from actors.gateway.etcd.grpc.schema import messages_of
-from actors.gateway.etcd.methods import METHODS
+from actors.etcd import errors as etcd
+from actors.etcd.grpc.schema import messages_of
+from actors.etcd.methods import METHODS
 from quorate import Client, KeyValue, Node, NodeConfig
-from storage.kv_protocol import decode_result, lease_of
+from storage.kv.protocol import decode_result, lease_of
 from tests.etcd.servers import encode
 from tests.ports import free_ports
 from tests.support.certificates import CA, holding, issue, year

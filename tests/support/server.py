@@ -10,14 +10,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from storage.kv_protocol import Changed, Found, Page, decode_result, delete, get, list_keys, put
+from storage.kv.protocol import Changed, Found, Page, decode_result, delete, get, list_keys, put
 from tests.support.command import PROGRAM, Outcome, environment, run
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.client.errors import NotFound, OutcomeUnknown
-from transport.client.protocol import Stale
-from transport.client.sync_client import SyncClient
+from transport.client.one_server import SyncClient
 from transport.errors import QuorateError
 from transport.keys import load
+from transport.protocol import Stale
 
 HOST = "127.0.0.1"
 ASK_TIMEOUT_S = 30.0

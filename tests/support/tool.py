@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import click
 
-from commands.printing import is_output_lost, output_lost
+from commands.common.printing import is_output_lost, output_lost
 
 EXIT_USAGE = 2
 EXIT_INTERRUPTED = 130

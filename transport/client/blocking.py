@@ -20,10 +20,10 @@ from transport.client.client import Client
 from transport.client.dealer import check_free
 from transport.client.entered_loop import EnteredLoop
 from transport.client.errors import Unreachable
-from transport.client.protocol import LINEARIZABLE, STALE, Stale
 from transport.client.requests import Call
-from transport.forks import keep_for_ever, tell_forks
-from transport.greenlets import make_signal
+from transport.protocol import LINEARIZABLE, STALE, Stale
+from transport.util.forks import keep_for_ever, tell_forks
+from transport.util.greenlets import make_signal
 
 C = TypeVar("C", bound=Client)
 T = TypeVar("T")

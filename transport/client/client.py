@@ -21,7 +21,6 @@ from attrs import evolve
 from tenacity import RetryCallState, Retrying
 from tenacity.wait import wait_random_exponential
 
-from transport import tracing
 from transport.address import DEFAULT_PORT, parse_address, parse_addresses
 from transport.client.connection import ClientLink, asks_for_keys
 from transport.client.dealer import FAILED_HANDSHAKES_MAX, key_trouble, make_context
@@ -34,17 +33,6 @@ from transport.client.errors import (
     RequestFailed,
     TurnedAway,
     Unreachable,
-)
-from transport.client.protocol import (
-    LINEARIZABLE,
-    NONCE_BYTES,
-    SESSION_ID_BYTES,
-    SESSION_OPEN,
-    STALE,
-    ForStore,
-    Response,
-    Stale,
-    of_cluster,
 )
 from transport.client.quorum_reads import QuorumReads
 from transport.client.requests import (
@@ -60,9 +48,21 @@ from transport.client.requests import (
     checked_body,
 )
 from transport.errors import AddressError
-from transport.forked_loop import part
-from transport.forks import tell_forks
 from transport.keys import ClusterKey, load
+from transport.protocol import (
+    LINEARIZABLE,
+    NONCE_BYTES,
+    SESSION_ID_BYTES,
+    SESSION_OPEN,
+    STALE,
+    ForStore,
+    Response,
+    Stale,
+    of_cluster,
+)
+from transport.telemetry import tracing
+from transport.util.forked_loop import part
+from transport.util.forks import tell_forks
 from transport.wire import CLIENT
 
 if TYPE_CHECKING:

@@ -22,8 +22,8 @@ from transport.client.dealer import (
     make_client_socket,
     read_news,
 )
-from transport.client.protocol import OF_OTHER_CLUSTER, Code, Response, decode_answer
-from transport.silence import Progress
+from transport.liveness import Progress
+from transport.protocol import OF_OTHER_CLUSTER, Code, Response, decode_answer
 from transport.wire import WireError
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ import zmq
 from transport.client.errors import Unreachable
 from transport.descriptors import DescriptorsError, check_descriptors
 from transport.limits import CURVE_BYTES, FRAME_BYTES_MAX, LARGE_FRAME_MS
-from transport.silence import notice_silence
+from transport.liveness import notice_silence
 
 if TYPE_CHECKING:
     from transport.address import Address

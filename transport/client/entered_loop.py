@@ -17,7 +17,7 @@ from contextvars import Context
 from threading import get_ident
 from typing import Any, TypeVar, TypeVarTuple
 
-from transport.greenlets import original
+from transport.util.greenlets import original
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")

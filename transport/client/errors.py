@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from transport.client.protocol import NO_GATEWAY, Code, Response
 from transport.errors import QuorateError
 from transport.limits import COMMAND_BYTES_MAX, PAYLOAD_BYTES_MAX
+from transport.protocol import NO_GATEWAY, Code, Response
 
 
 class ClientError(QuorateError):

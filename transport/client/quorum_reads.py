@@ -1,9 +1,9 @@
 """Lone linearizable reads, asked of the leader and of enough followers for a majority at the same time.
 
-protocol.py says why their answers confirm a read. Only a read that shares no request goes this way: the leader confirms
-many at once, which costs less. Reads on a slow link do not either: the next attempt would begin before the first value
-is there. If anything goes wrong, such as a follower that stands still or a leader that has lost its office, the read is
-sent the common way, and so are those of the next `PAUSE_S`.
+transport/protocol.py says why their answers confirm a read. Only a read that shares no request goes this way: the
+leader confirms many at once, which costs less. Reads on a slow link do not either: the next attempt would begin before
+the first value is there. If anything goes wrong, such as a follower that stands still or a leader that has lost its
+office, the read is sent the common way, and so are those of the next `PAUSE_S`.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Final
 
 from attrs import define, field
 
-from transport.client.protocol import ATTESTED, Word, decode_word, is_confirmed
 from transport.client.requests import Call, Calls
+from transport.protocol import ATTESTED, Word, decode_word, is_confirmed
 from transport.wire import WireError
 
 PATIENCE_S: Final = 0.25

@@ -30,7 +30,6 @@ from typing import Any, Final, Protocol
 import msgspec
 from attrs import define, field, frozen
 
-from transport import tracing
 from transport.client.errors import (
     ClientError,
     OutcomeUnknown,
@@ -42,8 +41,10 @@ from transport.client.errors import (
     check_size,
     error_of,
 )
-from transport.client.operations import OPERATIONS
-from transport.client.protocol import (
+from transport.keys import Grant
+from transport.limits import COMMAND_BYTES_MAX, SLOW_BYTES_PER_S
+from transport.operations import OPERATIONS
+from transport.protocol import (
     ATTESTED,
     IN_DOUBT,
     LEASE_UPKEEP,
@@ -70,10 +71,9 @@ from transport.client.protocol import (
     encode_payload,
     encode_request,
 )
-from transport.decoding import decoder
-from transport.keys import Grant
-from transport.limits import COMMAND_BYTES_MAX, SLOW_BYTES_PER_S
-from transport.text import shortened
+from transport.telemetry import tracing
+from transport.util.decoding import decoder
+from transport.util.text import shortened
 from transport.wire import CLIENT, Origin, WireError
 
 # --- kinds of calls ---------------------------------------------------------------------------------------------------
@@ -365,7 +365,7 @@ class Calls:
     send: Callable[[str, bytes], bool]
     pause: Callable[[int], float]
     origin: Origin = field(default=CLIENT, init=False)
-    """Names the client's cluster, once that is known (protocol.py)."""
+    """Names the client's cluster, once that is known (transport/protocol.py)."""
     grant: Grant | None = field(default=None, init=False)
     """What a client with a limited key file may do."""
     session: ClientSession | None = field(default=None, init=False)

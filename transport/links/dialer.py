@@ -25,12 +25,12 @@ from transport.address import Address, parse_address
 from transport.address_choice import Route, probe_soon
 from transport.descriptors import DescriptorsError, check_descriptors
 from transport.errors import AddressError
+from transport.host_names import Answer
 from transport.keys import ClusterKey, Ring
 from transport.limits import LinkLimits
-from transport.links.shared import Cuts, Drops, LinkConfig
+from transport.links.context import Cuts, Drops, LinkConfig
 from transport.links.sockets import make_dealer
-from transport.logs import logger
-from transport.names import Answer
+from transport.telemetry.logs import logger
 from transport.wire import PROTOCOL_VERSION, Header, Letter, Stamp, WireError, pack, unpack
 
 # --- one link: a DEALER socket to one server, on one lane -------------------------------------------------------------

@@ -21,9 +21,9 @@ from transport.address import Address
 from transport.errors import LinkError
 from transport.keys import ClusterKey
 from transport.limits import LinkLimits
+from transport.links.context import Cuts, Drops, LinkConfig
 from transport.links.listener import Listener, OnFrames
 from transport.links.port import bound_address, peer_host, take_port
-from transport.links.shared import Cuts, Drops, LinkConfig
 from transport.links.sockets import ZapHandler
 from transport.wire import Letter, Stamp
 

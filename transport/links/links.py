@@ -15,11 +15,11 @@ import zmq
 
 from transport.address import Address, format_address, parse_address
 from transport.keys import Ring
+from transport.links.context import Cuts, Drops, LinkConfig
 from transport.links.dialer import Dialer
 from transport.links.entrance import Entrance
 from transport.links.listener import OnFrames
 from transport.links.port import check_free
-from transport.links.shared import Cuts, Drops, LinkConfig
 from transport.wire import Stamp
 
 __all__ = ["LinkConfig", "Links", "check_free"]

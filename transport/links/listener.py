@@ -25,16 +25,16 @@ from zmq import zmq_poll
 from zmq.utils.monitor import parse_monitor_message
 
 from transport.address import Address, parse_address
-from transport.client.protocol import GATEWAY, LIMITED_REQUEST, REQUEST, Code, Response
 from transport.keys import ClusterKey
 from transport.limits import LinkLimits
+from transport.links.context import Cuts, Drops
 from transport.links.dialer import ACK_KIND, WHO_KIND
 from transport.links.port import bound_address
-from transport.links.shared import Cuts, Drops
 from transport.links.sockets import CLIENT_USER, LIMITED_USER, SERVER_USER, make_router
-from transport.logs import logger
-from transport.silence import STALL_CHECK_S, Stall, bytes_moved
-from transport.text import shortened
+from transport.liveness import STALL_CHECK_S, Stall, bytes_moved
+from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST, Code, Response
+from transport.telemetry.logs import logger
+from transport.util.text import shortened
 from transport.wire import (
     OTHER_CLUSTER_ERROR,
     PROTOCOL_VERSION,

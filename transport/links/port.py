@@ -15,8 +15,8 @@ from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_fixed
 
 from transport.address import Address, parse_address
 from transport.errors import LinkError
-from transport.forks import mark
-from transport.silence import notice_silent_callers
+from transport.liveness import notice_silent_callers
+from transport.util.forks import mark
 
 if TYPE_CHECKING:
     from asyncio import BaseTransport

@@ -26,8 +26,8 @@ from zmq.utils import z85
 from transport.errors import LinkError
 from transport.keys import ClusterKey
 from transport.limits import LARGE_FRAME_MS, LinkLimits
-from transport.links.shared import Drops
-from transport.silence import CALLER_SILENCE_MS, notice_silence
+from transport.links.context import Drops
+from transport.liveness import CALLER_SILENCE_MS, notice_silence
 
 
 def make_router(ctx: zmq.SyncContext, key: ClusterKey | None, limits: LinkLimits) -> zmq.SyncSocket:

@@ -15,7 +15,7 @@ from actors.raft.state import RaftState
 from storage.sessions import SessionMachine
 from tests.simulation.mutations.table import Patch, Table
 from transport.client import quorum_reads as client_attested
-from transport.client.protocol import Word, encode_word
+from transport.protocol import Word, encode_word
 
 MUTATIONS = Table()
 

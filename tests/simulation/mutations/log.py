@@ -12,7 +12,7 @@ from actors.raft.follower import Follower
 from actors.raft.journal import Journal
 from actors.raft.leader import Leader, Progress
 from actors.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
-from storage.log_table import Entry
+from storage.disk.log_table import Entry
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()

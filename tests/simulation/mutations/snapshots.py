@@ -13,7 +13,7 @@ from actors.raft.engine import Engine
 from actors.raft.journal import FRESH_ANCHOR_INDEX, Journal
 from actors.raft.messages import SnapshotChunk
 from actors.raft.snapshots import SnapshotReceiver
-from storage.raft_messages import RaftLoaded, SnapshotSave
+from storage.disk.raft_messages import RaftLoaded, SnapshotSave
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()

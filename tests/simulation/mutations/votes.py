@@ -8,10 +8,10 @@ from unittest.mock import patch
 from attrs import evolve
 
 from actors.raft.messages import ServerView
-from actors.reconciler import admission, plan
-from actors.reconciler.admission import Admission
+from actors.reconciler import plan, readiness
 from actors.reconciler.handover import Handover, StopNotices
 from actors.reconciler.plan import Cluster, Policy, Proposals
+from actors.reconciler.readiness import Admission
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()
@@ -57,13 +57,13 @@ def a_standby_is_ready_without_its_vote() -> Patch:
 @MUTATIONS.row(15, scenario="platform")
 def a_standby_is_ready_beside_a_dead_voter() -> Patch:
     """a standby beyond --max-voters is ready whether the voters answer or not"""
-    return patch.object(admission, "is_heard", return_value=True)
+    return patch.object(readiness, "is_heard", return_value=True)
 
 
 @MUTATIONS.row(15, scenario="platform")
 def only_voters_are_ready() -> Patch:
     """a standby beyond --max-voters waits for a vote"""
-    return patch.object(admission, "ENOUGH_VOTERS", "no leader says this")
+    return patch.object(readiness, "ENOUGH_VOTERS", "no leader says this")
 
 
 @MUTATIONS.row(15, scenario="platform", seed=2)

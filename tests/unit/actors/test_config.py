@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from actors.config import ConfigError, NodeConfig
-from actors.node import Node
+from actors.server.node import Node
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
 from actors.config import ConfigError, NodeConfig
 from actors.exposure import unprotected, warn_of_exposure
 from actors.identity import Identity
-from actors.serving import banner
+from actors.server.process import banner
 from commands.start import start
 
 KEY: dict[str, Any] = {"key_file": Path("my key")}

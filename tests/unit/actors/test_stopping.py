@@ -1,4 +1,4 @@
-"""Stopping in order (actors/stopping.py) where the steps take long, since the servers are far from each other."""
+"""Stopping in order (actors/server/stopping.py) where the steps take long, since the servers are far apart."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from actors.identity import Identity
 from actors.raft.messages import RaftStatusRequest, RaftView, ServerView, TransferLeadership, ViewRequest
 from actors.reconciler.messages import StopNotice, WhoStops
 from actors.runtime.actor import Context, Sender, handles
-from actors.stopping import Stopping
+from actors.server.stopping import Stopping
 from tests.unit.runtime.stage import Player, Stage, linked
 from tests.unit.runtime.virtual_time import story
-from transport.client.protocol import Response, encode_payload
+from transport.protocol import Response, encode_payload
 from transport.wire import Json
 
 ME, OTHER = "me:1", "other:1"

@@ -7,7 +7,7 @@ import os
 import pytest
 
 from tests.unit.cli.play import Play, PlayedClient
-from transport.client import sync_client
+from transport.client import one_server
 
 
 @pytest.fixture
@@ -20,5 +20,5 @@ def play(monkeypatch: pytest.MonkeyPatch) -> Play:
 
     for name in [name for name in os.environ if name.startswith("QUORATE_")]:
         monkeypatch.delenv(name)
-    monkeypatch.setattr(sync_client, "SyncClient", connect)
+    monkeypatch.setattr(one_server, "SyncClient", connect)
     return played

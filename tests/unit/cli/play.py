@@ -8,9 +8,9 @@ from typing import Any, Self
 from click.testing import Result
 
 from commands.root import root
-from storage.kv import KeyValueStore
+from storage.kv.store import KeyValueStore
 from tests.support.command import runner
-from transport.client.protocol import Stale
+from transport.protocol import Stale
 
 
 class PlayedClient:

@@ -10,7 +10,7 @@ import pytest
 
 from actors.app import STORE, AppError, app_name, load_app
 from quorate import Node, NodeConfig
-from storage.kv import KeyValueStore
+from storage.kv.store import KeyValueStore
 
 APPS = """
 class Half:

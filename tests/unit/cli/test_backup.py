@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from commands import backup_source, restore_batches
-from commands.backup_source import Progress
-from commands.restore_batches import BATCH_BYTES_MAX
-from storage.backup_file import MAGIC, BackupError, Pair
-from storage.kv_protocol import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX, Compare, Failed, Put, encode, put_if, txn
+from commands.backups import backup_source, restore_batches
+from commands.backups.backup_source import Progress
+from commands.backups.restore_batches import BATCH_BYTES_MAX
+from storage.backup.file_format import MAGIC, BackupError, Pair
+from storage.kv.protocol import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX, Compare, Failed, Put, encode, put_if, txn
 from tests.unit.cli.play import Play
 from transport.limits import COMMAND_BYTES_MAX
 

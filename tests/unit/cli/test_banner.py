@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from actors import serving as banner_module
 from actors.config import NodeConfig
 from actors.identity import Identity
-from actors.serving import banner, ports_at, second_port
+from actors.server import process as banner_module
+from actors.server.process import banner, ports_at, second_port
 from tests.ports import free_ports
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from actors import serving
 from actors.config import NodeConfig
+from actors.server import process
 from tests.unit.cli.play import Play
 
 
@@ -18,7 +18,7 @@ def _no_server(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run(config: NodeConfig, reload_settings) -> int:
         return 0
 
-    monkeypatch.setattr(serving, "run", run)
+    monkeypatch.setattr(process, "run", run)
 
 
 def refused(play: Play, file: Path, content: str, *command: str) -> str:

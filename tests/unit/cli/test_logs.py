@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from actors import serving
 from actors.config import NodeConfig
+from actors.server import process
 from commands import start as start_module
-from commands.logs import JsonFormatter, TextFormatter, configure_logs
+from commands.common.log_setup import JsonFormatter, TextFormatter, configure_logs
 from tests.unit.cli.play import Play
 from transport.errors import LinkError
 
@@ -109,7 +109,7 @@ def test_a_failed_start_is_a_line_of_json(
     async def run(config: NodeConfig, reload_settings) -> int:
         raise LinkError("address 127.0.0.1:7946 is in use")
 
-    monkeypatch.setattr(serving, "run", run)
+    monkeypatch.setattr(process, "run", run)
     monkeypatch.setattr(start_module, "configure_logs", lambda level, form: None)
     monkeypatch.chdir(tmp_path)
     Path("misspelt.toml").write_text("log-format = 'json'\nbnd = '127.0.0.1:7946'\n")

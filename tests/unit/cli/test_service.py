@@ -7,8 +7,8 @@ import re
 import pytest
 
 from actors.config import NodeConfig
-from actors.stopping import LIMIT_S
-from commands.service import KEY, SAMPLES, configuration
+from actors.server.stopping import LIMIT_S
+from commands.install_service import KEY, SAMPLES, configuration
 from commands.start import start
 from commands.status import status
 

@@ -43,7 +43,7 @@ def test_a_server_joins_before_it_imports_the_rest() -> None:
     """HTTP comes last, and aiomonitor with a console alone: the two take longer than all the others."""
     script = (
         "import sys\n"
-        "from actors import serving, wiring\n"
+        "from actors.server import process, wiring\n"
         "for load in (lambda: None, wiring.import_rest, wiring.import_http):\n"
         "    load()\n"
         "    print(*[name for name in ('aiohttp', 'aiomonitor', 'prompt_toolkit') if name in sys.modules])\n"

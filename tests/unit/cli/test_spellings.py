@@ -11,10 +11,10 @@ from pathlib import Path
 import click
 import pytest
 
-from actors import serving
 from actors.config import NodeConfig
+from actors.server import process
 from commands import start as start_module
-from commands.option_types import Size
+from commands.common.option_types import Size
 from commands.root import root
 from quorate.version import __version__
 from tests.unit.cli.play import Play
@@ -30,7 +30,7 @@ def started(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[NodeConfig]
         configs.append(config)
         return 0
 
-    monkeypatch.setattr(serving, "run", run)
+    monkeypatch.setattr(process, "run", run)
     monkeypatch.setattr(start_module, "configure_logs", lambda level, form: None)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     (tmp_path / "here").mkdir()

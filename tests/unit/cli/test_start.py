@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from actors import serving
 from actors.config import ConfigError, NodeConfig
+from actors.server import process
 from commands import start as start_module
 from tests.unit.cli.play import Play
 from transport.errors import LinkError
@@ -23,7 +23,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[NodeConfig]:
         configs.append(config)
         return 0
 
-    monkeypatch.setattr(serving, "run", run)
+    monkeypatch.setattr(process, "run", run)
     monkeypatch.setattr(start_module, "configure_logs", lambda level, form: None)
     return configs
 
@@ -170,7 +170,7 @@ def test_the_servers_exit_code_is_the_commands(play: Play, monkeypatch: pytest.M
     async def run(config: NodeConfig, reload_settings) -> int:
         return exit_code
 
-    monkeypatch.setattr(serving, "run", run)
+    monkeypatch.setattr(process, "run", run)
     monkeypatch.setattr(start_module, "configure_logs", lambda level, form: None)
 
     assert play.run("start").exit_code == exit_code
@@ -182,7 +182,7 @@ def test_a_server_that_cannot_start_says_why(play: Play, monkeypatch: pytest.Mon
     async def run(config: NodeConfig, reload_settings) -> int:
         raise LinkError("address 127.0.0.1:7946 is in use")
 
-    monkeypatch.setattr(serving, "run", run)
+    monkeypatch.setattr(process, "run", run)
     monkeypatch.setattr(start_module, "configure_logs", lambda level, form: None)
     result = play.run("start")
 

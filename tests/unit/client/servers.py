@@ -12,8 +12,8 @@ from typing import Any, Self
 import zmq
 
 from tests.ports import free_ports
-from transport.client.protocol import Request, Response, encode_payload
 from transport.keys import ClusterKey
+from transport.protocol import Request, Response, encode_payload
 from transport.wire import PROTOCOL_VERSION, ErrorReply, Header, decode_body, encode_body, kind_of, pack, unpack
 
 HTTP = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n"

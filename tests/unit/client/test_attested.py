@@ -1,4 +1,4 @@
-"""Lone reads that the client confirms itself (transport/client/protocol.py), or has confirmed the common way."""
+"""Lone reads that the client confirms itself (transport/protocol.py), or has confirmed the common way."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import pytest
 
 from tests.unit.client.calls import A, B, Bench, Promise
 from transport.client.errors import Unreachable
-from transport.client.protocol import LINEARIZABLE, Word, decode_word, encode_word, is_confirmed
 from transport.client.quorum_reads import PATIENCE_S, PAUSE_S, QuorumReads
 from transport.client.requests import Call
+from transport.protocol import LINEARIZABLE, Word, decode_word, encode_word, is_confirmed
 from transport.wire import WireError
 
 C = "10.0.0.3:7946"

@@ -8,8 +8,8 @@ import pytest
 
 from tests.unit.client.calls import A, B, Bench
 from transport.client.errors import NoLeader, OutcomeUnknown, RequestFailed, Unreachable
-from transport.client.protocol import LINEARIZABLE, NOT_NOW, STALE, Response
 from transport.client.requests import COMMANDS, WATCH
+from transport.protocol import LINEARIZABLE, NOT_NOW, STALE, Response
 
 
 def test_commands_that_wait_share_a_request() -> None:

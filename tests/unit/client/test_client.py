@@ -19,11 +19,11 @@ from quorate import (
     Unreachable,
 )
 from storage.envelope import EXPIRED, OPEN, RAW, SESSION, wrap_queries
-from storage.kv import KeyValueStore
+from storage.kv.store import KeyValueStore
 from storage.sessions import SessionLimits, SessionMachine
 from tests.ports import free_ports
 from tests.unit.client.servers import HANG_UP, FakeServer, ok
-from transport.client.protocol import SESSION_OPEN, SESSION_PROPOSE, Request, Response, decode_payload
+from transport.protocol import SESSION_OPEN, SESSION_PROPOSE, Request, Response, decode_payload
 
 Served = Response | bytes | None
 

@@ -14,10 +14,10 @@ from actors.gateway.permissions import keys_in
 from quorate import KeyValue, Lock, LockBusy, NoLeader, Unreachable
 from quorate.lock import holder_of, prefix_of
 from quorate.lock_queue import LockQueue
-from storage import etcd_kv, kv
-from storage.etcd_protocol import RangeFrom, RangePage
-from storage.kv import KeyValueStore
-from storage.kv_protocol import (
+from storage.kv import etcd_commands
+from storage.kv import store as kv
+from storage.kv.etcd_protocol import RangeFrom, RangePage
+from storage.kv.protocol import (
     Changes,
     Failed,
     Found,
@@ -32,9 +32,10 @@ from storage.kv_protocol import (
     encode,
     txn,
 )
+from storage.kv.store import KeyValueStore
 from tests.unit.client.test_client import until
 from transport.client.errors import ClusterReplaced, TurnedAway
-from transport.client.protocol import Stale
+from transport.protocol import Stale
 
 MANY = 100
 TOLD_MAX = 40
@@ -157,7 +158,7 @@ async def test_the_end_of_one_wakes_the_one_behind_it_alone() -> None:
 async def test_a_long_queue_is_not_looked_through_when_the_lock_is_passed_on(monkeypatch: pytest.MonkeyPatch) -> None:
     """The server passes over newer keys in pages: the next holder needs as few of them as in a short queue."""
     monkeypatch.setattr(kv, "LIST_PASSED_MAX", 5)
-    monkeypatch.setattr(etcd_kv, "LIST_LIMIT_MAX", 5)
+    monkeypatch.setattr(etcd_commands, "LIST_LIMIT_MAX", 5)
     shop = Shop()
     client = KeyValue(shop)
     async with Lock(client, "shared", ttl_s=60, value=b""):

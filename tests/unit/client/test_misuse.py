@@ -13,8 +13,8 @@ import pytest
 from quorate import BadRequest, Client, ClientError, Get, Put, SyncClient, TooLarge, Unreachable
 from tests.unit.client.servers import FakeServer, ok
 from tests.unit.client.test_client import WRITES, Script
-from transport.client.protocol import SESSION_OPEN
 from transport.limits import PAYLOAD_BYTES_MAX
+from transport.protocol import SESSION_OPEN
 
 
 @pytest.mark.parametrize(

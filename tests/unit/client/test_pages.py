@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from quorate import KeyValue
-from storage.kv import KeyValueStore
-from storage.kv_protocol import Page, delete, put, put_many
+from storage.kv.protocol import Page, delete, put, put_many
+from storage.kv.store import KeyValueStore
 from transport.client.errors import Unreachable
-from transport.client.protocol import Stale
+from transport.protocol import Stale
 
 KEYS = [f"{number:04}" for number in range(2_500)]
 

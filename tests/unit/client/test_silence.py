@@ -11,14 +11,14 @@ import pytest
 
 from quorate import Client
 from storage.envelope import wrap_queries
-from storage.kv_protocol import Changes, decode_result
+from storage.kv.protocol import Changes, decode_result
 from tests.support.slow_way import PART_BYTES, SlowWay, slow_way
 from tests.unit.client.servers import FakeServer, ok
 from tests.unit.client.test_client import Script, Served, row, until
 from transport.client import connection as link
 from transport.client import requests as calls
-from transport.client.protocol import Request, decode_payload
-from transport.silence import Progress
+from transport.liveness import Progress
+from transport.protocol import Request, decode_payload
 
 
 class Told(Script):

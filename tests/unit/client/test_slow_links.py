@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.client.calls import A, B, Bench, result_of
-from transport.client.protocol import STALE
 from transport.client.requests import STALL_S, WATCH
 from transport.limits import SLOW_BYTES_PER_S
+from transport.protocol import STALE
 
 MEGABYTE = b"x" * 1_000_000
 TRAVEL_S = 3 * len(MEGABYTE) / SLOW_BYTES_PER_S

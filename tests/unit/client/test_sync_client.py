@@ -25,9 +25,9 @@ from transport.client.errors import (
     TooLarge,
     Unreachable,
 )
-from transport.client.protocol import AGE_UNKNOWN_MS, Request, Response, Stale, decode_payload
-from transport.client.sync_client import SyncClient
+from transport.client.one_server import SyncClient
 from transport.errors import AddressError
+from transport.protocol import AGE_UNKNOWN_MS, Request, Response, Stale, decode_payload
 from transport.wire import ErrorReply
 
 

@@ -23,7 +23,7 @@ from quorate import (
 )
 from tests.unit.client.servers import FakeServer, ok
 from tests.unit.client.test_client import WRITES, Script
-from transport.client.protocol import SESSION_OPEN
+from transport.protocol import SESSION_OPEN
 
 
 @pytest.fixture

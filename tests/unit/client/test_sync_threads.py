@@ -17,13 +17,13 @@ from contextlib import suppress
 import pytest
 
 from quorate import Client, OutcomeUnknown, SyncClient, Unreachable
-from storage.kv_protocol import put
+from storage.kv.protocol import put
 from tests.ports import free_ports
 from tests.support.command import environment
 from tests.support.waiting import wait_until
 from tests.unit.client.servers import HANG_UP, FakeServer
 from tests.unit.client.test_client import Script, Served, count, row
-from transport.client.protocol import Request
+from transport.protocol import Request
 
 
 def test_threads_share_a_client() -> None:

@@ -18,7 +18,7 @@ from tests.unit.client.test_client import Script, until
 from transport import keys
 from transport.client.dealer import FAILED_HANDSHAKES_MAX
 from transport.client.errors import TurnedAway, Unreachable
-from transport.client.sync_client import SyncClient
+from transport.client.one_server import SyncClient
 from transport.keys import ClusterKey
 
 

@@ -9,13 +9,13 @@ import pytest
 from quorate import BadRequest, Client
 from quorate.watch import Watch
 from storage.envelope import wrap_queries
-from storage.kv import KeyValueStore
-from storage.kv_protocol import Change, Changes, decode_query
-from storage.kv_protocol import Watch as Query
+from storage.kv.protocol import Change, Changes, decode_query
+from storage.kv.protocol import Watch as Query
+from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.client.servers import FakeServer, ok
 from tests.unit.client.test_client import Script, Served
-from transport.client.protocol import STALE, Request, Response, decode_payload
+from transport.protocol import STALE, Request, Response, decode_payload
 
 
 class Store:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from commands import guardian
+from commands import lock_guardian
 from tests.support.command import environment
 from tests.support.sleeper import Sleeper, takes_a_compiler
 from tests.support.waiting import DEADLINE_S
@@ -33,7 +33,7 @@ subprocess.Popen(me).wait()
 
 def guarded(parent: str, end_s: float, orphan_s: float, *command: str) -> list[str]:
     """The line that starts a guardian which says on stderr why a command cannot be run."""
-    return [sys.executable, "-I", "-S", guardian.__file__, parent, "2", str(end_s), str(orphan_s), *command]
+    return [sys.executable, "-I", "-S", lock_guardian.__file__, parent, "2", str(end_s), str(orphan_s), *command]
 
 
 @pytest.mark.parametrize("is_killed", [False, True])

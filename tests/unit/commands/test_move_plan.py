@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from commands.moving.plan import Key, differences, replay
+from commands.move.plan import Key, differences, replay
 from tests.support.command import typed
 
 HOLDER, WAITER = Key(b"z", 2, 9, 3, b"v", 5), Key(b"a", 4, 4, 1)

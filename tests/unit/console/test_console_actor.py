@@ -19,7 +19,7 @@ from actors.runtime.supervisor import ChildSpec, Strategy, Supervisor
 from actors.runtime.system import System
 from tests.ports import free_ports
 from tests.unit.console.telnet import SIZE, TYPE, Telnet
-from transport.client.protocol import Code, Response, encode_payload
+from transport.protocol import Code, Response, encode_payload
 
 PROMPT = "one >>> "
 

@@ -16,7 +16,7 @@ from actors.gateway.requests import PROPOSE, READ, Answer, Effect, GatewayCore, 
 from actors.raft.messages import LeaderChanged, Propose, Read, Results
 from actors.runtime.actor import Sender
 from storage.envelope import EXPIRED, MALFORMED, OPEN, RAW, SESSION
-from transport.client.protocol import LINEARIZABLE, Request, Response, decode_payload, encode_payload
+from transport.protocol import LINEARIZABLE, Request, Response, decode_payload, encode_payload
 
 EPOCH = 7
 FIRST_KEY = 1 << 40

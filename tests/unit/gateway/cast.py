@@ -39,9 +39,9 @@ from actors.raft.messages import (
 from actors.reconciler.messages import AdmissionRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import Actor, Context, Sender, handles
 from storage.envelope import RAW
-from storage.kv import KeyValueStore
+from storage.kv.store import KeyValueStore
 from tests.unit.runtime.stage import Stage
-from transport.client.protocol import Request, Response, decode_payload, encode_payload, encode_request
+from transport.protocol import Request, Response, decode_payload, encode_payload, encode_request
 from transport.wire import CLIENT, ErrorReply, Json, decode_body, unpack
 
 ONE, TWO = "10.0.0.1:7946", "10.0.0.2:7946"

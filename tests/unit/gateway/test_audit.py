@@ -6,16 +6,16 @@ from pathlib import Path
 import click
 
 from actors.config import NodeConfig
-from actors.gateway.etcd import methods
-from actors.gateway.http.openapi import PATHS
+from actors.etcd import methods
 from actors.gateway.log_tap import level_override
+from actors.http.openapi import PATHS
 from commands.root import root
 from scripts.reference import _commands, _is_remote
 from tests.unit.gateway.cast import ONE, Server
 from tests.unit.runtime.virtual_time import story
-from transport.audit import DENIED, OK, Change, counts
-from transport.client.operations import OPERATIONS
-from transport.logs import BURST
+from transport.operations import OPERATIONS
+from transport.telemetry.audit import DENIED, OK, Change, counts
+from transport.telemetry.logs import BURST
 
 
 def lines(caplog):

@@ -11,8 +11,8 @@ from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.requests import GatewayCore
 from actors.runtime.actor import Sender
 from scripts.limits_reference import memory_rows
-from transport.client.protocol import Request, encode_payload
-from transport.silence import CROWDED_STALL_S, STALL_S, Stall
+from transport.liveness import CROWDED_STALL_S, STALL_S, Stall
+from transport.protocol import Request, encode_payload
 
 MIB = 1 << 20
 

@@ -4,10 +4,10 @@ import random
 
 import pytest
 
-from storage import etcd_protocol as etcd
-from storage import history, read_views, tombstones
-from storage import kv_protocol as kv
-from storage.kv import KeyValueStore
+from storage.kv import etcd_protocol as etcd
+from storage.kv import history, read_views, tombstones
+from storage.kv import protocol as kv
+from storage.kv.store import KeyValueStore
 from tests.unit.gateway.test_etcd_store import Server
 from tests.unit.gateway.test_watches import Desk
 from tests.unit.storage.stores import read

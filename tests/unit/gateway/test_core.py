@@ -12,7 +12,8 @@ from actors.raft.messages import Results
 from storage.envelope import SESSION
 from tests.support.calls import python_calls
 from tests.unit.gateway.bench import CLIENT, FIRST_KEY, OTHER, Bench
-from transport.client.protocol import (
+from transport.limits import PAYLOAD_BYTES_MAX
+from transport.protocol import (
     LINEARIZABLE,
     SESSION_ID_BYTES,
     SESSION_PROPOSE,
@@ -22,7 +23,6 @@ from transport.client.protocol import (
     encode_commands,
     encode_payload,
 )
-from transport.limits import PAYLOAD_BYTES_MAX
 
 
 def test_the_puts_of_a_turn_reach_raft_as_one_message() -> None:

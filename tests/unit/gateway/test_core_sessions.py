@@ -7,7 +7,7 @@ import pytest
 from actors.gateway.messages import Forward
 from storage.envelope import EXPIRED, MALFORMED, OPEN, SESSION, wrap_queries
 from tests.unit.gateway.bench import CLIENT, PEER, Bench
-from transport.client.protocol import (
+from transport.protocol import (
     LINEARIZABLE,
     SESSION_ID_BYTES,
     SESSION_OPEN,

@@ -3,16 +3,16 @@
 import pytest
 
 from actors.app import STORE
-from actors.gateway.etcd_store import EtcdStore, result_of
+from actors.etcd.store_client import EtcdStore, result_of
 from actors.gateway.permissions import why_refused
 from actors.runtime.actor import Sender
-from storage import etcd_protocol as etcd
-from storage import kv_protocol as kv
-from storage.etcd_protocol import DeleteRangeRequest, EtcdError, KeyValue, PutRequest, RangeRequest, TxnRequest
-from storage.kv import KeyValueStore
+from storage.kv import etcd_protocol as etcd
+from storage.kv import protocol as kv
+from storage.kv.etcd_protocol import DeleteRangeRequest, EtcdError, KeyValue, PutRequest, RangeRequest, TxnRequest
+from storage.kv.store import KeyValueStore
 from tests.unit.gateway.test_watches import Desk
 from tests.unit.storage.stores import apply, read
-from transport.client.protocol import Request, decode_payload, encode_payload
+from transport.protocol import Request, decode_payload, encode_payload
 
 ALL = b"\0", b"\0"
 
@@ -100,7 +100,7 @@ async def test_the_pages_of_a_range_show_one_revision():
 
 async def test_a_range_too_large_for_an_answer_is_still_counted_and_searched(monkeypatch):
     """Only the whole of it is refused."""
-    monkeypatch.setattr("actors.gateway.etcd_store.RANGE_BYTES_MAX", 150_000)
+    monkeypatch.setattr("actors.etcd.store_client.RANGE_BYTES_MAX", 150_000)
     server = Server(keys=2_500)
     with pytest.raises(EtcdError, match="in parts"):
         await server.call(RangeRequest(*ALL))
@@ -141,7 +141,7 @@ async def test_a_transaction_that_touches_too_much_leaves_no_trace(monkeypatch, 
 
 async def test_a_transaction_does_the_same_whatever_past_a_server_knows(monkeypatch):
     """A server that has lost the past refuses it for all, and only if the branch with the read is chosen."""
-    monkeypatch.setattr("storage.history.SNAPSHOT_CHANGES_MAX", 1)
+    monkeypatch.setattr("storage.kv.history.SNAPSHOT_CHANGES_MAX", 1)
     knowing, restarted = Server(keys=5), Server()
     restarted.store.restore(knowing.store.snapshot())
     branch = ops(PutRequest(b"new"), RangeRequest(*ALL, revision=2))

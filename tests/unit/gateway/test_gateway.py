@@ -9,12 +9,12 @@ from actors.config import NodeConfig
 from actors.gateway.messages import Finish
 from actors.gateway.request_limits import GatewayLimits
 from actors.raft.messages import Stirred
-from storage.kv import KeyValueStore
-from storage.kv_protocol import Change, Changes, decode_result, put, watch
+from storage.kv.protocol import Change, Changes, decode_result, put, watch
+from storage.kv.store import KeyValueStore
 from tests.unit.gateway.cast import ONE, TWO, Server
 from tests.unit.runtime.stage import linked
 from tests.unit.runtime.virtual_time import story
-from transport.client.protocol import NO_GATEWAY, Request, Response, decode_payload, encode_payload
+from transport.protocol import NO_GATEWAY, Request, Response, decode_payload, encode_payload
 from transport.wire import ErrorReply
 
 CONFIG = NodeConfig(data_dir=Path("data"))

@@ -8,10 +8,10 @@ from hpack import Encoder, NeverIndexedHeaderTuple
 from msgspec import Struct
 from msgspec.structs import fields
 
-from actors.gateway.etcd.grpc.h2_speedups import ServerH2
-from actors.gateway.etcd.grpc.schema import messages_of
-from actors.gateway.etcd.grpc_codec import Codec
-from actors.gateway.etcd.methods import METHODS
+from actors.etcd.grpc.h2_speedups import ServerH2
+from actors.etcd.grpc.schema import messages_of
+from actors.etcd.grpc_codec import Codec
+from actors.etcd.methods import METHODS
 
 
 def filled(kind, depth=0):

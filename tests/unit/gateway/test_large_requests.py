@@ -10,18 +10,18 @@ from msgspec.msgpack import Ext, decode, encode
 
 from actors.app import STORE
 from actors.config import NodeConfig
-from actors.gateway.etcd import json_codec
+from actors.etcd import json_codec
 from actors.gateway.messages import Finish
 from actors.gateway.pacing import Backlog, Pace
 from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.screening import why_too_large
-from storage import etcd_protocol as etcd
-from storage.kv_protocol import put, put_many
+from storage.kv import etcd_protocol as etcd
+from storage.kv.protocol import put, put_many
 from tests.unit.gateway.cast import ONE, Server
 from tests.unit.runtime.stage import linked
 from tests.unit.runtime.virtual_time import story
-from transport.client.protocol import NO_GATEWAY, Request
-from transport.decoding import count_values
+from transport.protocol import NO_GATEWAY, Request
+from transport.util.decoding import count_values
 
 CONFIG = NodeConfig(data_dir=Path("data"))
 EMPTY_OPERATIONS = encode(["e.txn_list", [], [[]] * 100_000])

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from storage.kv_protocol import get, list_down, list_keys
+from storage.kv.protocol import get, list_down, list_keys
 from tests.unit.gateway.bench import CLIENT, Bench
-from transport.client.protocol import STALE, Request, encode_payload
+from transport.protocol import STALE, Request, encode_payload
 
 LIST = list_keys()
 GET = get("key")

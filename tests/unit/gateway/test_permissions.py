@@ -14,10 +14,10 @@ from actors.gateway.operations import Operations
 from actors.gateway.permissions import why_refused
 from actors.gateway.rate_limit import RateLimit
 from actors.identity import Identity
-from storage import kv_protocol as kv
-from transport.client.operations import OPERATIONS
-from transport.client.protocol import Request, SessionCommands, encode_commands, encode_payload
+from storage.kv import protocol as kv
 from transport.keys import Role
+from transport.operations import OPERATIONS
+from transport.protocol import Request, SessionCommands, encode_commands, encode_payload
 
 
 def asked(op: str, payload: Any = None) -> Request:

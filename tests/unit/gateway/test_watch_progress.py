@@ -6,11 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
+from actors.etcd import messages as m
+from actors.etcd.auth import Caller
+from actors.etcd.watch import Watches
 from actors.gateway.admission import Admission
-from actors.gateway.etcd import messages as m
-from actors.gateway.etcd.auth import Caller
-from actors.gateway.etcd.watch import Watches
-from storage.etcd_protocol import Revisions
+from storage.kv.etcd_protocol import Revisions
 
 
 @pytest.mark.parametrize(("start", "is_told"), [(6, True), (7, False)])

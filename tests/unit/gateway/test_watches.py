@@ -13,10 +13,10 @@ from actors.gateway.requests import Answer
 from actors.gateway.watches import LATE_S, WATCH, Watches
 from actors.raft.messages import Follow, Read
 from actors.runtime.actor import Sender
-from storage import history, kv
-from storage.kv import KeyValueStore
-from storage.kv_protocol import Change, Changes, Failed, KvResult, decode_result, delete, put, put_many, watch
-from transport.client.protocol import Code, Request, Response, decode_payload, encode_payload
+from storage.kv import history, store
+from storage.kv.protocol import Change, Changes, Failed, KvResult, decode_result, delete, put, put_many, watch
+from storage.kv.store import KeyValueStore
+from transport.protocol import Code, Request, Response, decode_payload, encode_payload
 
 FIRST_KEY = 1 << 40
 
@@ -357,7 +357,7 @@ def test_a_lost_message_delays_a_watch_by_a_second_at_most(lose: Callable[[Desk]
 @pytest.fixture
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     """An answer of the store has few changes, and the next query goes on after them."""
-    monkeypatch.setattr(kv, "LIST_BYTES_MAX", 1_250)
+    monkeypatch.setattr(store, "LIST_BYTES_MAX", 1_250)
 
 
 @pytest.mark.usefixtures("small_pages")
@@ -628,7 +628,7 @@ def test_each_watcher_is_told_everything_once_and_in_order(
 ) -> None:
     """In spite of slow mail, a Raft actor that dies or is behind, full mailboxes, deadlines and crowds."""
     rng = random.Random(seed + case)
-    monkeypatch.setattr(kv, "LIST_BYTES_MAX", rng.choice([20, 1 << 20]))
+    monkeypatch.setattr(store, "LIST_BYTES_MAX", rng.choice([20, 1 << 20]))
     portions = {"watches_per_turn": rng.choice([1, 2, 128]), "watch_bytes_per_turn": rng.choice([20, 1 << 20])}
     desk, truth, numbers = Desk(**portions), KeyValueStore(), iter(range(1, 1_000_000))
     keys = ["a", "ab", "b", "ba/1", "c"]

@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from actors.gateway.etcd_store import EtcdStore
+from actors.etcd.store_client import EtcdStore
 from actors.raft.applier import Applier
 from actors.raft.entries import encode_commands
-from storage import etcd_protocol as etcd
-from storage import kv_protocol as kv
 from storage.envelope import RAW
+from storage.kv import etcd_protocol as etcd
+from storage.kv import protocol as kv
 from storage.sessions import SessionMachine
 from tests.unit.gateway.test_bystanders import restarted
 from tests.unit.gateway.test_etcd_store import Server
@@ -22,7 +22,7 @@ DELETE = etcd.DeleteRangeRequest(b"k", b"l")
 def small_steps(monkeypatch):
     """Ten keys each."""
     monkeypatch.setattr(etcd, "VISITS_MAX", 10)
-    monkeypatch.setattr("storage.kv.ENDED_KEYS_MAX", 10)
+    monkeypatch.setattr("storage.kv.store.ENDED_KEYS_MAX", 10)
 
 
 def keys_of(store):

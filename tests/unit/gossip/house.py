@@ -11,15 +11,15 @@ from actors.events.actor import EventsActor
 from actors.events.handlers import Handler
 from actors.gossip.actor import GossipActor, Process
 from actors.gossip.config import LOCAL
+from actors.gossip.context import Wanted
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView, SuspectDead
-from actors.gossip.shared import Wanted
 from actors.identity import Identity
 from actors.persistence import PersistenceActor
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.supervisor import Strategy
 from actors.runtime.system import RemoteSender
-from storage.data_dir import DataDir
-from storage.serf_db import SerfState
+from storage.disk.data_dir import DataDir
+from storage.disk.serf_db import SerfState
 from tests.unit.runtime.stage import Stage
 from transport.errors import QuorateError
 from transport.wire import PROTOCOL_VERSION, Header, Letter, Origin

@@ -6,10 +6,10 @@ import random
 from typing import TypeVar
 
 from actors.gossip.config import LAN, GossipConfig
+from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.member import Accusation, Claim, Intent, Liveness
 from actors.gossip.messages import Ack, Effect, Gossip, MemberChanged, Note, Ping, Send
-from actors.gossip.shared import Beginning, Source, Wanted
 from actors.gossip.state import RESERVE
 
 M = TypeVar("M")

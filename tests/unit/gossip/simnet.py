@@ -15,6 +15,7 @@ from math import inf
 from attrs import evolve
 
 from actors.gossip.config import LOCAL, GossipConfig
+from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.member import REFUSED, Claim
 from actors.gossip.messages import (
@@ -31,7 +32,6 @@ from actors.gossip.messages import (
     StoreEventClocks,
     StoreMember,
 )
-from actors.gossip.shared import Beginning, Source, Wanted
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from transport.links.listener import JOIN_KINDS
 from transport.wire import decode_body, encode_body, kind_of

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from actors.gossip.context import Source
 from actors.gossip.member import Claim
 from actors.gossip.messages import BootstrapStatus, FoundCluster
-from actors.gossip.shared import Source
 from tests.unit.gossip.simnet import Host, Net
 
 SEEDS = range(12)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from math import inf
 
-from actors.gossip.shared import Deadlines
+from actors.gossip.context import Deadlines
 
 
 def test_the_earliest_is_what_a_search_through_all_finds(seed: int) -> None:

@@ -24,7 +24,7 @@ from actors.gossip.messages import (
 )
 from actors.gossip.state import RESERVE
 from actors.gossip.tags import TagsError
-from storage.serf_db import SerfLoad
+from storage.disk.serf_db import SerfLoad
 from tests.unit.gossip.house import House
 from tests.unit.gossip.lone import SUSPECT, claim
 from tests.unit.runtime.virtual_time import story

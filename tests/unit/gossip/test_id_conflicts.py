@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 
 from actors.gossip.config import LAN
+from actors.gossip.context import Source
 from actors.gossip.messages import Effect, End, SameId
-from actors.gossip.shared import Source
 from tests.unit.gossip.lone import ME, Lone, claim, sent
 from tests.unit.gossip.simnet import Disk, Host, Net
 

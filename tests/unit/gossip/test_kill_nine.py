@@ -7,8 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from storage.data_dir import DataDir
-from storage.serf_db import SerfState
+from storage.disk.data_dir import DataDir
+from storage.disk.serf_db import SerfState
 
 ROOT = Path(__file__).resolve().parents[3]
 ROUNDS = 6

@@ -6,8 +6,8 @@ import random
 
 import pytest
 
+from actors.gossip.context import Source
 from actors.gossip.messages import MemberChanged
-from actors.gossip.shared import Source
 from tests.unit.gossip.simnet import Host, Net
 
 

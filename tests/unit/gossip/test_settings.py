@@ -6,8 +6,8 @@ import pytest
 from attrs import evolve
 
 from actors.gossip.config import LAN, LOCAL, WAN, GossipConfig, gossip_config
+from actors.gossip.context import Awareness
 from actors.gossip.member import Accusation
-from actors.gossip.shared import Awareness
 from actors.gossip.state import Suspicion
 
 REFUSED = "connection refused"

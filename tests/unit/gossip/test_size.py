@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from actors.gossip.coordinates import Coordinate, pack
 from actors.gossip.messages import Ack, Ping
-from storage.data_dir import ID_BYTES
+from storage.disk.data_dir import ID_BYTES
 from transport.wire import PROTOCOL_VERSION, Header, encode_body, kind_of
 from transport.wire import pack as pack_frame
 

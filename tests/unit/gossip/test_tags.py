@@ -14,8 +14,8 @@ from actors.gossip.member import TAG_CHARS_MAX
 from actors.gossip.messages import ChangeTags, MemberChanged, MembersRequest, MembersView, ReserveIncarnations
 from actors.gossip.state import RESERVE
 from actors.gossip.tags import Tags, TagsError, changed, fault_of_tags, tags_at_start
+from storage.disk.serf_db import SerfDb
 from storage.errors import WriteError
-from storage.serf_db import SerfDb
 from tests.unit.gossip.house import House, Server
 from tests.unit.gossip.lone import Lone, claim, told
 from tests.unit.gossip.simnet import Net

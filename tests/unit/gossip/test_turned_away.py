@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.gossip.shared import KEPT_MAX, TurnedAway
+from actors.gossip.context import KEPT_MAX, TurnedAway
 
 
 def test_the_last_few_are_kept() -> None:

@@ -15,7 +15,7 @@ from actors.keyring.actor import KeyringActor
 from actors.keyring.keyring import Keyring, proof_of
 from actors.keyring.messages import KeysList, KeysOffer, KeysReport, KeysRequest, KeysStep, UseRing
 from actors.runtime.actor import Actor, Context, RemoteError, Sender, handles
-from storage.keyring_file import KeyringWrite, KeyringWritten
+from storage.disk.keyring_file import KeyringWrite, KeyringWritten
 from tests.unit.keyring.made import INSTALLED, NEW, OLD, OTHER, SETTLED_NEW, SETTLED_OLD, USING
 from tests.unit.runtime.stage import Stage, linked
 from tests.unit.runtime.virtual_time import story

@@ -17,19 +17,20 @@ from actors.gateway.requests import READ
 from actors.gossip import coordinates
 from actors.raft.configuration import Configuration
 from actors.raft.entries import ForeignEntryError, decode_commands, encode_commands, time_of
-from storage import envelope, kv_protocol
-from storage.kv import KeyValueStore
+from storage import envelope
+from storage.kv import protocol as kv_protocol
+from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.gateway.bench import CLIENT, Bench
 from tests.unit.parsing.anything import damaged, value_of
-from transport.client import protocol
-from transport.client import protocol as attestation
-from transport.client import protocol as session_protocol
+from transport import protocol
+from transport import protocol as attestation
+from transport import protocol as session_protocol
 from transport.client import requests as batches
-from transport.client.protocol import decode_answer
-from transport.decoding import UNDECODABLE, decoder
 from transport.errors import KeyFileError
 from transport.keys import Ring, Stage, decode_ring, encode_ring, generate, parse
+from transport.protocol import decode_answer
+from transport.util.decoding import UNDECODABLE, decoder
 from transport.wire import PROTOCOL_VERSION, Header, WireError, encode_body, pack
 
 KEYS = [parse(generate().encode(), "a key") for _ in range(2)]

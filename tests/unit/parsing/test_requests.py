@@ -13,14 +13,14 @@ from urllib.parse import quote, urlencode
 import pytest
 from multidict import CIMultiDict
 
-from actors.gateway.http.guard import ApiError, check_request
-from actors.gateway.http.preconditions import Preconditions, Tags
-from actors.gateway.http.tokens import Grant, Tokens
-from storage.kv_protocol import get, list_keys
+from actors.gateway.tokens import Grant, Tokens
+from actors.http.guard import ApiError, check_request
+from actors.http.preconditions import Preconditions, Tags
+from storage.kv.protocol import get, list_keys
 from tests.unit.gateway.http.play import served
 from tests.unit.parsing.anything import damaged, value_of
 from transport.address import parse_address
-from transport.client.protocol import decode_payload
+from transport.protocol import decode_payload
 
 if TYPE_CHECKING:
     from aiohttp import web

@@ -13,8 +13,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from actors.config import PROFILES, NodeConfig
-from commands.environment import environment
-from commands.logs import LEVELS
+from commands.common.environment import environment
+from commands.common.log_setup import LEVELS
 from commands.start import start
 from transport.errors import QuorateError
 

@@ -16,17 +16,17 @@ import msgspec
 import pytest
 
 from commands.local_cluster import LocalCluster, LocalClusterError, LocalServer, Settings
-from storage import data_dir as dir_lock
-from storage.backup_file import BackupError, BackupReader, BackupWriter, End, Head, Pairs
+from storage.backup.file_format import BackupError, BackupReader, BackupWriter, End, Head, Pairs
+from storage.disk import data_dir as dir_lock
+from storage.disk.serf_db import KnownMember, SerfDb, SerfWrite
+from storage.disk.sqlite_file import record_checksum
+from storage.disk.wal import check_wal, generation_of
 from storage.errors import BadSnapshotError, CorruptFile, DataDirError
-from storage.kv import KeyValueStore
-from storage.kv_protocol import delete, encode, grant, put
-from storage.serf_db import KnownMember, SerfDb, SerfWrite
+from storage.kv.protocol import delete, encode, grant, put
+from storage.kv.store import KeyValueStore
 from storage.sessions import Record, read_sessions, write_sessions
-from storage.sqlite_file import record_checksum
-from storage.wal import check_wal, generation_of
 from tests.unit.parsing.anything import damaged, value_of
-from transport.client.protocol import SESSION_ID_BYTES
+from transport.protocol import SESSION_ID_BYTES
 
 
 def store_of(rng: Random) -> KeyValueStore:

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.http.tokens import TokenFileError, read_grants
-from commands.options import ConfigFileError, defaults
+from actors.gateway.tokens import TokenFileError, read_grants
+from commands.common.options import ConfigFileError, defaults
 from commands.start import start
-from storage.kv_json import TransactionError, parse_txn
+from storage.kv.json_codec import TransactionError, parse_txn
 from tests.unit.parsing.anything import damaged
 from transport import keys
 from transport.errors import KeyFileError

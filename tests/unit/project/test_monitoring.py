@@ -2,8 +2,8 @@
 
 import re
 
-from actors.gateway.http.metrics import exposition
 from actors.gateway.metrics import DEFINITIONS, PREFIX
+from actors.http.metrics import exposition
 from scripts.dashboard import dashboard
 from tests.unit.project.sources import ROOT
 

@@ -73,7 +73,7 @@ def test_the_wheel_holds_quorate_and_nothing_else(wheel: Path) -> None:
     """A top-level `storage` in site-packages would overwrite another package's, and be overwritten by it."""
     assert {name.split("/")[0] for name in contents(wheel)} == {"quorate", f"quorate_ha-{__version__}.dist-info"}
     assert {"quorate/py.typed", "quorate/cli.py", "quorate/actors/config.py"} <= contents(wheel).keys()
-    page = {f"quorate/{path.relative_to(ROOT)}" for path in (ROOT / "actors/gateway/http/page").iterdir()}
+    page = {f"quorate/{path.relative_to(ROOT)}" for path in (ROOT / "actors/http/page").iterdir()}
     assert page <= contents(wheel).keys()
 
 
@@ -128,7 +128,7 @@ def test_the_checkouts_names_do_not_leak(installed: Path, tmp_path: Path) -> Non
 def test_the_wheel_has_the_messages_of_grpc(installed: Path, tmp_path: Path) -> None:
     """They are a file of data beside the modules."""
     ask = (
-        "from quorate.actors.gateway.etcd.grpc_api import METHODS, Codec\n"
+        "from quorate.actors.etcd.grpc_api import METHODS, Codec\n"
         "print(Codec(METHODS[0]).decode(bytes([10, 1, 107])).key)"
     )
 
@@ -183,7 +183,7 @@ def test_the_installed_command_starts_a_local_cluster(installed: Path, tmp_path:
 @pytest.mark.parametrize(
     ("source", "moved"),
     [
-        ("from actors.node import Node\n", "from quorate.actors.node import Node\n"),
+        ("from actors.server.node import Node\n", "from quorate.actors.server.node import Node\n"),
         ("def f():\n    from storage import kv\n", "def f():\n    from quorate.storage import kv\n"),
         ("from  cli import main; x = 1\n", "from quorate.cli import main; x = 1\n"),
         ("from transport.wire import (\n    pack,\n)\n", "from quorate.transport.wire import (\n    pack,\n)\n"),
@@ -199,9 +199,9 @@ def test_imports_are_moved_and_nothing_else(source: str, moved: str) -> None:
 
 
 def test_an_import_that_cannot_be_moved_stops_the_build() -> None:
-    """`import storage.kv` binds the name `storage`; under quorate it would bind another one."""
+    """`import storage.kv.store` binds the name `storage`; under quorate it would bind another one."""
     with pytest.raises(UnmovableImportError, match=r"module\.py:1: .*storage\.kv"):
-        rewrite("import storage.kv\n", "module.py")
+        rewrite("import storage.kv.store\n", "module.py")
 
 
 @pytest.mark.parametrize("version", ["3.11.0", "3.14.3"])

@@ -31,7 +31,7 @@ CORE_FOLDERS = {
 CORE_FILES = (
     "actors/gateway/metrics.py",
     "actors/gateway/requests.py",
-    "storage/kv.py",
+    "storage/kv/store.py",
     "storage/state_machine.py",
     "transport/wire.py",
 )

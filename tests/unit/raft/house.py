@@ -15,9 +15,9 @@ from actors.raft.actor import RaftActor
 from actors.raft.messages import Heartbeat, LeaderChanged, Propose, RaftStatusRequest, Results
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.supervisor import Strategy
-from storage.data_dir import DataDir
-from storage.kv import KeyValueStore
-from storage.kv_protocol import put
+from storage.disk.data_dir import DataDir
+from storage.kv.protocol import put
+from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.runtime.stage import Stage
 from tests.unit.storage.disks import RefusingDisk

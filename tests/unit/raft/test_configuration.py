@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from actors.raft.configuration import SERVERS_MAX, ChangeRefusedError, Configuration, ConfigurationLog, Server
 from actors.raft.entries import encode_configuration
-from storage.log_table import Entry
+from storage.disk.log_table import Entry
 from tests.unit.raft.stage import configuration, server
 
 

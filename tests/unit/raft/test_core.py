@@ -21,7 +21,7 @@ from actors.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from storage.raft_messages import HardState, RaftLoaded
+from storage.disk.raft_messages import HardState, RaftLoaded
 from tests.simulation.disk import SimDisk
 from tests.unit.raft.stage import Letter, Stage, configuration
 from transport.wire import decode_body, encode_body, is_urgent, kind_of

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from storage.raft_db import RaftDb
-from storage.raft_messages import RaftLoaded, RaftWrite
+from storage.disk.raft_db import RaftDb
+from storage.disk.raft_messages import RaftLoaded, RaftWrite
 from tests.simulation.disk import SimDisk
 from tests.simulation.server import SimServer
 from tests.simulation.simulation import Simulation

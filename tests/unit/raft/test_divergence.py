@@ -27,7 +27,7 @@ from actors.raft.status import raft_status
 from actors.raft.turn import answer_local
 from tests.unit.raft import stage as stage_module
 from tests.unit.raft.stage import Letter, Stage
-from transport.client.protocol import STALE
+from transport.protocol import STALE
 
 COMMITTED = 3
 LONG_S = 8.0

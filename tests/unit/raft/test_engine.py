@@ -20,7 +20,7 @@ from pysyncobj.transport import Transport
 from actors.raft import engine as engine_module
 from actors.raft.engine import ENGINE_VERSION, Engine
 from actors.raft.journal import Journal
-from storage.raft_messages import HardState, RaftLoaded
+from storage.disk.raft_messages import HardState, RaftLoaded
 from tests.unit.project import sources as project
 
 ROOT = Path(__file__).parents[3]

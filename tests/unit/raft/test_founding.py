@@ -11,7 +11,7 @@ from actors.gossip.member import Member
 from actors.gossip.messages import FoundCluster, MemberChanged
 from actors.raft.configuration import ConfigurationLog
 from actors.raft.messages import Heartbeat
-from storage.data_dir import DataDir
+from storage.disk.data_dir import DataDir
 from storage.levels import LEVEL
 from tests.unit.raft.house import house
 from tests.unit.raft.stage import Stage, configuration

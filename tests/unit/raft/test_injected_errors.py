@@ -15,20 +15,20 @@ from actors.raft.applier import Applier
 from actors.raft.configuration import Configuration
 from actors.raft.entries import encode_commands, encode_configuration
 from actors.raft.replays import PAUSE_MAX_S, WARNS_S, Replays, StateLostError
-from storage import etcd_protocol as etcd
+from storage.disk.log_table import Entry
 from storage.envelope import OPEN, RAW, SESSION
-from storage.history import History
-from storage.kv import KeyValueStore
-from storage.kv_protocol import Cas, Delete, Grant, Put, Txn, encode, get, put
+from storage.kv import etcd_protocol as etcd
+from storage.kv.history import History
+from storage.kv.protocol import Cas, Delete, Grant, Put, Txn, encode, get, put
+from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
-from storage.log_table import Entry
 from storage.sessions import SessionMachine
 from tests.unit.project.sources import ROOT
-from transport.client.protocol import NONCE_BYTES
+from transport.protocol import NONCE_BYTES
 
 OPENING = OPEN + bytes(NONCE_BYTES)
 SESSION_ID = SessionMachine(KeyValueStore()).apply(OPENING)[1:]
-TRACED = tuple(str(ROOT / part) for part in ("storage", "transport/decoding.py", "actors/raft/entries.py"))
+TRACED = tuple(str(ROOT / part) for part in ("storage", "transport/util/decoding.py", "actors/raft/entries.py"))
 
 Line = tuple[str, int]
 

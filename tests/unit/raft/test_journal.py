@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from actors.raft.journal import Journal
-from storage.raft_messages import HardState, RaftLoaded, SnapshotSave
-from storage.snapshot_table import SnapshotSource
+from storage.disk.raft_messages import HardState, RaftLoaded, SnapshotSave
+from storage.disk.snapshot_table import SnapshotSource
 
 A = b"\x00\x91\xc4\x01a"
 

@@ -9,12 +9,12 @@ import pytest
 from actors.raft.applier import PUT_OFF_MAX, QUIET_TURNS, READ_BYTES_PER_TURN, Applier
 from actors.raft.messages import Propose, Read
 from storage.envelope import RAW, wrap_queries
-from storage.kv import KeyValueStore
-from storage.kv_protocol import get, list_keys, put, watch
+from storage.kv.protocol import get, list_keys, put, watch
+from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.raft.house import House, house
 from tests.unit.runtime.virtual_time import story
-from transport.client.protocol import LINEARIZABLE, STALE
+from transport.protocol import LINEARIZABLE, STALE
 
 KEYS = 16
 VALUE = bytes(READ_BYTES_PER_TURN // KEYS)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from actors.raft.applier import Applier
 from actors.raft.entries import time_of
 from actors.raft.turn import END_RETRY_S, STAMP_S, LogClock
-from storage.kv import KeyValueStore
-from storage.kv_protocol import grant
+from storage.kv.protocol import grant
+from storage.kv.store import KeyValueStore
 from tests.unit.raft.stage import Stage
 
 

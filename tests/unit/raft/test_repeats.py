@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 
 from storage.envelope import EXPIRED, OPEN, SESSION
-from storage.kv_protocol import Changed, decode_result, put
+from storage.kv.protocol import Changed, decode_result, put
 from storage.sessions import SessionLimits
 from tests.simulation.server import sessions_of
 from tests.unit.raft import stage as stage_module
 from tests.unit.raft.stage import Stage, StageServer
-from transport.client.protocol import NONCE_BYTES, SessionCommands, decode_outcomes, encode_commands
+from transport.protocol import NONCE_BYTES, SessionCommands, decode_outcomes, encode_commands
 
 
 class Desk(Stage):

@@ -10,7 +10,7 @@ import pytest
 
 from actors.raft.snapshot_tasks import SnapshotRestorer
 from actors.runtime.actor import Context
-from storage.raft_messages import SnapshotPiece, SnapshotRead, SnapshotSave
+from storage.disk.raft_messages import SnapshotPiece, SnapshotRead, SnapshotSave
 from storage.state_machine import StateMachine
 
 

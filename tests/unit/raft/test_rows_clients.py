@@ -11,7 +11,7 @@ from actors.raft.applier import Applier
 from actors.raft.entries import ForeignEntryError, decode_commands, encode_commands
 from actors.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, ReadIndex, ReadIndexReply
 from storage.envelope import RAW
-from storage.kv import KeyValueStore
+from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.raft.stage import Letter, Stage
 

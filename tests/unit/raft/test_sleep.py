@@ -5,11 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from actors.raft.messages import Heartbeat, Propose, Read
-from storage.kv_protocol import Leased, decode_result, get, grant, renew
+from storage.kv.protocol import Leased, decode_result, get, grant, renew
 from tests.unit.raft.house import ELECTION_S, house
 from tests.unit.runtime.virtual_time import story
 from tests.unit.storage.disks import FULL
-from transport.client.protocol import STALE
+from transport.protocol import STALE
 
 HOUR_S = 3600.0
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from actors.raft.actor import APPLY_TURN_S
-from storage.kv import KeyValueStore
+from storage.kv.store import KeyValueStore
 from tests.unit.raft.house import House, house
 from tests.unit.runtime.virtual_time import story
 

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from actors.raft.messages import SnapshotChunk, SnapshotReply
 from actors.raft.snapshots import ABANDON_AFTER_S, AHEAD_CHUNKS_MAX, WINDOW_CHUNKS
-from storage.raft_messages import RaftWrite
+from storage.disk.raft_messages import RaftWrite
 from tests.unit.raft.stage import Letter, Stage
 from tests.unit.raft.test_rows_snapshots import chunks_for, first_chunks, lagging_stage
 

@@ -12,7 +12,7 @@ from actors.config import RaftTiming
 from actors.raft.applier import Applier
 from actors.raft.snapshot_tasks import DAY_S, LOOK_PERIOD_S, PAUSE_AFTER_FAILURE_S, SnapshotMaker, _next_chunk
 from actors.runtime.actor import Context
-from storage.raft_messages import SnapshotSave
+from storage.disk.raft_messages import SnapshotSave
 from storage.state_machine import StateMachine
 from tests.unit.raft.stage import Stage
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from actors.raft.journal import Disk
-from storage.raft_messages import RaftWrite, RaftWritten, SnapshotSave
+from storage.disk.raft_messages import RaftWrite, RaftWritten, SnapshotSave
 
 
 class Post:

@@ -3,8 +3,8 @@
 import pytest
 
 from actors.raft.configuration import SERVERS_MAX
-from actors.reconciler.admission import Admission
 from actors.reconciler.plan import Planner
+from actors.reconciler.readiness import Admission
 from tests.unit.reconciler.stage import LATER_S, NOW, Stage, member, policy, server, view
 
 

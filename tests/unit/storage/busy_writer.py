@@ -9,8 +9,8 @@ import random
 import sys
 from pathlib import Path
 
-from storage.raft_db import RaftDb
-from storage.raft_messages import HardState, RaftWrite, SnapshotSave
+from storage.disk.raft_db import RaftDb
+from storage.disk.raft_messages import HardState, RaftWrite, SnapshotSave
 from tests.unit.storage.journals import entries
 
 

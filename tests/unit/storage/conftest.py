@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from storage.kv import KeyValueStore
-from storage.kv_protocol import put
+from storage.kv.protocol import put
+from storage.kv.store import KeyValueStore
 from tests.support.fixtures import old
 
 __all__ = ["old", "store"]

@@ -6,8 +6,8 @@ import sqlite3
 from collections.abc import Callable
 from typing import Any
 
-from storage.raft_db import RaftDb
-from storage.serf_db import SerfDb
+from storage.disk.raft_db import RaftDb
+from storage.disk.serf_db import SerfDb
 
 FULL = sqlite3.SQLITE_FULL
 WRITE_FAILED = sqlite3.SQLITE_IOERR_WRITE

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from typing import Any
 
-from storage.raft_db import RaftDb
+from storage.disk.raft_db import RaftDb
 
 
 class FailingDisk:

@@ -9,10 +9,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from storage.disk.log_table import Entry
+from storage.disk.raft_db import RaftDb
+from storage.disk.raft_messages import HardState, RaftLoaded, RaftWrite, SnapshotSave
 from storage.errors import CorruptFile
-from storage.log_table import Entry
-from storage.raft_db import RaftDb
-from storage.raft_messages import HardState, RaftLoaded, RaftWrite, SnapshotSave
 
 
 def new_journal(folder: Path) -> RaftDb:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from storage.kv import KeyValueStore
-from storage.kv_protocol import Failed, KvResult, decode_result
+from storage.kv.protocol import Failed, KvResult, decode_result
+from storage.kv.store import KeyValueStore
 
 
 def apply(store: KeyValueStore, command: bytes) -> KvResult:

@@ -9,8 +9,8 @@ from io import BytesIO
 import pytest
 
 from actors.raft.backups import UNREAD_S, VIEWS_MAX, Views
-from storage.backup_file import BackupError, BackupReader, BackupWriter, Head, Pair
-from storage.keyspace import Keyspace
+from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head, Pair
+from storage.kv.keyspace import Keyspace
 
 PAGES: list[list[Pair]] = [[("a", b"1"), ("ä/b", b"\xff\x00")], [("c", b"")], [("d", bytes(5_000))]]
 HEAD = Head(17, "c1", 1.5, "1.0")

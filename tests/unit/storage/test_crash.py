@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from storage.disk.raft_db import RaftDb
+from storage.disk.raft_messages import RaftLoaded
 from storage.errors import WriteError
-from storage.raft_db import RaftDb
-from storage.raft_messages import RaftLoaded
 from tests.unit.storage.journals import content_of, entries, new_journal, snapshot, stored, turn
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from storage.disk.raft_db import RaftDb
+from storage.disk.raft_messages import HardState, RaftLoaded
+from storage.disk.serf_db import KnownMember, SerfDb, SerfWrite
+from storage.disk.snapshot_table import SnapshotSource
+from storage.disk.sqlite_file import FORMAT
 from storage.errors import CorruptFile, StorageError
 from storage.levels import LEVEL
-from storage.raft_db import RaftDb
-from storage.raft_messages import HardState, RaftLoaded
-from storage.serf_db import KnownMember, SerfDb, SerfWrite
-from storage.snapshot_table import SnapshotSource
-from storage.sqlite_file import FORMAT
 from tests.unit.storage.journals import content_of, entries, new_journal, snapshot, turn
 
 FLIPS = 600

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from storage import data_dir as data_dir_module
-from storage.data_check import DataCheck, check_data_dir
-from storage.data_dir import DataDir
+from storage.disk import data_dir as data_dir_module
+from storage.disk.data_check import DataCheck, check_data_dir
+from storage.disk.data_dir import DataDir
+from storage.disk.keyring_file import write_keyring
+from storage.disk.raft_db import RaftDb
+from storage.disk.serf_db import SerfWrite
 from storage.errors import DataDirError
-from storage.keyring_file import write_keyring
-from storage.raft_db import RaftDb
-from storage.serf_db import SerfWrite
 from tests.unit.keyring.made import USING
 from tests.unit.storage.journals import entries, snapshot, turn
 from transport.keys import encode_ring

@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from storage.data_dir import ID_BYTES, DataDir
+from storage.disk.data_dir import ID_BYTES, DataDir
+from storage.disk.raft_db import RaftDb
+from storage.disk.serf_db import SerfDb, SerfWrite
 from storage.errors import CorruptFile, DataDirError, OtherAppError, StorageError
-from storage.raft_db import RaftDb
-from storage.serf_db import SerfDb, SerfWrite
 from tests.unit.storage.journals import entries, turn
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -107,7 +107,7 @@ class TestOneProcess:
 
     def test_a_second_process_is_refused_with_the_pid_of_the_first(self, tmp_path: Path) -> None:
         data_dir = DataDir.open(tmp_path)
-        program = "from pathlib import Path; from storage.data_dir import DataDir; DataDir.open(Path({!r}))"
+        program = "from pathlib import Path; from storage.disk.data_dir import DataDir; DataDir.open(Path({!r}))"
         command = [sys.executable, "-c", program.format(str(tmp_path))]
         second = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
         data_dir.close()
@@ -118,7 +118,7 @@ class TestOneProcess:
     def test_a_forked_child_keeps_nobody_out(self, tmp_path: Path) -> None:
         """It lives on when the process that had the directory was killed, and has none of its files open."""
         program = (
-            "import os, sys, time; from pathlib import Path; from storage.data_dir import DataDir;"
+            "import os, sys, time; from pathlib import Path; from storage.disk.data_dir import DataDir;"
             "opened = DataDir.open(Path(sys.argv[1])); os.fork() and os.kill(os.getpid(), 9);"
             "print(os.getpid(), flush=True); time.sleep(60)"
         )

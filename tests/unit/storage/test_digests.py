@@ -6,13 +6,14 @@ import os
 from pathlib import Path
 from unittest import mock
 
-from storage import history, kv
 from storage.digests import StateDigest, compared_result
+from storage.disk.quarantine import begin_quarantine, evidence_in, keep_evidence, read_quarantine
 from storage.envelope import OPEN, RAW, SESSION
-from storage.kv_protocol import Failed, encode, put
-from storage.quarantine import begin_quarantine, evidence_in, keep_evidence, read_quarantine
+from storage.kv import history
+from storage.kv import store as kv
+from storage.kv.protocol import Failed, encode, put
 from storage.sessions import SessionMachine
-from transport.client.protocol import NONCE_BYTES, Failure, SessionCommands, encode_commands, encode_outcomes
+from transport.protocol import NONCE_BYTES, Failure, SessionCommands, encode_commands, encode_outcomes
 
 
 def store() -> SessionMachine:

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from actors.gateway.etcd_store import encoded, result_of
-from storage import etcd_protocol as etcd
-from storage.kv import KeyValueStore
+from actors.etcd.store_client import encoded, result_of
+from storage.kv import etcd_protocol as etcd
+from storage.kv.store import KeyValueStore
 
 KEY = etcd.KeyValue(b"a", 3, 9, 4, b"v")
 

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from storage.data_check import check_data_dir
-from storage.data_dir import DataDir
+from storage.disk.data_check import check_data_dir
+from storage.disk.data_dir import DataDir
+from storage.disk.raft_db import RaftDb
+from storage.disk.raft_messages import RaftLoaded
 from storage.errors import CorruptFile, FileGone, StorageError, SyncError
-from storage.raft_db import RaftDb
-from storage.raft_messages import RaftLoaded
 from tests.unit.storage.journals import content_of, entries, new_journal, stored, turn
 
 Meddle = Callable[[Path], object]

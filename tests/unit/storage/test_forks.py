@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from storage.sqlite_file import SqliteFile
+from storage.disk.sqlite_file import SqliteFile
 
 PROGRAM = """
 import os, sys
 from pathlib import Path
-from storage.sqlite_file import SqliteFile
+from storage.disk.sqlite_file import SqliteFile
 
 def write(file, number):
     with file.transaction():
@@ -37,7 +37,7 @@ os._exit(0)  # as after a kill: nothing is tidied up
 OPENS_AFTERWARDS = """
 import os, sys
 from pathlib import Path
-from storage.data_dir import DataDir
+from storage.disk.data_dir import DataDir
 
 folder = Path(sys.argv[1])
 closed = DataDir.open(folder / "data")

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from storage.data_dir import DataDir
-from storage.raft_db import RaftDb
-from storage.raft_messages import HardState
-from storage.serf_db import KnownMember, SerfDb, SerfWrite
-from storage.sqlite_file import PERIOD_LOOKS, can_give_back
+from storage.disk.data_dir import DataDir
+from storage.disk.raft_db import RaftDb
+from storage.disk.raft_messages import HardState
+from storage.disk.serf_db import KnownMember, SerfDb, SerfWrite
+from storage.disk.sqlite_file import PERIOD_LOOKS, can_give_back
 from tests.support.releases import unpack
 from tests.unit.runtime.virtual_time import story
 from tests.unit.storage.journals import content_of, entries, new_journal, snapshot, stored, turn

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from storage.disk.raft_db import RaftDb
 from storage.errors import FileGone, StorageError, SyncError, WriteError
-from storage.raft_db import RaftDb
 from tests.unit.storage.disks import FULL, SYNC_FAILED, WRITE_FAILED, RefusingDisk
 from tests.unit.storage.journals import content_of, entries, journal, new_journal, snapshot, stored, turn
 
@@ -120,7 +120,7 @@ def test_a_lone_write_is_one_fdatasync_of_the_wal(tmp_path: Path) -> None:
     program = (
         "import os, sys\n"
         "from pathlib import Path\n"
-        "from storage.raft_db import RaftDb\n"
+        "from storage.disk.raft_db import RaftDb\n"
         "from tests.unit.storage.journals import entries, new_journal, turn\n"
         "db = new_journal(Path(sys.argv[1]))\n"
         "db.write(turn(hard_state=1))\n"

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from storage.disk.keyring_file import FILE_NAME, read_keyring, remove_keyring, write_keyring
 from storage.errors import StorageError, WriteError
-from storage.keyring_file import FILE_NAME, read_keyring, remove_keyring, write_keyring
 from tests.unit.keyring.made import INSTALLED, OLD, USING
 from transport.keys import encode_ring
 

@@ -4,9 +4,9 @@ from itertools import product
 
 import pytest
 
-from storage import kv_protocol as kv
-from storage.keys import key_bytes, key_text, prefix_span, shared_prefix
-from storage.kv import KeyValueStore
+from storage.kv import protocol as kv
+from storage.kv.keys import key_bytes, key_text, prefix_span, shared_prefix
+from storage.kv.store import KeyValueStore
 from tests.unit.storage.stores import apply, read
 
 TEXTS = ["a", "\ufffdx80", "é", "\ufffd", "\U0001f512", "\ufffdxff"]

@@ -9,8 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from storage.kv import KeyValueStore
-from storage.kv_protocol import (
+from storage.kv.protocol import (
     KEY_BYTES_MAX,
     LIST_BYTES_MAX,
     LIST_LIMIT_MAX,
@@ -34,6 +33,7 @@ from storage.kv_protocol import (
     put_many,
     txn,
 )
+from storage.kv.store import KeyValueStore
 from tests.unit.storage.stores import apply, code, read
 from transport.limits import COMMAND_BYTES_MAX
 

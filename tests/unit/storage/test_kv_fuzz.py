@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 from msgspec import inspect
 
-from storage import etcd_protocol as etcd
 from storage.envelope import OPEN, RAW, SESSION
-from storage.keyspace import REVISION_MAX
-from storage.kv import KeyValueStore
-from storage.kv_protocol import Query, commands_at, encode
+from storage.kv import etcd_protocol as etcd
+from storage.kv.keyspace import REVISION_MAX
+from storage.kv.protocol import Query, commands_at, encode
+from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine
-from transport.client.protocol import NONCE_BYTES
+from transport.protocol import NONCE_BYTES
 
 SEEDS = int(os.environ.get("QUORATE_FUZZ_SEEDS", "12"))
 STEPS = 300

@@ -9,10 +9,9 @@ from unittest.mock import ANY
 
 import pytest
 
-from storage import history
-from storage.keys import span_of
-from storage.kv import KeyValueStore
-from storage.kv_protocol import (
+from storage.kv import history
+from storage.kv.keys import span_of
+from storage.kv.protocol import (
     LIST_BYTES_MAX,
     Change,
     Changes,
@@ -29,6 +28,7 @@ from storage.kv_protocol import (
     txn,
     watch,
 )
+from storage.kv.store import KeyValueStore
 from tests.unit.storage.stores import apply, code, read
 
 

@@ -8,8 +8,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from storage.kv import KeyValueStore
-from storage.kv_protocol import (
+from storage.kv.protocol import (
     Answered,
     Changed,
     Changes,
@@ -34,6 +33,7 @@ from storage.kv_protocol import (
     txn,
     watch,
 )
+from storage.kv.store import KeyValueStore
 
 KEYS = st.text(alphabet="abé", min_size=1, max_size=3)
 VALUES = st.binary(max_size=4)

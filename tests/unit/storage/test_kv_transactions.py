@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from storage.kv import KeyValueStore
-from storage.kv_protocol import (
+from storage.kv.protocol import (
     TXN_OPS_MAX,
     Answered,
     Changed,
@@ -20,6 +19,7 @@ from storage.kv_protocol import (
     put,
     txn,
 )
+from storage.kv.store import KeyValueStore
 from tests.unit.storage.stores import apply, code, read
 
 

@@ -3,12 +3,12 @@
 import msgspec
 import pytest
 
-from storage import etcd_protocol as etcd
-from storage import kv_protocol as kv
 from storage.envelope import EXPIRED, OPEN, RAW, SESSION
-from storage.kv import KeyValueStore
-from storage.lease_rights import RANDOM_BITS, mark_of
-from storage.leases import LEASES_MAX, Rights
+from storage.kv import etcd_protocol as etcd
+from storage.kv import protocol as kv
+from storage.kv.lease_rights import RANDOM_BITS, mark_of
+from storage.kv.leases import LEASES_MAX, Rights
+from storage.kv.store import KeyValueStore
 from storage.quota import without_additions
 from storage.sessions import SessionLimits, SessionMachine
 

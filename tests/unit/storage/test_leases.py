@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from storage.history import History
-from storage.kv import KeyValueStore
-from storage.kv_protocol import (
+from storage.kv.history import History
+from storage.kv.leases import ENDED_KEYS_MAX, TTL_MAX_MS, TTL_MIN_MS
+from storage.kv.protocol import (
     Change,
     Changed,
     Changes,
@@ -25,7 +25,7 @@ from storage.kv_protocol import (
     txn,
     watch,
 )
-from storage.leases import ENDED_KEYS_MAX, TTL_MAX_MS, TTL_MIN_MS
+from storage.kv.store import KeyValueStore
 from tests.unit.storage.stores import apply, code, read
 
 
@@ -106,7 +106,7 @@ def test_what_cannot_be_had(leased: KeyValueStore, monkeypatch: pytest.MonkeyPat
     """Limits on time and number."""
     for ttl_ms in (TTL_MIN_MS - 1, TTL_MAX_MS + 1, -1):
         assert code(apply(leased, grant(ttl_ms))) == "bad_request"
-    monkeypatch.setattr("storage.kv.LEASES_MAX", 1)
+    monkeypatch.setattr("storage.kv.store.LEASES_MAX", 1)
     assert code(apply(leased, grant(TTL_MIN_MS))) == "too_large"
 
 
@@ -175,7 +175,7 @@ def test_its_end_looks_at_each_key_once(crowded: KeyValueStore, monkeypatch: pyt
     """What is remembered of changes is too much meanwhile, and cannot be less: they are all of one revision."""
     drops: list[None] = []
     drop = History._drop
-    monkeypatch.setattr("storage.history.BYTES_MAX", 1_000_000)
+    monkeypatch.setattr("storage.kv.history.BYTES_MAX", 1_000_000)
     monkeypatch.setattr(History, "_drop", lambda history, before: drops.append(drop(history, before)))
     crowded.at_cluster_level(1)
     crowded.advance(10_000)

@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from storage.envelope import RAW
-from storage.kv import KeyValueStore
-from storage.kv_protocol import COMMANDS, Put, commands_at, encode
+from storage.kv.protocol import COMMANDS, Put, commands_at, encode
+from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine
 from tests.unit.project.sources import ROOT

@@ -2,9 +2,9 @@
 
 import pytest
 
-from storage import etcd_protocol as etcd
-from storage.kv import KeyValueStore
-from storage.kv_protocol import encode
+from storage.kv import etcd_protocol as etcd
+from storage.kv.protocol import encode
+from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 
 

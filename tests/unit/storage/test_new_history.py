@@ -2,10 +2,10 @@
 
 import pytest
 
-from storage import etcd_protocol as etcd
-from storage.keyspace import key_value
-from storage.kv import KeyValueStore
-from storage.kv_protocol import Get, Leased, Put, encode, grant, renew, revoke, watch
+from storage.kv import etcd_protocol as etcd
+from storage.kv.keyspace import key_value
+from storage.kv.protocol import Get, Leased, Put, encode, grant, renew, revoke, watch
+from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.storage.stores import apply, code, read
 

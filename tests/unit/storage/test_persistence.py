@@ -14,8 +14,8 @@ import pytest
 from actors.persistence import PersistenceActor
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.supervisor import Strategy
-from storage.data_dir import DataDir
-from storage.raft_messages import (
+from storage.disk.data_dir import DataDir
+from storage.disk.raft_messages import (
     HardState,
     RaftLoad,
     RaftLoaded,
@@ -28,7 +28,7 @@ from storage.raft_messages import (
     SnapshotStage,
     SnapshotStaged,
 )
-from storage.serf_db import KnownMember, SerfLoad, SerfLoaded, SerfWrite, SerfWritten
+from storage.disk.serf_db import KnownMember, SerfLoad, SerfLoaded, SerfWrite, SerfWritten
 from tests.unit.runtime.stage import Stage
 from tests.unit.runtime.virtual_time import story
 from tests.unit.storage.disks import FULL, SYNC_FAILED, RefusingDisk
@@ -212,7 +212,7 @@ async def test_a_disk_that_is_full_only_at_the_sync_is_waited_for(
 ) -> None:
     """Nothing is written behind the failed sync, whatever it is; with room again everybody reads what the disk has."""
     reasons = ["No space left on device"]
-    for module in ("storage.sqlite_file", "actors.persistence"):
+    for module in ("storage.disk.sqlite_file", "actors.persistence"):
         monkeypatch.setattr(f"{module}.why_no_room", lambda folder: "".join(reasons))
     async with house(tmp_path) as built:
         built.write(1, hard_state=HardState(1, None), append=entries(2, 4))

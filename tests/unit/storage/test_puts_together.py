@@ -5,11 +5,11 @@ from random import Random
 import pytest
 
 from storage.envelope import OPEN, RAW, SESSION
-from storage.kv import KeyValueStore
-from storage.kv_protocol import VALUE_BYTES_MAX, PutMany, delete, encode, grant, put, put_many, revoke, watch
+from storage.kv.protocol import VALUE_BYTES_MAX, PutMany, delete, encode, grant, put, put_many, revoke, watch
+from storage.kv.store import KeyValueStore
 from storage.sessions import SessionLimits, SessionMachine
 from tests.support.calls import python_calls
-from transport.client.protocol import NONCE_BYTES, SessionCommands, encode_commands
+from transport.protocol import NONCE_BYTES, SessionCommands, encode_commands
 
 KEYS = ["a", "b", "ä", "\ufffdxff", *(f"key/{number}" for number in range(700))]
 OTHERS = [

@@ -4,14 +4,14 @@ from random import Random
 
 import pytest
 
-from storage import etcd_protocol as etcd
-from storage import history
-from storage import kv_protocol as kv
 from storage.envelope import OPEN, SESSION
-from storage.kv import KeyValueStore
+from storage.kv import etcd_protocol as etcd
+from storage.kv import history
+from storage.kv import protocol as kv
+from storage.kv.store import KeyValueStore
 from storage.quota import without_additions
 from storage.sessions import SessionMachine
-from transport.client.protocol import SessionCommands, decode_outcomes, encode_commands
+from transport.protocol import SessionCommands, decode_outcomes, encode_commands
 
 
 @pytest.mark.parametrize("level", [1, 2])

@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from storage.disk.raft_db import RaftDb
+from storage.disk.raft_messages import HardState, RaftWrite, SnapshotSave
+from storage.disk.snapshot_table import SnapshotSource, Staging
+from storage.disk.sqlite_file import FORMAT
 from storage.errors import InvalidWriteError, StorageError, WriteError
 from storage.levels import LEVEL
-from storage.raft_db import RaftDb
-from storage.raft_messages import HardState, RaftWrite, SnapshotSave
-from storage.snapshot_table import SnapshotSource, Staging
-from storage.sqlite_file import FORMAT
 from tests.unit.storage.journals import content_of, entries, journal, new_journal, snapshot, stored, turn
 from transport.wire import decode_body, encode_body
 
@@ -73,7 +73,7 @@ class TestLevels:
         ):
             RaftDb(tmp_path / "raft.db")
 
-        monkeypatch.setattr("storage.raft_db.LEVEL", LEVEL + 1)
+        monkeypatch.setattr("storage.disk.raft_db.LEVEL", LEVEL + 1)
         with journal(tmp_path) as db:
             assert content_of(db).entries == entries(2, 4)
             db.write(turn(truncate_from=4, level=LEVEL))

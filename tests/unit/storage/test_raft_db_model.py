@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from msgspec.structs import replace
 
-from storage.raft_db import RaftDb
-from storage.raft_messages import HardState, RaftLoaded, SnapshotSave
-from storage.snapshot_table import SnapshotSource, Staging
+from storage.disk.raft_db import RaftDb
+from storage.disk.raft_messages import HardState, RaftLoaded, SnapshotSave
+from storage.disk.snapshot_table import SnapshotSource, Staging
 from tests.unit.storage.journals import content_of, entries, new_journal, turn
 
 SOURCE = SnapshotSource("leader", 1000, 7, 100)

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from storage.data_check import check_data_dir
-from storage.data_dir import DataDir
+from storage.disk.data_check import check_data_dir
+from storage.disk.data_dir import DataDir
+from storage.disk.raft_db import RaftDb
+from storage.disk.recovery import UnsoundError, recovered_server, stopped_server
+from storage.disk.serf_db import KnownMember, SerfWrite
 from storage.errors import DataDirError, StorageError
-from storage.raft_db import RaftDb
-from storage.recovery import UnsoundError, recovered_server, stopped_server
-from storage.serf_db import KnownMember, SerfWrite
 from tests.unit.storage.journals import entries, stored, turn
 
 STAYS = KnownMember("id-2", "n2", "h2:1", "alive", 7)

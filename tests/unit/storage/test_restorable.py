@@ -3,10 +3,10 @@
 import pytest
 
 from actors.raft.own_machine import OwnMachines
+from storage.backup.staging import IDLE_MS, Abort, Begin, Commit, Part
 from storage.envelope import MALFORMED, RAW, RESTORE
-from storage.staging import IDLE_MS, Abort, Begin, Commit, Part
 from tests.support.guests import Guests
-from transport.client.protocol import encode_payload
+from transport.protocol import encode_payload
 
 
 def made(factory=Guests, level=3):

@@ -5,14 +5,14 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from storage.backup.restorable_store import RestorableStore
+from storage.backup.staging import IDLE_MS, Begin, Commit, Part, StorePlan
+from storage.backup.store_draft import Records
 from storage.envelope import MALFORMED, RAW, RESTORE
-from storage.keyspace import PLAUSIBLE_US, first_head, next_record
-from storage.kv import KeyValueStore
-from storage.kv_protocol import Delete, Grant, Put, Revoke, decode_result, encode
-from storage.restorable_store import RestorableStore
-from storage.staging import IDLE_MS, Begin, Commit, Part, StorePlan
-from storage.store_draft import Records
-from transport.client.protocol import encode_payload
+from storage.kv.keyspace import PLAUSIBLE_US, first_head, next_record
+from storage.kv.protocol import Delete, Grant, Put, Revoke, decode_result, encode
+from storage.kv.store import KeyValueStore
+from transport.protocol import encode_payload
 
 NOW = PLAUSIBLE_US.start
 PLAN = StorePlan("overwrite", NOW, NOW, NOW)

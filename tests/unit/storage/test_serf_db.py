@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from storage.disk.serf_db import KnownMember, SerfDb, SerfState, SerfWrite, merged
 from storage.errors import CorruptFile
-from storage.serf_db import KnownMember, SerfDb, SerfState, SerfWrite, merged
 
 
 def member(number: int, status: str = "alive", incarnation: int = 1) -> KnownMember:

@@ -9,12 +9,12 @@ import pytest
 
 from storage.envelope import EXPIRED, MALFORMED, OPEN, RAW, SESSION, wrap_queries
 from storage.errors import BadSnapshotError
-from storage.kv import KeyValueStore
-from storage.kv_protocol import get, list_down, list_keys, put
+from storage.kv.protocol import get, list_down, list_keys, put
+from storage.kv.store import KeyValueStore
 from storage.sessions import CommandError, SessionLimits, SessionMachine
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX, StateMachine, frozen_view
 from tests.support.calls import python_calls
-from transport.client.protocol import (
+from transport.protocol import (
     ANSWERED_BEFORE,
     NONCE_BYTES,
     NOT_NOW,

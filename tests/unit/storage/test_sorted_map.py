@@ -11,7 +11,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from storage.sorted_map import BLOCK_PAIRS_MAX, SortedMap
+from storage.kv.sorted_map import BLOCK_PAIRS_MAX, SortedMap
 
 KEYS = st.text(alphabet="ab\u00e9\U0001f600", max_size=4).map(str.encode)
 

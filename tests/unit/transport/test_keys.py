@@ -13,7 +13,7 @@ import pytest
 from transport import keys
 from transport.errors import KeyFileError, KeySaveError
 from transport.keys import Grant
-from transport.text import FILE_BYTES_MAX
+from transport.util.text import FILE_BYTES_MAX
 
 
 def test_a_generated_key_loads_and_is_private(tmp_path: Path) -> None:

@@ -10,10 +10,10 @@ from io import StringIO
 
 import pytest
 
-from commands.logs import TextFormatter
+from commands.common.log_setup import TextFormatter
 from tests.unit.runtime.virtual_time import story
 from transport.errors import QuorateError
-from transport.logs import BURST, PERIOD_S, ForeignRules, Rate, logger, told, trace_of
+from transport.telemetry.logs import BURST, PERIOD_S, ForeignRules, Rate, logger, told, trace_of
 
 SECRET = "hunter2"
 

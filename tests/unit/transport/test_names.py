@@ -12,8 +12,8 @@ from tests.unit.client.servers import FakeServer
 from tests.unit.client.test_client import Script, row
 from tests.unit.transport.links.network import Server, free_port, port_of, until
 from transport.address import Address
-from transport.client.sync_client import SyncClient as CommandClient
-from transport.names import NoAnswer, probe
+from transport.client.one_server import SyncClient as CommandClient
+from transport.host_names import NoAnswer, probe
 
 NAME = "servers.test"
 

@@ -11,11 +11,11 @@ from typing import Any, cast
 from aiohttp import ClientSession
 from aiohttp.test_utils import BaseTestServer, TestServer
 
-from actors.gateway.http.app import make_app
+from actors.http.app import make_app
 from actors.runtime.actor import AskError, Ref
-from storage.kv import KeyValueStore
+from storage.kv.store import KeyValueStore
 from transport.address import parse_address
-from transport.client.protocol import Request, Response, decode_payload, encode_payload
+from transport.protocol import Request, Response, decode_payload, encode_payload
 
 HEALTH = {
     "node": "one",

@@ -12,17 +12,17 @@ import pytest
 from aiohttp import ClientSession
 from aiohttp.test_utils import TestServer
 
-from actors.gateway.http.actor import HttpActor
-from actors.gateway.http.app import make_app
-from actors.gateway.http.port import HttpError
+from actors.http.actor import HttpActor
+from actors.http.app import make_app
+from actors.http.port import HttpError
 from actors.runtime.actor import ActorDied, Context, MailboxFull, Ref, Timeout
-from storage.kv_protocol import VALUE_BYTES_MAX
+from storage.kv.protocol import VALUE_BYTES_MAX
 from tests.ports import free_ports
 from tests.unit.gateway.http.play import Gateway, Http
 from tests.unit.runtime.stage import Stage
 from tests.unit.runtime.virtual_time import story
 from transport.address import parse_address
-from transport.client.protocol import AGE_UNKNOWN_MS, decode_payload
+from transport.protocol import AGE_UNKNOWN_MS, decode_payload
 
 
 async def test_a_keys_life(http: Http) -> None:

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from actors.gateway.http.actor import IDLE_S, Connections, HttpActor
+from actors.http.actor import IDLE_S, Connections, HttpActor
 from tests.ports import free_ports
 from tests.unit.runtime.stage import Stage
 from tests.unit.runtime.virtual_time import story
@@ -54,7 +54,7 @@ class Door:
 @asynccontextmanager
 async def opened(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Door]:
     """HTTP that lets few in."""
-    monkeypatch.setattr("actors.gateway.http.actor.connections_max", lambda: LIMIT)
+    monkeypatch.setattr("actors.http.actor.connections_max", lambda: LIMIT)
     port = free_ports(1)
     async with Stage() as stage:
         await stage.play(("http", lambda context: HttpActor(context, f"127.0.0.1:{port}")))
@@ -102,7 +102,7 @@ async def test_a_connection_that_says_nothing_ends(monkeypatch: pytest.MonkeyPat
 
 def test_a_flood_does_not_have_all_connections_looked_at_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
     """A full port would spend a millisecond on each newcomer."""
-    monkeypatch.setattr("actors.gateway.http.actor.monotonic", lambda: 1.0)
+    monkeypatch.setattr("actors.http.actor.monotonic", lambda: 1.0)
     held, connections = Mock(**{"fileno.return_value": 7}), Connections("HTTP", asyncio.Protocol, 200)
     for _ in range(250):
         assert connections.let_in(Mock(get_extra_info=lambda _: held)) is not None

@@ -7,11 +7,11 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from actors.gateway.http.app import make_app
-from actors.gateway.http.openapi import DOCUMENT, PATHS, SCHEMAS
 from actors.gateway.request_limits import TIMEOUT_MAX_S
+from actors.http.app import make_app
+from actors.http.openapi import DOCUMENT, PATHS, SCHEMAS
 from actors.runtime.actor import Ref
-from storage.kv_json import TransactionError, parse_txn
+from storage.kv.json_codec import TransactionError, parse_txn
 from tests.unit.gateway.http.play import Gateway, Http
 from transport.address import parse_address
 

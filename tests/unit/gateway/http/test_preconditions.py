@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from storage.kv_protocol import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from storage.kv.protocol import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.unit.gateway.http.play import Http
 from transport.limits import COMMAND_BYTES_MAX
 

@@ -10,10 +10,10 @@ import logging
 import pytest
 from aiohttp import ClientConnectionResetError
 
-from actors.gateway.http import api as http_api
-from actors.gateway.http.actor import HttpActor
-from actors.gateway.http.guard import request_log
-from storage.kv_protocol import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from actors.http import api as http_api
+from actors.http.actor import HttpActor
+from actors.http.guard import request_log
+from storage.kv.protocol import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.ports import free_ports
 from tests.unit.gateway.http.play import Http, served
 from tests.unit.runtime.stage import Stage

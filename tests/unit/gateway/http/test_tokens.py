@@ -19,10 +19,10 @@ from hypothesis import strategies as st
 
 from actors.app import STORE
 from actors.gateway.admission import Admission
-from actors.gateway.http.app import make_app
-from actors.gateway.http.callers import OPEN
-from actors.gateway.http.openapi import PATHS
-from actors.gateway.http.tokens import Grant, TokenFileError, Tokens, read_grants
+from actors.gateway.tokens import Grant, TokenFileError, Tokens, read_grants
+from actors.http.app import make_app
+from actors.http.callers import OPEN
+from actors.http.openapi import PATHS
 from actors.identity import Identity
 from actors.runtime.actor import Ref
 from commands.root import root
@@ -32,7 +32,7 @@ from tests.support.access import rows
 from tests.support.command import runner, typed
 from tests.unit.gateway.http.play import Gateway, Http
 from transport.address import parse_address
-from transport.text import FILE_BYTES_MAX
+from transport.util.text import FILE_BYTES_MAX
 
 ALL, READER, SHOP = "all-token", "reader-token", "shop-token"
 

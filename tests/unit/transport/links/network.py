@@ -12,11 +12,11 @@ from typing import Any
 import zmq
 
 from tests.ports import free_ports
-from transport.client.protocol import GATEWAY, REQUEST
 from transport.keys import ClusterKey, Ring
 from transport.limits import LinkLimits
 from transport.links.links import LinkConfig, Links
 from transport.links.listener import Arrival
+from transport.protocol import GATEWAY, REQUEST
 from transport.wire import PROTOCOL_VERSION, Header, Letter, Origin, pack, unpack
 
 PATIENCE_S = 60.0

@@ -10,10 +10,10 @@ import zmq
 
 from tests.unit.transport.links.network import PATIENCE_S, RawPeer, Server, header, until
 from transport import keys
-from transport.client.protocol import GATEWAY, REQUEST
 from transport.limits import LinkLimits
 from transport.links.dialer import WHO_KIND, Link
 from transport.links.listener import Listener
+from transport.protocol import GATEWAY, REQUEST
 from transport.wire import pack
 
 

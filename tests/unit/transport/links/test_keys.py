@@ -13,7 +13,7 @@ from transport.address import parse_address
 from transport.errors import LinkError
 from transport.keys import ClusterKey, KeyPair
 from transport.limits import LinkLimits
-from transport.links.shared import Drops
+from transport.links.context import Drops
 from transport.links.sockets import ZapHandler, make_dealer
 from transport.wire import Letter, pack
 

@@ -10,7 +10,7 @@ import pytest
 from tests.unit.transport.links.network import Server, free_port, until
 from transport.address import Address, parse_address
 from transport.address_choice import probe_soon
-from transport.names import Answer, NoAnswer
+from transport.host_names import Answer, NoAnswer
 
 
 async def test_a_listening_port_connects() -> None:

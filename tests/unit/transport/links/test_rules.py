@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from tests.unit.transport.links.network import header
-from transport.client.protocol import GATEWAY, LIMITED_REQUEST, REQUEST
 from transport.limits import LinkLimits
+from transport.links.context import Cuts, Drops
 from transport.links.listener import Sessions, refusal
-from transport.links.shared import Cuts, Drops
+from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST
 from transport.wire import Header, Origin
 
 CLIENT = {"sender": "", "address": "", "to": GATEWAY, "kind": REQUEST, "cluster_id": ""}

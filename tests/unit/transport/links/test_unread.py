@@ -73,7 +73,7 @@ async def test_a_crowd_leaves_room_for_one_more() -> None:
 async def test_a_client_that_reads_nothing_is_dropped_and_named(monkeypatch, caplog, room, stall_s, why) -> None:
     """After a while, or at once if the answers to its writes exceed all the room."""
     for name in ("STALL_S", "CROWDED_STALL_S"):
-        monkeypatch.setattr(f"transport.silence.{name}", stall_s)
+        monkeypatch.setattr(f"transport.liveness.{name}", stall_s)
     monkeypatch.setattr("transport.links.listener.STALL_CHECK_S", 0.05)
     async with Server(limits=LinkLimits(all_unread_bytes_max=room)) as server:
         with RawPeer(server.address, takes_frames=1) as slow:

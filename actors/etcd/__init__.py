@@ -1,0 +1,13 @@
+"""etcd's v3 API on the key-value store (docs/etcd.md).  The services know no transport.
+
+- methods.py, messages.py, errors.py: the table of methods, and what storage/kv/etcd_protocol.py does not define
+- services.py: a call's way to its handler; sizes.py: the memory that its result may need
+- keys.py, watch.py, locks.py: the services KV and Lease, Watch, Lock and Election
+- cluster.py, auth.py: Cluster and Maintenance, Auth and the rights of a caller
+- store_client.py: requests about keys and leases, as commands and queries of the store
+- backend.py: requests to the gateway, in batches
+- actor.py: the port
+- json_api.py, json_codec.py: the methods as JSON over HTTP/1
+- grpc_api.py, grpc_codec.py: the methods over gRPC, on the connections of grpc/
+- traced.py: spans of OpenTelemetry
+"""

@@ -1,0 +1,83 @@
+"""The actor that serves etcd's API.  It listens, limits its connections and stops as that of HTTP does."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from aiohttp import web
+
+from actors.etcd.backend import Backend
+from actors.etcd.grpc.port import NO_EXTRA, NoGrpc, Undecided
+from actors.etcd.json_api import JsonApi
+from actors.etcd.services import Services
+from actors.gateway.messages import Finish
+from actors.http.actor import HttpActor, log
+from actors.raft.messages import LeaderChanged, WhoLeads
+from actors.runtime.actor import Context, Died, Sender, handles
+from transport.wire import Json
+
+if TYPE_CHECKING:
+    from actors.gateway.admission import Admission
+    from actors.gateway.server_interface import Server
+
+_missing: ImportError | None = None
+try:
+    from actors.etcd.grpc_api import GrpcApi
+except ImportError as error:
+    _missing = error
+
+
+class EtcdActor(HttpActor):
+    """Serves etcd's API at the address of --etcd."""
+
+    api = "etcd"
+    backlog = 1_024
+    """Pools of JSON clients open hundreds of connections at once."""
+
+    def __init__(self, context: Context, server: Server, admission: Admission) -> None:
+        config = server.config
+        names = (*config.http_hosts, config.etcd_advertised.partition("://")[2])
+        super().__init__(context, config.etcd, admission, names, server.tls)
+        if config.http_address is not None:
+            self._watched = []
+        self._services = Services(Backend(context, server.identity), admission)
+        self._json = JsonApi(self._services, self._connections, self._address, names)
+        self._grpc = GrpcApi(self._services, self._connections) if _missing is None else None
+        if _missing is not None:
+            log.info("etcd: without %s, %s", _missing.name, NO_EXTRA)
+
+    def _make_protocol(self) -> asyncio.BaseProtocol:
+        return Undecided(super()._make_protocol, self._grpc.connection if self._grpc else NoGrpc)
+
+    def _make_runner(self, shutdown_timeout: float, **options: Any) -> web.BaseRunner:
+        # A watch, or a wait for a lock, is cancelled when its client has gone.
+        server = web.Server(self._json.answer, handler_cancellation=True, **options)
+        return web.ServerRunner(server, shutdown_timeout=shutdown_timeout)
+
+    async def on_start(self) -> None:
+        """Ask Raft who leads, and listen."""
+        self.context.watch("raft")
+        self.context.ref("raft").tell(WhoLeads())
+        await super().on_start()
+
+    async def _on_finish(self, msg: Finish, sender: Sender) -> Json:
+        self._json.is_stopping = True
+        if self._grpc is not None:
+            self._grpc.finish()
+        return await super()._on_finish(msg, sender)
+
+    async def on_stop(self) -> None:
+        """End the calls of gRPC too."""
+        if self._grpc is not None:
+            await self._grpc.stop()
+        await super().on_stop()
+
+    @handles(LeaderChanged)
+    def _on_leader_changed(self, msg: LeaderChanged, sender: Sender) -> None:
+        self._services.backend.leader_changed(msg)
+
+    @handles(Died)
+    def _on_raft_died(self, msg: Died, sender: Sender) -> None:
+        self._services.backend.has_leader = False
+        self.context.ref("raft").tell(WhoLeads())

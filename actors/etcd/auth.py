@@ -1,0 +1,120 @@
+"""etcd's users are the tokens of HTTP: the user is a token's name, and the password is the token.
+
+Authenticate answers with the password itself.  So the answer is valid on every server, also after a restart, and ends
+when its entry leaves the file.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import quote, unquote
+
+from actors.etcd import errors
+from actors.etcd import messages as m
+from actors.etcd.errors import EtcdError
+from actors.etcd.methods import Needs
+from actors.gateway.admission import Admission, Reason
+from actors.gateway.admission import Caller as BaseCaller
+from actors.gateway.lease_guard import store_checks
+from actors.gateway.permissions import EVERY_KEY, keys_in
+from storage.kv.keys import key_bytes
+
+if TYPE_CHECKING:
+    from asyncio import BaseTransport
+
+    from actors.gateway.tokens import Grant, Role, Tokens
+    from storage.kv.leases import Rights
+
+_ERRORS: Final = {
+    Reason.NO_TOKEN: errors.NO_TOKEN,
+    Reason.UNKNOWN_TOKEN: errors.BAD_TOKEN,
+    Reason.FORBIDDEN: errors.DENIED,
+    Reason.OVER_RATE: errors.TOO_MANY_REQUESTS,
+    Reason.IN_DOUBT: errors.TIMED_OUT,
+}
+
+
+def end_of(prefix: bytes) -> bytes:
+    """The `range_end` of the keys with this prefix."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
+
+
+class Caller(BaseCaller):
+    """The client of one call of etcd's API.  needs_leader: it wants an error from a server that knows no leader."""
+
+    def __init__(
+        self, admission: Admission, token: str, needs_leader: bool = False, transport: BaseTransport | None = None
+    ) -> None:
+        super().__init__(admission, f"Bearer {unquote(token)}" if token and " " not in token else token, transport)
+        self.needs_leader = needs_leader
+
+    def error(self, reason: Reason, why: str) -> EtcdError:
+        """etcd's own error: its clients recognize the text."""
+        return EtcdError(*_ERRORS[reason])
+
+    def admit(self, needs: Needs) -> None:
+        """Check what a method needs whatever its request is.  Handlers `check` the keys."""
+        if self.admission.tokens is not None and needs is not Needs.NOTHING:
+            role: Role = "write" if needs in (Needs.WRITE, Needs.WRITE_ALL) else "read"
+            self.require(role, [EVERY_KEY] if needs in (Needs.READ_ALL, Needs.WRITE_ALL) else [])
+
+    def check(self, role: Role, *requests: Any) -> None:
+        """Raise EtcdError unless it has this role for all keys of these requests to the store."""
+        if self.admission.tokens is not None:
+            self.require(role, [key for request in requests for key in keys_in(request)])
+
+    def lease_rights(self) -> Rights | None:
+        """The rights to send with a request that may use leases; None without tokens, or if the store takes none."""
+        return self.rights() if self.admission.tokens is not None and store_checks(self.admission.identity) else None
+
+
+class Auth:
+    """The service Auth."""
+
+    def __init__(self, tokens: Tokens | None) -> None:
+        self._tokens = tokens
+
+    async def authenticate(self, request: m.AuthenticateRequest, _caller: Caller) -> m.AuthenticateResponse:
+        """The user is a token's name, the password is the token."""
+        if self._tokens is None:
+            raise EtcdError(*errors.AUTH_OFF)
+        grant = self._tokens.grant(f"Bearer {request.password}")
+        if grant is None or grant.name != request.name:
+            raise EtcdError(*errors.AUTH_FAILED)
+        return m.AuthenticateResponse(token=quote(request.password, safe=""))
+
+    async def status(self, _request: m.Empty, _caller: Caller) -> m.AuthStatusResponse:
+        """Say whether this server asks for tokens."""
+        return m.AuthStatusResponse(enabled=self._tokens is not None)
+
+    async def users(self, _request: m.Empty, _caller: Caller) -> m.AuthUserListResponse:
+        """List the names of the tokens."""
+        return m.AuthUserListResponse(users=sorted(self._grants()))
+
+    async def roles(self, _request: m.Empty, _caller: Caller) -> m.AuthRolesResponse:
+        """List the roles: each token has one of its own name."""
+        return m.AuthRolesResponse(roles=sorted(self._grants()))
+
+    async def user(self, request: m.AuthUserGetRequest, caller: Caller) -> m.AuthRolesResponse:
+        """Name a token's role.  That of another token needs `write` for all keys."""
+        return m.AuthRolesResponse(roles=[self._named(request.name, caller, errors.NO_SUCH_USER).name])
+
+    async def role(self, request: m.AuthRoleGetRequest, caller: Caller) -> m.AuthRoleGetResponse:
+        """Show a token's prefixes.  Those of another token need `write` for all keys."""
+        grant = self._named(request.role, caller, errors.NO_SUCH_ROLE)
+        kind = m.PermissionType.READWRITE if grant.role == "write" else m.PermissionType.READ
+        prefixes = map(key_bytes, grant.prefixes)
+        return m.AuthRoleGetResponse(perm=[m.Permission(kind, one or b"\0", end_of(one)) for one in prefixes])
+
+    def _grants(self) -> dict[str, Grant]:
+        return {grant.name: grant for grant in self._tokens.grants} if self._tokens else {}
+
+    def _named(self, name: str, caller: Caller, missing: tuple[int, str]) -> Grant:
+        grant = caller.grant()
+        if grant is None or grant.name != name:
+            caller.admit(Needs.WRITE_ALL)
+            grant = self._grants().get(name)
+        if grant is None:
+            raise EtcdError(*missing)
+        return grant

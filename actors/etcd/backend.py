@@ -1,0 +1,268 @@
+"""What the services ask of their server.  Every failure is raised as an `EtcdError`.
+
+1. The commands of one turn of the event loop go to the gateway as one request, and so do the queries.
+2. etcd's clients do not number their writes, so this server does, in a session of its own (storage/sessions.py).  The
+   gateway can then send a write again to a new leader, and it is still applied once.
+3. Only a write that certainly was not made is told "no leader", "too many requests" or "server stopped".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from actors.etcd import errors
+from actors.etcd.errors import EtcdError
+from actors.etcd.store_client import EtcdStore
+from actors.gateway.requests import READ
+from actors.gateway.watches import WATCH
+from actors.runtime.actor import AskError, MailboxFull
+from storage.kv.etcd_protocol import TOO_LARGE, ResponseHeader, Revisions, RevisionsRequest
+from transport.protocol import (
+    LINEARIZABLE,
+    NO_GATEWAY,
+    NONCE_BYTES,
+    NOT_NOW,
+    SESSION_OPEN,
+    SESSION_PROPOSE,
+    STALE,
+    Code,
+    Failure,
+    Outcome,
+    Request,
+    Response,
+    SessionCommands,
+    decode_outcomes,
+    decode_payload,
+    encode_payload,
+)
+from transport.telemetry import tracing
+from transport.util.decoding import decoder
+
+if TYPE_CHECKING:
+    from actors.identity import Identity
+    from actors.raft.messages import LeaderChanged
+    from actors.runtime.actor import Context
+
+TIMEOUT_S: Final = 7.0
+"""How long a request may wait for a leader's answer, as in etcd."""
+CATCH_UP_S: Final = 0.5
+"""How long the leader is waited for where this server's own copy would do."""
+BATCH_BYTES_MAX: Final = 256 << 10
+"""A larger command or query goes alone."""
+ASKS_MAX: Final = 16_000
+"""Watches and operations at the gateway, also of clients that have gone.  Other actors need the server's other asks."""
+
+_ERRORS: Final[dict[str, tuple[int, str]]] = {
+    Code.NO_LEADER: errors.NO_LEADER,
+    Code.DIVERGED: errors.NO_LEADER,
+    Code.OVERLOADED: errors.TOO_MANY_REQUESTS,
+    Code.TOO_LARGE: TOO_LARGE,
+    Code.OUTCOME_UNKNOWN: errors.TIMED_OUT,
+    Code.TIMEOUT: errors.TIMED_OUT,
+    NO_GATEWAY: errors.STOPPED,
+}
+
+_decode_read = decoder(tuple[list[Outcome], int, int])
+
+_Batch = list[tuple[bytes, "asyncio.Future[bytes]"]]
+"""Commands or queries, each with the future of its result."""
+
+
+def number_of(identifier: str) -> int:
+    """The id of a server or a cluster as etcd's 64 bits; 0 for none."""
+    return int(identifier[:16] or "0", 16)
+
+
+def _spawn(context: Context, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
+    try:
+        return context.spawn(work, name=name)
+    except RuntimeError:
+        # The actor has ended, and its connections are not closed yet.
+        raise EtcdError(*errors.STOPPED) from None
+
+
+class _Batcher:
+    """Collects commands or queries until the event loop starts the task that sends them."""
+
+    def __init__(self, context: Context, send: Callable[[_Batch], Awaitable[None]], count_max: int) -> None:
+        self._context = context
+        self._send = send
+        self._count_max = count_max
+        self._loop = asyncio.get_running_loop()
+        self._batch: _Batch = []
+        self._bytes = 0
+        self._parents: list[str] = []
+
+    def add(self, item: bytes) -> asyncio.Future[bytes]:
+        self._bytes += len(item)
+        if not 0 < len(self._batch) < self._count_max or self._bytes > BATCH_BYTES_MAX:
+            self._batch, self._parents, self._bytes = [], [], len(item)
+            _spawn(self._context, self._run(self._batch, self._parents), "batch")
+        future = self._loop.create_future()
+        self._batch.append((item, future))
+        self._parents += tracing.parents.get()
+        return future
+
+    async def _run(self, batch: _Batch, parents: list[str]) -> None:
+        if parents:
+            tracing.parents.set(tuple(parents))
+        if batch is self._batch:
+            self._batch = []
+        failure: tuple[int, str] = errors.TIMED_OUT
+        try:
+            await self._send(batch)
+        except EtcdError as error:
+            failure = error.code, error.message
+        finally:
+            for _, future in batch:
+                if not future.done():
+                    future.set_exception(EtcdError(*failure))
+
+
+class Backend:
+    """The store, the operations and the leader of one server."""
+
+    def __init__(self, context: Context, identity: Identity) -> None:
+        self._spawn = partial(_spawn, context)
+        self.term = 0
+        self.has_leader = False
+        self.revision = 0
+        """The highest in any answer so far."""
+        self.member_id = number_of(identity.id)
+        self._cluster_id = 0
+        self._identity = identity
+        self._now = context.now
+        self._gateway = context.ref("gateway")
+        self._asks = 0
+        self._session = b""
+        self._opening: asyncio.Task[Response] | None = None
+        self._sequence = 1
+        self._unanswered: dict[int, int] = {}
+        """For each batch on its way, the oldest first: its first sequence -> the first without a result."""
+        reads = [_Batcher(context, partial(self._read, how), 64) for how in (LINEARIZABLE, STALE)]
+        self.store = EtcdStore(
+            _Batcher(context, self._propose, 256).add,
+            lambda query, is_stale: reads[is_stale].add(query),
+            partial(self.ask, WATCH),
+        )
+
+    def leader_changed(self, news: LeaderChanged) -> None:
+        """Note what Raft says.  Patroni takes a falling term for a stale server."""
+        self.term = max(self.term, news.term)
+        self.has_leader = bool(news.leader)
+
+    def sign(self, header: ResponseHeader) -> None:
+        """Fill in who answers."""
+        header.cluster_id = self._cluster_id = self._cluster_id or number_of(self._identity.cluster_id)
+        header.member_id = self.member_id
+        header.raft_term = self.term
+        self.revision = max(self.revision, header.revision)
+
+    async def revisions(self) -> Revisions:
+        """The cluster's revisions, or this server's if no leader answers.  A follower's copy may be a moment late."""
+        found: Revisions | None = None
+        if self.has_leader:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CATCH_UP_S):
+                    found = await self.store.call(RevisionsRequest())
+        return found or await self.store.call(RevisionsRequest(serializable=True))
+
+    async def ask(self, op: str, payload: object, timeout_s: float = TIMEOUT_S) -> Any:
+        """The gateway's answer to one request."""
+        if self._asks >= ASKS_MAX:
+            raise EtcdError(*errors.TOO_MANY_REQUESTS)
+        self._asks += 1
+        asking = self._spawn(self._request(op, payload, timeout_s), name=op)
+        asking.add_done_callback(self._asked)
+        # Clients cancel watches all the time.  An answer that nobody waits for would be logged as a dead letter.
+        shielded = asyncio.shield(asking)
+        del asking  # or the traceback of a cancelled call would keep the late answer
+        return decode_payload(_payload_of(await shielded))
+
+    def _asked(self, _asking: object) -> None:
+        self._asks -= 1
+
+    async def _request(self, op: str, payload: object, timeout_s: float) -> Response:
+        request = Request(0, op, encode_payload(payload), round(timeout_s * 1000), tracing.parents.get())
+        try:
+            # The gateway answers at the deadline, and says how the request ended.  With thousands it takes seconds.
+            response: Response = await self._gateway.ask(request, timeout_s=timeout_s + 30.0)
+        except AskError as error:
+            return Response(0, Code.OVERLOADED if isinstance(error, MailboxFull) else Code.OUTCOME_UNKNOWN, b"")
+        return response
+
+    async def _read(self, consistency: str, batch: _Batch) -> None:
+        while batch:
+            response = await self._request(READ, ([query for query, _ in batch], consistency), TIMEOUT_S)
+            _settle(batch, _decode_read(_payload_of(response))[0])
+            # In place, or the caller's list would keep every result in memory until the last has come.
+            batch[:] = [one for one in batch if not one[1].done()]
+
+    async def _propose(self, batch: _Batch) -> None:
+        deadline = self._now() + TIMEOUT_S
+        while True:
+            session = self._session or await self._open_session()
+            if await self._propose_in(session, batch, deadline):
+                return
+            if self._session == session:
+                self._session = b""
+
+    async def _open_session(self) -> bytes:
+        """All batches that need a session wait for the same one."""
+        opening = self._opening = self._opening or self._spawn(
+            self._request(SESSION_OPEN, os.urandom(NONCE_BYTES), TIMEOUT_S), name="session"
+        )
+        response = await opening
+        self._opening = None
+        self._session = bytes(decode_payload(_payload_of(response)))
+        return self._session
+
+    async def _propose_in(self, session: bytes, batch: _Batch, deadline: float) -> bool:
+        """Returns False if the session has expired, and nothing was applied."""
+        start = first = self._sequence
+        self._sequence += len(batch)
+        is_repeated = False
+        try:
+            while (left_s := deadline - self._now()) > 0:
+                self._unanswered[start] = first
+                acknowledged = next(iter(self._unanswered.values()))
+                commands = SessionCommands(session, acknowledged, first, [command for command, _ in batch])
+                response = await self._request(SESSION_PROPOSE, commands, left_s)
+                if is_repeated and response.code != Code.OK:
+                    break  # a late copy of the attempt before may have been applied
+                if response.code == Code.SESSION_EXPIRED:
+                    return False
+                outcomes = decode_outcomes(_payload_of(response))
+                _settle(batch, outcomes)
+                if NOT_NOW not in outcomes:
+                    return True
+                # The session holds too many results.  The next attempt acknowledges some.
+                done = outcomes.index(NOT_NOW)
+                del batch[:done]
+                first, is_repeated = first + done, True
+                await asyncio.sleep(0 if done else 0.02)
+        finally:
+            self._unanswered.pop(start, None)
+        raise EtcdError(*errors.TIMED_OUT)
+
+
+def _settle(batch: _Batch, outcomes: list[Outcome]) -> None:
+    for (_, future), outcome in zip(batch, outcomes, strict=True):
+        if future.done():
+            continue
+        if isinstance(outcome, bytes):
+            future.set_result(outcome)
+        elif isinstance(outcome, Failure):
+            future.set_exception(EtcdError(errors.UNKNOWN, f"quorate: {outcome.why}"))
+
+
+def _payload_of(response: Response) -> bytes:
+    if response.code == Code.OK:
+        return response.payload
+    code = errors.FAILED_PRECONDITION if response.code == Code.REFUSED else errors.UNKNOWN
+    raise EtcdError(*_ERRORS.get(response.code, (code, f"quorate: {response.message}")))

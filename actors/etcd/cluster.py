@@ -1,0 +1,125 @@
+"""The services Cluster and Maintenance, made of the gateway's operations."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final
+from zlib import crc32
+
+from actors.config import ETCD_TAG
+from actors.etcd import errors
+from actors.etcd import messages as m
+from actors.etcd.backend import CATCH_UP_S, Backend, number_of
+from actors.etcd.errors import EtcdError
+from actors.etcd.methods import Needs
+from actors.gateway.request_limits import TIMEOUT_MAX_S
+from storage.kv.etcd_protocol import RangeRequest, ResponseHeader, RevisionsRequest
+from transport.protocol import encode_payload
+
+if TYPE_CHECKING:
+    from actors.etcd.auth import Caller
+
+API_VERSION: Final = "3.5.0"
+"""The release of etcd whose API this is.  Clients choose paths and features by it."""
+
+_ALARMS: Final = {
+    "storage_error": m.AlarmType.NOSPACE,
+    "store_full": m.AlarmType.NOSPACE,
+    "divergence": m.AlarmType.CORRUPT,
+    "quarantine": m.AlarmType.CORRUPT,
+}
+"""By the field of `status` that raises it."""
+
+
+class Cluster:
+    """The services Cluster and Maintenance."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._store = backend.store
+
+    async def members(self, request: m.MemberListRequest, caller: Caller) -> m.MemberListResponse:
+        """List the servers.  Without a token it shows ids and client URLs alone, which Patroni asks for first."""
+        if request.linearizable:
+            await self._store.call(RevisionsRequest())
+        members = sorted(map(_member, await self._servers()), key=attrgetter("ID"))
+        try:
+            caller.grant()
+        except EtcdError:
+            members = [m.Member(one.ID, clientURLs=one.clientURLs) for one in members]
+        return m.MemberListResponse(members=members)
+
+    async def status(self, _request: m.Empty, _caller: Caller) -> m.StatusResponse:
+        """Show this server's state, also without a leader.  The size is that of its files."""
+        header = ResponseHeader()
+        with suppress(EtcdError, TimeoutError):
+            async with asyncio.timeout(2 * CATCH_UP_S):
+                header.revision = (await self._backend.revisions()).revision
+        status = await self._backend.ask("status", {})
+        size = int(sum(size for _, size in (await self._backend.ask("metrics", {})).get("storage_bytes", ())))
+        faults = [status[name] for name in _ALARMS if status[name]]
+        return m.StatusResponse(
+            header,
+            version=API_VERSION,
+            dbSize=size,
+            dbSizeInUse=size,
+            leader=number_of(status["leader_id"]),
+            raftIndex=status["commit_index"],
+            raftTerm=status["term"],
+            raftAppliedIndex=status["applied_index"],
+            errors=faults if status["leader_id"] else [errors.NO_LEADER[1], *faults],
+            isLearner=status["node"] in status["standbys"],
+        )
+
+    async def alarm(self, request: m.AlarmRequest, caller: Caller) -> m.AlarmResponse:
+        """List this server's alarms: NOSPACE for a full disk or store, CORRUPT for a diverged log or store."""
+        if request.action is not m.AlarmAction.GET:
+            caller.admit(Needs.WRITE_ALL)
+        status = await self._backend.ask("status", {})
+        raised = {kind for name, kind in _ALARMS.items() if status[name] and request.alarm in (m.AlarmType.NONE, kind)}
+        if request.action is m.AlarmAction.ACTIVATE or (request.action is m.AlarmAction.DEACTIVATE and raised):
+            raise EtcdError(
+                errors.UNIMPLEMENTED, "quorate: an alarm begins and ends with its cause: see `quorate health`"
+            )
+        return m.AlarmResponse(alarms=[m.AlarmMember(self._backend.member_id, kind) for kind in sorted(raised)])
+
+    async def defragment(self, _request: m.Empty, _caller: Caller) -> m.Reply:
+        """Take a snapshot on this server, which shortens its log."""
+        await self._backend.ask("raft.snapshot", {}, TIMEOUT_MAX_S)
+        return m.Reply()
+
+    async def hash(self, _request: m.Empty, caller: Caller) -> m.HashResponse:
+        """The same as HashKV at the present revision."""
+        answer = await self.hash_kv(m.HashKVRequest(), caller)
+        return m.HashResponse(answer.header, answer.hash)
+
+    async def hash_kv(self, request: m.HashKVRequest, _caller: Caller) -> m.HashKVResponse:
+        """A checksum of this server's keys at a revision, to compare with other servers of Quorate."""
+        now = await self._backend.revisions()
+        query = RangeRequest(b"\0", b"\0", 1_000, request.revision or now.revision, serializable=True)
+        checksum = 0
+        while True:
+            page = await self._store.call(query)
+            checksum = crc32(encode_payload(page.kvs), checksum)
+            if not page.more:
+                return m.HashKVResponse(ResponseHeader(revision=now.revision), checksum, now.compact_revision or -1)
+            query.key = page.kvs[-1].key + b"\0"
+
+    async def move_leader(self, request: m.MoveLeaderRequest, _caller: Caller) -> m.Reply:
+        """Hand the lead to a voter.  Any server takes this call."""
+        target = next((row for row in await self._servers() if number_of(row["id"]) == request.targetID), None)
+        if target is None or target["role"] == "standby":
+            raise EtcdError(*errors.BAD_TRANSFEREE)
+        if target["role"] != "leader":
+            await self._backend.ask("raft.transfer", {"name": target["name"]})
+        return m.Reply()
+
+    async def _servers(self) -> list[dict[str, Any]]:
+        return [row for row in await self._backend.ask("members", {}) if row["role"] != "none" or row["local"]]
+
+
+def _member(row: dict[str, Any]) -> m.Member:
+    urls = [row["tags"][ETCD_TAG]] if ETCD_TAG in row["tags"] else []
+    return m.Member(number_of(row["id"]), row["name"], [f"tcp://{row['address']}"], urls, row["role"] == "standby")

@@ -1,0 +1,89 @@
+"""gRPC and HTTP/1 on one port.  The first bytes tell them apart, with or without TLS around the listener."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, cast
+
+from actors.http.actor import IDLE_S
+
+PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+NO_EXTRA: Final = "this server answers JSON only: for gRPC run pip install '.[grpc]' in its checkout, and restart it"
+
+_HEADERS, _SETTINGS = 1, 4
+_HEAD_BYTES: Final = 9
+
+
+class Undecided(asyncio.BufferedProtocol):
+    """A connection until its client has spoken.  http, grpc: make the protocol that goes on with it."""
+
+    def __init__(self, http: Callable[[], asyncio.BaseProtocol], grpc: Callable[[], asyncio.BaseProtocol]) -> None:
+        self._http, self._grpc = http, grpc
+        self._buffer = memoryview(bytearray(4_096))
+        self._data = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport
+        self._silence = asyncio.get_running_loop().call_later(IDLE_S, transport.close)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.data_received(bytes(self._buffer[:nbytes]))
+
+    def data_received(self, data: bytes) -> None:
+        self._data = data = self._data + data
+        if len(data) < len(PREFACE) and PREFACE.startswith(data):
+            return
+        self._silence.cancel()
+        protocol = cast("asyncio.Protocol", self._grpc() if data.startswith(PREFACE) else self._http())
+        self._transport.set_protocol(protocol)
+        protocol.connection_made(self._transport)
+        protocol.data_received(data)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._silence.cancel()
+
+
+class NoGrpc(asyncio.Protocol):
+    """Says what to install, as the status of each call.  After any other answer, clients try again and show nothing.
+
+    There is no library for HTTP/2 here, so this skips from frame to frame, and reads none.
+    """
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._data = bytearray()
+        self._at = len(PREFACE)
+        self._end = asyncio.get_running_loop().call_later(IDLE_S, self._transport.abort)
+        self._write(_SETTINGS, 0)
+        self._write(_SETTINGS, 0x1)  # acknowledges the client's, which come with the preface
+
+    def data_received(self, data: bytes) -> None:
+        self._data += data
+        if len(self._data) > 128 << 10:
+            self._transport.abort()
+        while not self._transport.is_closing() and len(self._data) >= self._at + _HEAD_BYTES:
+            head = self._data[self._at : self._at + _HEAD_BYTES]
+            self._at += _HEAD_BYTES + int.from_bytes(head[:3])
+            if head[3] == _HEADERS:
+                self._write(_HEADERS, 0x5, int.from_bytes(head[5:]), _REFUSAL)  # ends the headers and the stream
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._end.cancel()
+
+    def _write(self, kind: int, flags: int, stream: int = 0, payload: bytes = b"") -> None:
+        self._transport.write(len(payload).to_bytes(3) + bytes([kind, flags]) + stream.to_bytes(4) + payload)
+
+
+_REFUSAL: Final = "".join(
+    f"\0{len(name):c}{name}{len(value):c}{value}"  # HPACK's literals, for texts below 127 bytes
+    for name, value in {
+        ":status": "200",
+        "content-type": "application/grpc",
+        "grpc-status": "12",  # unimplemented
+        "grpc-message": f"quorate: {NO_EXTRA}",
+    }.items()
+).encode("ascii")

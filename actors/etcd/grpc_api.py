@@ -1,0 +1,185 @@
+"""etcd's methods over gRPC: a call is admitted, read within its limits, handed to the services and answered."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import aclosing, suppress
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
+
+from msgspec.structs import replace
+
+from actors.etcd import errors
+from actors.etcd.errors import EtcdError
+from actors.etcd.grpc import limits
+from actors.etcd.grpc.connection import Call, GrpcConnection
+from actors.etcd.grpc_codec import Codec
+from actors.etcd.json_api import LATE, PAIRS_PER_TURN, SHORT_BYTES_MAX
+from actors.etcd.methods import METHODS, Kind, Method, Needs
+from actors.etcd.services import WAITING, Services
+from actors.etcd.store_client import LongRange
+from actors.gateway.budget import FREE_BYTES, Places
+from actors.gateway.memory import Reservation
+from actors.gateway.pacing import Pace
+from actors.http.openapi import BODY_TIMEOUT_S
+from storage.kv.etcd_protocol import TOO_LARGE, RangeResponse
+from transport.util.text import shortened
+
+if TYPE_CHECKING:
+    from actors.etcd.auth import Caller
+    from actors.http.actor import Connections
+
+_PREFIX_BYTES: Final = 5
+"""Before each message: whether it is compressed, and its length."""
+
+
+class GrpcApi:
+    """The calls of all connections to one server."""
+
+    def __init__(self, services: Services, port: Connections) -> None:
+        self._services = services
+        self._port = port
+        self._connections: WeakSet[GrpcConnection] = WeakSet()
+        self._codecs: dict[Method, Codec] = {}
+        for method in METHODS:
+            with suppress(KeyError):  # it is refused, or for JSON alone
+                self._codecs[method] = Codec(method)
+        self._methods = {one.route.encode(): one for one in METHODS if one in self._codecs or one.instead}
+        self._calls = Places()
+        self._frames = Pace(monotonic)
+
+    def connection(self) -> GrpcConnection:
+        """The protocol of a new connection."""
+        connection = GrpcConnection(self._serve, self._frames)
+        self._connections.add(connection)
+        return connection
+
+    def finish(self) -> None:
+        """Tell all clients to make their next calls elsewhere."""
+        for connection in self._connections:
+            connection.go_away()
+
+    async def stop(self) -> None:
+        """Send the answers that are ready, and end the other calls."""
+        if tasks := [task for connection in self._connections for task in connection.tasks]:
+            await asyncio.wait(tasks, timeout=0.1)
+            for connection in self._connections:
+                connection.connection_lost(None)
+            await asyncio.wait(tasks, timeout=1.0)
+
+    async def _serve(self, call: Call) -> None:
+        connection = call.connection
+        connection.is_refused |= self._port.heard(connection.transport)
+        if connection.is_refused:
+            connection.go_away()
+            raise EtcdError(errors.UNAVAILABLE, "quorate: this server has too many connections: try another")
+        get = call.headers.get
+        method = self._methods.get(path := get(b":path", b""))
+        if method is None:
+            raise EtcdError(errors.UNIMPLEMENTED, f"quorate: unknown method {shortened(path.decode('latin-1'))}")
+        token = (get(b"token") or get(b"authorization", b"")).decode("latin-1")
+        caller = self._services.admit(method, token, get(b"hasleader") == b"true", connection.transport)
+        client = caller.client
+        if not self._calls.take(client, limits.WAITING_CALLS_MAX if method.name in WAITING else limits.CALLS_MAX):
+            raise EtcdError(*errors.TOO_MANY_REQUESTS)
+        try:
+            answer = self._unary if method.kind is Kind.UNARY else self._stream
+            with caller:
+                await answer(call, method, caller)
+        finally:
+            self._calls.release(client)
+
+    async def _unary(self, call: Call, method: Method, caller: Caller) -> None:
+        codec = self._codecs[method]
+        bytes_max = SHORT_BYTES_MAX if method.needs is Needs.NOTHING else limits.MESSAGE_BYTES_MAX
+        request = await caller.decode(codec.decode, await _only_message(call, caller, bytes_max))
+        answering: Awaitable[Any] = self._services.answer(method, request, caller)
+        if trace := self._services.trace:
+            answering = trace(method, call.headers.items(), answering)
+        response = await answering
+        del request  # a slow reader must not keep it in memory
+        if type(response) is LongRange:
+            await _send_in_parts(call, caller, codec, response)
+            return
+        message = await _encode(codec, response)
+        del response
+        if len(message) <= FREE_BYTES:
+            caller.release()
+            await call.send(message)
+        else:
+            await caller.answer.wait(len(message))
+            caller.keep_only_answer()
+            await caller.send(call, call.send(message))
+
+    async def _stream(self, call: Call, method: Method, caller: Caller) -> None:
+        requests = self._requests(call, method, caller)
+        async with aclosing(self._services.stream(method, requests, caller)) as responses:
+            async for response in responses:
+                await caller.send(call, call.send(self._codecs[method].encode(response)))
+                del response  # a quiet stream must not keep its last one
+
+    async def _requests(self, call: Call, method: Method, caller: Caller) -> AsyncIterator[Any]:
+        """Clients open a stream for watches or leases long before they use it, so these have no time limit."""
+        decode = self._codecs[method].decode
+        if method.kind is Kind.SERVER_STREAM:
+            yield await caller.decode(decode, await _only_message(call, caller, SHORT_BYTES_MAX))
+            return
+        while prefix := await call.read(_PREFIX_BYTES, may_end=True):
+            yield await caller.decode(decode, await call.read(_size(prefix, SHORT_BYTES_MAX)))
+            await asyncio.sleep(0)
+
+
+async def _only_message(call: Call, caller: Caller, bytes_max: int) -> bytes:
+    # Most requests come with their headers, and need no timer.
+    prefix = call.read(_PREFIX_BYTES)
+    size = _size(await (prefix if call.received >= _PREFIX_BYTES else _in_time(prefix)), bytes_max)
+    if size > FREE_BYTES and not caller.body.take(size):
+        with Reservation(caller.admission.memory.budget.windows, caller.client) as window:
+            if not window.take(min(size, limits.CALL_WINDOW_BYTES)):
+                raise EtcdError(*errors.TOO_MANY_REQUESTS)
+            with call.connection.leaving_unread():
+                await caller.body.wait(size)
+    message = call.read(size)
+    return await (message if call.received >= _PREFIX_BYTES + size else _in_time(message))
+
+
+async def _in_time(reading: Awaitable[bytes]) -> bytes:
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S):
+            return await reading
+    except TimeoutError:
+        raise EtcdError(*LATE) from None
+
+
+async def _send_in_parts(call: Call, caller: Caller, codec: Codec, found: LongRange) -> None:
+    """A message begins with its length, so the range is read twice: to measure it, and as the client takes it."""
+    await found.keep_view()
+    size = sum([len(codec.encode(part)) async for part in found.parts()])
+    if size > limits.ANSWER_BYTES_MAX:
+        why = "quorate: the answer is over gRPC's limit of 2 GiB: read the range in parts, with a limit"
+        raise EtcdError(errors.RESOURCE_EXHAUSTED, why)
+    await caller.send(call, call.send(b"", more=size))
+    async for part in found.parts():
+        await caller.send(call, call.send_more(codec.encode(part)))
+
+
+def _size(prefix: bytes, bytes_max: int) -> int:
+    if prefix[0]:
+        raise EtcdError(errors.UNIMPLEMENTED, "quorate: the request is compressed: switch compression off, as for etcd")
+    size = int.from_bytes(prefix[1:])
+    if size > bytes_max:
+        raise EtcdError(*TOO_LARGE)
+    return size
+
+
+async def _encode(codec: Codec, response: Any) -> bytes:
+    """A long range takes several turns of the event loop."""
+    if type(response) is not RangeResponse or len(response.kvs) <= PAIRS_PER_TURN:
+        return codec.encode(response)
+    parts = []
+    for start in range(0, len(response.kvs), PAIRS_PER_TURN):
+        parts.append(codec.encode(replace(response, kvs=response.kvs[start : start + PAIRS_PER_TURN])))
+        await asyncio.sleep(0)
+    return b"".join(parts)

@@ -1,0 +1,282 @@
+"""etcd's methods as JSON over HTTP/1, and /version, /health and /metrics.
+
+A call is a POST of its request.  The body of a stream may have several requests, one after the other, and its responses
+are lines {"result": …}.  Every request passes the checks of HTTP first (actors/http/guard.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator
+from contextlib import aclosing
+from functools import partial
+from http import HTTPStatus
+from sys import maxsize
+from typing import TYPE_CHECKING, Any, Final
+
+from aiohttp import web
+from msgspec import Raw
+from msgspec.structs import replace
+
+from actors.etcd import errors
+from actors.etcd.auth import Caller
+from actors.etcd.cluster import API_VERSION
+from actors.etcd.errors import EtcdError
+from actors.etcd.json_codec import decode, dumps, plain
+from actors.etcd.methods import METHODS, Kind, Method, Needs
+from actors.etcd.store_client import LongRange
+from actors.gateway.budget import FREE_BYTES
+from actors.http.actor import ABOUT_THE_SERVER, Connections
+from actors.http.api import STREAMS_MAX, ask_for_body
+from actors.http.callers import drop_unread
+from actors.http.guard import ApiError, check_request
+from actors.http.metrics import CONTENT_TYPE, UNMATCHED, HttpCounts, exposition
+from actors.http.openapi import BODY_TIMEOUT_S
+from actors.http.sending import PART_BYTES, Output, respond
+from quorate.version import __version__
+from storage.kv.etcd_protocol import TOO_LARGE, LeaseKeepAliveRequest, RangeResponse, RevisionsRequest
+from transport.util.text import shortened
+
+if TYPE_CHECKING:
+    from actors.etcd.services import Services
+    from transport.address import Address
+
+BODY_BYTES_MAX: Final = 3 << 19
+"""The largest command in base64, and room for names."""
+SHORT_BYTES_MAX: Final = 16 << 10
+"""For a request in a stream, and for one that needs no token."""
+PAIRS_PER_TURN: Final = 1_000
+
+_STATUS: Final = {
+    errors.INVALID_ARGUMENT: 400,
+    errors.DEADLINE_EXCEEDED: 408,
+    errors.NOT_FOUND: 404,
+    errors.PERMISSION_DENIED: 403,
+    errors.RESOURCE_EXHAUSTED: 429,
+    errors.FAILED_PRECONDITION: 412,
+    errors.OUT_OF_RANGE: 400,
+    errors.UNIMPLEMENTED: 501,
+    errors.UNAVAILABLE: 503,
+    errors.UNAUTHENTICATED: 401,
+}
+_HEADERS: Final = {"Content-Type": "application/json", "Cache-Control": "no-store"}
+LATE: Final = errors.DEADLINE_EXCEEDED, f"quorate: the body did not arrive within {BODY_TIMEOUT_S:g} s"
+_DECODERS: Final = {method.request: partial(decode, method.request) for method in METHODS}
+_BRACES: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|[{}]', re.DOTALL)
+"""Finds braces, and strings, in which braces do not count."""
+
+
+class JsonApi:
+    """The handlers of one server.  bound, names: the hosts that requests may be meant for."""
+
+    def __init__(self, services: Services, connections: Connections, bound: Address, names: Collection[str]) -> None:
+        self.is_stopping = False
+        self._services = services
+        self._connections = connections
+        self._bound = bound
+        self._names = frozenset(map(str.lower, names))
+        self._counts = HttpCounts()
+        self._routes: dict[tuple[str, str], Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]] = {
+            ("POST", path): partial(self._unary if method.kind is Kind.UNARY else self._stream, method)
+            for method in METHODS
+            for path in method.paths
+        }
+        for path, handler in (("/version", self._version), ("/health", self._health), ("/metrics", self._metrics)):
+            self._routes["GET", path] = self._routes["HEAD", path] = handler
+
+    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
+        """Answer any request.  aiohttp's router and middlewares would add to the cost of every call."""
+        path = request.path
+        handler = self._routes.get((request.method, path))
+        is_over = self._connections.heard(request.transport)
+        response: web.StreamResponse
+        try:
+            check_request(request, self._bound, self._names)
+            if is_over and path not in ABOUT_THE_SERVER:
+                response = _error(503, errors.UNAVAILABLE, "quorate: too many connections: ask another server")
+            else:
+                response = await handler(request) if handler else self._no_route(path)
+        except EtcdError as error:
+            response = _error(_STATUS.get(error.code, 500), error.code, error.message)
+            if (error.code, error.message) == errors.TOO_MANY_REQUESTS:
+                response.headers["Retry-After"] = "1"
+        except ApiError as error:
+            code = errors.INVALID_ARGUMENT if error.status == HTTPStatus.BAD_REQUEST else errors.PERMISSION_DENIED
+            response = _error(error.status, code, f"quorate: {error}")
+        self._counts.add(path if handler else UNMATCHED, response.status)
+        if is_over or self.is_stopping:
+            response.force_close()
+        return response
+
+    def _no_route(self, path: str) -> web.Response:
+        for verb in ("POST", "GET"):
+            if (verb, path) in self._routes:
+                response = _error(405, errors.UNIMPLEMENTED, f"quorate: {path} takes a {verb}")
+                response.headers["Allow"] = verb
+                return response
+        return _error(
+            404, errors.NOT_FOUND, f"quorate: {shortened(path)} is no path of etcd's v3 API, as /v3/kv/put is"
+        )
+
+    async def _unary(self, method: Method, request: web.BaseRequest) -> web.StreamResponse:
+        with self._services.admit(method, *_metadata(request), request.transport) as caller:
+            body = await _body(request, caller, SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX)
+            answering: Awaitable[Any] = self._services.answer(
+                method, await caller.decode(_DECODERS[method.request], body), caller
+            )
+            if trace := self._services.trace:
+                answering = trace(method, request.raw_headers, answering)
+            del body  # a slow reader must not keep it in memory
+            answer = await answering
+            if type(answer) is LongRange:
+                return await respond(request, caller, _HEADERS, _parts(answer))
+            answer = await _encode(answer)
+            if len(answer) <= PART_BYTES:
+                return web.Response(body=answer, headers=_HEADERS)
+            await caller.answer.wait(len(answer))
+            caller.keep_only_answer()
+            return await respond(request, caller, _HEADERS, answer)
+
+    async def _stream(self, method: Method, request: web.BaseRequest) -> web.StreamResponse:
+        caller = self._services.admit(method, *_metadata(request), request.transport)
+        client = caller.client
+        # Watches must leave connections for other calls, and must not end leases.
+        if not self._counts.streams.take(client, maxsize if method.request is LeaseKeepAliveRequest else STREAMS_MAX):
+            raise EtcdError(*errors.TOO_MANY_REQUESTS)
+        # nginx would collect several kilobytes before it passes on the first line.
+        response = web.StreamResponse(headers={**_HEADERS, "X-Accel-Buffering": "no"})
+        try:
+            with caller:
+                async with aclosing(
+                    self._services.stream(method, _requests(method, request, caller), caller)
+                ) as stream:
+                    async for message in stream:
+                        await Output(request, caller, response).write(dumps({"result": plain(message)}) + b"\n")
+                        del message  # a quiet stream must not keep its last one
+        except EtcdError as error:
+            if not response.prepared:
+                raise
+            if error.code in (errors.UNAUTHENTICATED, errors.PERMISSION_DENIED):
+                drop_unread(request)
+            status = HTTPStatus(_STATUS.get(error.code, 500))
+            end = {"grpc_code": error.code, "http_code": status, "message": error.message, "http_status": status.phrase}
+            await response.write(dumps({"error": end}) + b"\n")
+        finally:
+            self._counts.streams.release(client)
+        return response
+
+    async def _version(self, _request: web.BaseRequest) -> web.Response:
+        versions = {"etcdserver": API_VERSION, "etcdcluster": API_VERSION, "quorate": __version__}
+        return web.Response(body=dumps(versions), headers=_HEADERS)
+
+    async def _health(self, request: web.BaseRequest) -> web.Response:
+        """Healthy is a server that answers a read.  With ?serializable=true it needs no leader for that."""
+        backend = self._services.backend
+        is_local = request.query.get("serializable") == "true"
+        try:
+            checks = [] if is_local else (await backend.ask("health", {}))["checks"]
+            reason = "; ".join(check["detail"] for check in checks if not check["ok"])
+            if not reason:
+                await backend.store.call(RevisionsRequest(is_local))
+        except EtcdError as error:
+            reason = error.message
+        health = {"health": "false", "reason": reason} if reason else {"health": "true"}
+        return web.Response(body=dumps(health), status=503 if reason else 200, headers=_HEADERS)
+
+    async def _metrics(self, request: web.BaseRequest) -> web.Response:
+        Caller(self._services.admission, *_metadata(request), request.transport).admit(Needs.TOKEN)
+        samples = await self._services.backend.ask("metrics", {}) | self._counts.samples()
+        return web.Response(body=exposition(samples), headers={**_HEADERS, "Content-Type": CONTENT_TYPE})
+
+
+def _metadata(request: web.BaseRequest) -> tuple[str, bool]:
+    """The caller's token, and whether it needs a leader."""
+    get = request.headers.get
+    return get("Authorization") or get("Grpc-Metadata-Token", ""), get("Grpc-Metadata-Hasleader") == "true"
+
+
+def _error(status: int, code: int, message: str) -> web.Response:
+    return web.Response(
+        body=dumps({"error": message, "message": message, "code": code}), status=status, headers=_HEADERS
+    )
+
+
+async def _encode(response: Any) -> bytes:
+    """A response as JSON.  A long range takes several turns of the event loop."""
+    if type(response) is not RangeResponse or len(response.kvs) <= PAIRS_PER_TURN:
+        return dumps(plain(response))
+    parts = []
+    for start in range(0, len(response.kvs), PAIRS_PER_TURN):
+        parts.append(Raw(dumps([*map(plain, response.kvs[start : start + PAIRS_PER_TURN])])[1:-1]))
+        await asyncio.sleep(0)
+    return dumps(plain(replace(response, kvs=[])) | {"kvs": parts})
+
+
+async def _parts(found: LongRange) -> AsyncIterator[bytes]:
+    """A long range as JSON, made as it is taken."""
+    yield dumps(plain(replace(found.head, kvs=[])))[:-1] + b',"kvs":['
+    comma, has_more = b"", False
+    async for part in found.parts():
+        has_more = part.more
+        if part.kvs:
+            yield comma + dumps([*map(plain, part.kvs)])[1:-1]
+            comma = b","
+    yield b'],"more":true}' if has_more else b"]}"
+
+
+async def _body(request: web.BaseRequest, caller: Caller, bytes_max: int) -> bytes:
+    content = request.content
+    size = min(content.total_bytes if content.is_eof() else request.content_length or bytes_max, bytes_max)
+    if size > FREE_BYTES:
+        await caller.body.wait(size)
+    body = bytearray(content.read_nowait())
+    if not content.at_eof():
+        try:
+            async with asyncio.timeout(BODY_TIMEOUT_S):
+                await ask_for_body(request)
+                while len(body) <= bytes_max and (more := await content.readany()):
+                    body += more
+        except TimeoutError:
+            raise EtcdError(*LATE) from None
+    if len(body) > bytes_max:
+        raise EtcdError(*TOO_LARGE)
+    if size > len(body):
+        caller.body.take(len(body))
+    return bytes(body)
+
+
+async def _requests(method: Method, request: web.BaseRequest, caller: Caller) -> AsyncIterator[Any]:
+    """The requests of a stream as they arrive.  Only the first has to come in time."""
+    deadline: float | None = asyncio.get_running_loop().time() + BODY_TIMEOUT_S
+    rest = b""
+    await ask_for_body(request)
+    while True:
+        try:
+            async with asyncio.timeout_at(deadline):
+                more = await request.content.read(SHORT_BYTES_MAX)
+        except TimeoutError:
+            raise EtcdError(*LATE) from None
+        if not more:
+            break
+        *whole, rest = await caller.decode(lambda text: [*_split(text)], rest + more)
+        for body in whole:
+            deadline = None
+            yield await caller.decode(_DECODERS[method.request], body)
+            await asyncio.sleep(0)
+        if len(rest) > SHORT_BYTES_MAX:
+            raise EtcdError(*TOO_LARGE)
+        await asyncio.sleep(0)
+    if rest or deadline:
+        raise EtcdError(errors.INVALID_ARGUMENT, f"quorate: the body ends without a whole {method.request.__name__}")
+
+
+def _split(text: bytes) -> Iterator[bytes]:
+    """The JSON objects at the beginning of a text, and then the rest."""
+    start = depth = 0
+    for found in _BRACES.finditer(text):
+        depth += (found[0] == b"{") - (found[0] == b"}")
+        if found[0] == b"}" and depth <= 0:
+            yield text[start : found.end()]
+            start = found.end()
+    yield text[start:].lstrip()

@@ -1,0 +1,158 @@
+"""etcd's messages as JSON, by the mapping of Protocol Buffers.
+
+Bytes are base64.  Responses have 64-bit numbers as text and enumerations by name, and leave out what is zero or empty.
+Requests may have either form, and names in camel case.  Unknown fields are ignored, as clients expect.
+"""
+
+from __future__ import annotations
+
+import re
+from binascii import a2b_base64
+from collections.abc import Callable
+from enum import IntEnum
+from functools import cache, partial
+from types import UnionType
+from typing import Any, Final, get_args, get_origin
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import astuple, fields
+
+from actors.etcd.errors import INVALID_ARGUMENT, EtcdError
+from actors.gateway.screening import VALUES_MAX
+from storage.kv.etcd_protocol import NESTED_OPS_MAX, TOO_LARGE, TOO_MANY_OPS, TxnRequest
+
+_Convert = Callable[[Any], Any]
+
+_URL_SAFE: Final = str.maketrans("-_", "+/", "\r\n=")
+_SIGNED: Final = range(-1 << 63, 1 << 63)
+_UNSIGNED: Final = range(1 << 64)
+_NESTING: Final = frozenset(
+    {"compare", "success", "failure", "kvs", "filters", "request_txn", "requestTxn", "create_request", "createRequest"}
+)
+"""The fields of requests that are lists, or lead to one."""
+
+dumps: Final = msgspec.json.Encoder().encode
+_loads: Final = msgspec.json.Decoder().decode
+
+
+def decode(kind: type[Struct], body: bytes) -> Any:
+    """The request in a body; an empty body is an empty request.  Raises EtcdError."""
+    # A comma or a bracket comes before each value, and base64 has none.
+    if len(body) > VALUES_MAX and sum(map(body.count, (b",", b"[", b"{"))) > VALUES_MAX:
+        raise EtcdError(*(TOO_MANY_OPS if kind is TxnRequest else TOO_LARGE))
+    try:
+        given = _loads(body or b"{}")
+        if len(body) > NESTED_OPS_MAX:
+            _check_lists(given)
+        return _read_message(kind, given)
+    except (ValueError, RecursionError) as error:
+        raise EtcdError(INVALID_ARGUMENT, f"quorate: the body is no {kind.__name__}: {error}") from None
+
+
+def plain(message: Struct) -> dict[str, Any]:
+    """A response as `dumps` takes it."""
+    return {
+        name: write(value) if write else value
+        for (name, write), value in zip(_writers(type(message)), astuple(message), strict=True)
+        if value
+    }
+
+
+@cache
+def _writers(kind: type) -> list[tuple[str, _Convert | None]]:
+    # A hash has 32 bits.
+    return [(one.name, None if one.name == "hash" else _writer(one.type)) for one in fields(kind)]
+
+
+def _writer(kind: Any) -> _Convert | None:
+    if get_origin(kind) is list:
+        write = _writer(get_args(kind)[0])
+        return (lambda items: [*map(write, items)]) if write else None
+    if isinstance(kind, UnionType) or issubclass(kind, Struct):
+        return plain
+    if issubclass(kind, IntEnum):
+        return lambda member: member.name
+    return str if kind is int else None
+
+
+def _check_lists(given: Any) -> None:
+    """Refuse too many operations before any is converted."""
+    items, messages = 0, [given]
+    while messages:
+        if type(message := messages.pop()) is dict:
+            for name in _NESTING.intersection(message):
+                if type(value := message[name]) is list:
+                    items += len(value)
+                    messages += value
+                else:
+                    messages.append(value)
+        if items > NESTED_OPS_MAX:
+            raise EtcdError(*TOO_MANY_OPS)
+
+
+def _read_message(kind: type, given: Any) -> Any:
+    readers = _readers(kind)
+    values = {}
+    for spelling, value in _read_exactly(dict, "an object", given).items():
+        if spelling in readers and value is not None:
+            name, read = readers[spelling]
+            try:
+                values[name] = read(value)
+            except ValueError as error:
+                raise ValueError(f"{name}: {error}") from None
+    return kind(**values)
+
+
+@cache
+def _readers(kind: type) -> dict[str, tuple[str, _Convert]]:
+    return {
+        spelling: (one.name, partial(_read_number, _UNSIGNED) if one.name == "targetID" else _reader(one.type))
+        for one in fields(kind)
+        for spelling in (one.name, re.sub("_(.)", lambda found: found[1].upper(), one.name))
+    }
+
+
+def _reader(kind: Any) -> _Convert:
+    if get_origin(kind) is list:
+        read = _reader(get_args(kind)[0])
+        return lambda given: [*map(read, _read_exactly(list, "an array", given))]
+    if isinstance(kind, UnionType):
+        return _reader(get_args(kind)[0])
+    if issubclass(kind, Struct | IntEnum):
+        return partial(_read_message if issubclass(kind, Struct) else _read_member, kind)
+    if kind in (bool, str):
+        return partial(_read_exactly, kind, "true or false" if kind is bool else "text")
+    return _read_bytes if kind is bytes else partial(_read_number, _SIGNED)
+
+
+def _read_exactly(kind: type, what: str, given: Any) -> Any:
+    if type(given) is not kind:
+        raise ValueError(f"expected {what}")
+    return given
+
+
+def _read_bytes(given: Any) -> bytes:
+    try:
+        return a2b_base64(given, strict_mode=True)
+    except (ValueError, TypeError):
+        text = _read_exactly(str, "base64", given).translate(_URL_SAFE)
+    try:
+        return a2b_base64(text + "=" * (-len(text) % 4), strict_mode=True)
+    except ValueError:
+        raise ValueError("expected base64") from None
+
+
+def _read_number(allowed: range, given: Any) -> int:
+    if (type(given) is str and re.fullmatch("-?[0-9]{1,20}", given)) or (type(given) is float and given.is_integer()):
+        given = int(given)
+    if type(given) is not int or given not in allowed:
+        raise ValueError("expected a whole number of 64 bits")
+    return given
+
+
+def _read_member(kind: type[IntEnum], given: Any) -> IntEnum:
+    for member in kind:
+        if given in (member.name, member.value):
+            return member
+    raise ValueError(f"expected one of {', '.join(kind.__members__)}")

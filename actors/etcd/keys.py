@@ -1,0 +1,158 @@
+"""The services KV and Lease: they check the caller's rights, and the store does the rest.
+
+The store judges the rights to a lease (storage/kv/lease_rights.py).  Below level 3 it cannot, and the id has to tell
+the owner: a token for some prefixes gets ids that begin with a hash of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from actors.etcd import errors
+from actors.etcd.backend import CATCH_UP_S, Backend
+from actors.etcd.errors import EtcdError
+from actors.etcd.store_client import PAGE_BYTES_MAX, Reserving, answer_bytes
+from actors.gateway.budget import FREE_BYTES
+from actors.gateway.permissions import EVERY_KEY
+from storage.kv import etcd_protocol as kv
+from storage.kv.lease_rights import RANDOM_BITS, mark_of
+
+if TYPE_CHECKING:
+    from actors.etcd.auth import Caller
+    from actors.gateway.tokens import Role
+
+
+class Keys:
+    """The service KV."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._store = backend.store
+
+    async def range(self, request: kv.RangeRequest, caller: Caller) -> Any:
+        """Read keys, linearizably unless `serializable` is set."""
+        caller.check("read", request)
+        read = self._read_own_copy if request.serializable else self._store.range
+        if request.range_end:
+            return await read(request, reserving_for(caller))
+        while True:
+            found = await read(request)
+            size = answer_bytes(found.kvs)
+            if size <= FREE_BYTES or caller.answer.take(size):
+                return found
+            del found  # it is read again: a thousand waiting calls must not keep a thousand copies
+            await caller.answer.wait(size)
+
+    async def write(self, request: kv.Command, caller: Caller) -> Any:
+        """Applied once, also if the leader changes meanwhile."""
+        caller.check("write", request)
+        has_lease = type(request) is kv.PutRequest and request.lease
+        return await self._store.call(request, caller.lease_rights() if has_lease else None)
+
+    async def load(self, request: kv.LoadRequest, caller: Caller) -> Any:
+        """Quorate's own, in JSON only: `quorate move` sets keys with their revisions.  It drops the history."""
+        return await self.write(request, caller)
+
+    async def txn(self, request: kv.TxnRequest, caller: Caller) -> Any:
+        """With a put or a delete in any branch it needs `write`."""
+        if caller.grant() is not None:
+            caller.check("read" if kv.is_read_only(request) else "write", request)
+        return await self._store.call(request, caller.lease_rights())
+
+    async def _read_own_copy(self, request: kv.RangeRequest, reserving: Reserving | None = None) -> Any:
+        """A member of etcd has applied what it has answered.  A follower here may not have yet: then ask the leader."""
+        answered = self._backend.revision
+        own = None if request.revision else await self._store.range(request, reserving)
+        if self._backend.has_leader and (own is None or own.header.revision < answered):
+            own = None  # the next read takes over its reservation
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CATCH_UP_S):
+                    return await self._store.range(replace(request, serializable=False), reserving)
+        return own or await self._store.range(request, reserving)
+
+
+def reserving_for(caller: Caller) -> Reserving:
+    """A range's first page counts as a result, since most are small.  A repeated one has its room among the answers."""
+    is_first = True
+
+    async def read_page(read: Callable[[], Awaitable[Any]]) -> Any:
+        nonlocal is_first
+        if not is_first:
+            return await read()
+        with caller.result as room:
+            await room.wait(PAGE_BYTES_MAX)
+            is_first = False
+            return await read()
+
+    return lambda read, size_of: caller.answer.read(lambda: read_page(read), size_of)
+
+
+class Leases:
+    """The service Lease."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._store = backend.store
+
+    async def grant(self, request: kv.LeaseGrantRequest, caller: Caller) -> Any:
+        """Begin a lease.  A token for some prefixes cannot choose the id."""
+        mark = _mark_of(caller)
+        if mark is None:
+            return await self._store.call(request, caller.lease_rights())
+        if request.ID:
+            raise EtcdError(*errors.DENIED)
+        while True:
+            try:
+                return await self._store.call(
+                    replace(request, ID=mark << RANDOM_BITS | secrets.randbits(RANDOM_BITS)), caller.lease_rights()
+                )
+            except EtcdError as error:
+                if (error.code, error.message) != kv.LEASE_EXISTS:
+                    raise
+
+    async def revoke(self, request: kv.LeaseRevokeRequest, caller: Caller) -> Any:
+        """End a lease.  A token for some prefixes ends only its own."""
+        if not (caller.lease_rights() or _owns(caller, request.ID)):
+            raise EtcdError(*errors.DENIED)
+        return await self._store.call(request, caller.lease_rights())
+
+    async def keep_alive(
+        self, requests: AsyncIterator[kv.LeaseKeepAliveRequest], caller: Caller
+    ) -> AsyncGenerator[Any]:
+        """Renew leases.  Each renewal is a write to the log."""
+        async for request in requests:
+            await self._check(caller, "write", request.ID)
+            yield await self._store.call(request, caller.lease_rights())
+
+    async def time_to_live(self, request: kv.LeaseTimeToLiveRequest, caller: Caller) -> Any:
+        """Say how long a lease still lasts, and list its keys."""
+        await self._check(caller, "read", request.ID)
+        lease = await self._store.call(request, caller.lease_rights())
+        caller.check("read", *map(kv.RangeRequest, lease.keys))
+        return lease
+
+    async def leases(self, request: kv.LeaseLeasesRequest, _caller: Caller) -> Any:
+        """List all leases."""
+        return await self._store.call(request)
+
+    async def _check(self, caller: Caller, role: Role, lease_id: int) -> None:
+        """Another's lease, such as one that was moved here from etcd, needs the right to its keys."""
+        if not (caller.lease_rights() or _owns(caller, lease_id)):
+            caller.check(role, *map(kv.RangeRequest, await self._store.lease_keys(lease_id)))
+
+
+def _mark_of(caller: Caller) -> int | None:
+    """The upper bits of the ids of its leases; None if it may use every lease."""
+    grant = caller.grant()
+    if grant is None or EVERY_KEY in grant.prefixes:
+        return None
+    return mark_of(grant.prefixes)
+
+
+def _owns(caller: Caller, lease_id: int) -> bool:
+    return _mark_of(caller) in (None, lease_id >> RANDOM_BITS)

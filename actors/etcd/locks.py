@@ -1,0 +1,200 @@
+"""The services Lock and Election, on the keys that etcd's client libraries and quorate/lock.py use.
+
+Each contender creates NAME/LEASE with its lease.  The oldest key under NAME/ holds the lock, or leads.  Every other
+contender watches the key right before its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from actors.etcd import errors
+from actors.etcd import messages as m
+from actors.etcd.auth import Caller, end_of
+from actors.etcd.errors import EtcdError
+from actors.etcd.keys import reserving_for
+from actors.etcd.watch import room_for
+from actors.gateway.budget import Places
+from storage.kv import etcd_protocol as kv
+
+if TYPE_CHECKING:
+    from actors.etcd.backend import Backend
+    from actors.etcd.keys import Leases
+
+TTL_S: Final = 60
+"""Of the lease of a contender that names none, as in etcd."""
+WAIT_S: Final = 15.0
+"""How often a waiting contender checks that its own key and its token are still there."""
+WAITING_MAX: Final = 4_096
+
+
+class Locks:
+    """The services Lock and Election."""
+
+    def __init__(self, backend: Backend, leases: Leases) -> None:
+        self._store = backend.store
+        self._leases = leases
+        self._waiting = Places()
+
+    async def lock(self, request: m.LockRequest, caller: Caller) -> m.LockResponse:
+        """Wait for a lock.  The name lock/NAME is Quorate's own lock NAME, with NAME percent-encoded."""
+        header, won = await self._win(request.name, request.lease, None, caller)
+        return m.LockResponse(header, won.key)
+
+    async def unlock(self, request: m.UnlockRequest, caller: Caller) -> m.Reply:
+        """Delete the holder's key."""
+        delete = kv.DeleteRangeRequest(request.key)
+        caller.check("write", delete)
+        return m.Reply((await self._store.call(delete)).header)
+
+    async def campaign(self, request: m.CampaignRequest, caller: Caller) -> m.CampaignResponse:
+        """Wait to be elected."""
+        return m.CampaignResponse(*await self._win(request.name, request.lease, request.value, caller))
+
+    async def proclaim(self, request: m.ProclaimRequest, caller: Caller) -> m.Reply:
+        """Change the leader's value."""
+        own = _checked(request.leader, caller)
+        put = kv.RequestOp(request_put=kv.PutRequest(own.key, request.value, ignore_lease=True))
+        answer = await self._store.call(kv.TxnRequest([_created(own.key, own.rev)], [put])) if own.rev else None
+        if answer is None or not answer.succeeded:
+            raise EtcdError(*errors.NOT_ELECTED)
+        return m.Reply(answer.header)
+
+    async def resign(self, request: m.ResignRequest, caller: Caller) -> m.Reply:
+        """Delete the leader's key, unless it was created anew."""
+        return m.Reply((await self._store.call(_withdrawal(_checked(request.leader, caller)))).header)
+
+    async def leader(self, request: m.LeaderRequest, caller: Caller) -> m.LeaderResponse:
+        """Read the leader's key and value."""
+        caller.check("read", _first(request.name))
+        found = await self._store.range(_first(request.name), reserving_for(caller))
+        if not found.kvs:
+            raise EtcdError(*errors.NOBODY_ELECTED)
+        return m.LeaderResponse(found.header, found.kvs[0])
+
+    async def observe(
+        self, requests: AsyncIterator[m.LeaderRequest], caller: Caller
+    ) -> AsyncGenerator[m.LeaderResponse]:
+        """Follow the leaders and their values."""
+        first = _first((await anext(requests, m.LeaderRequest())).name)
+        leader, after = b"", 0
+        while True:
+            caller.check("read", first)
+            news = await self._observed(caller, first, leader, after)
+            caller.check("read", first)
+            leader = leader or (news.events[0].kv.key if news.events else b"")
+            events = [event for event in reversed(news.events) if event.kv.key == leader]
+            after = news.revision
+            del news  # a quiet stream must keep no value
+            while events and events[-1].type is kv.EventType.PUT:
+                yield m.LeaderResponse(kv.ResponseHeader(revision=after), events.pop().kv)
+            if events or not after:
+                leader, after, events = b"", 0, []
+            caller.answer.release()
+
+    async def _observed(self, caller: Caller, first: kv.RangeRequest, leader: bytes, after: int) -> kv.Events:
+        """The present leader as an event; or, after a revision, the changes of its key or of the empty queue."""
+        if after:
+            span = (leader, b"") if leader else (first.key, first.range_end)
+            return await caller.answer.read(partial(self._changes, caller.client, *span, after), room_for)
+        found = await self._store.range(first, reserving_for(caller))
+        return kv.Events([kv.Event(kv.EventType.PUT, pair) for pair in found.kvs], found.header.revision)
+
+    async def _win(
+        self, name: bytes, lease: int, value: bytes | None, caller: Caller
+    ) -> tuple[kv.ResponseHeader, m.LeaderKey]:
+        """Join the queue, or find the lease's place in it, and wait to be first."""
+        caller.check("write", _first(name))
+        lease = lease or (await self._leases.grant(kv.LeaseGrantRequest(TTL_S), caller)).ID
+        own = await self._join(name, lease, value, caller)
+        try:
+            return await self._wait(own, caller), own
+        except (asyncio.CancelledError, EtcdError):
+            # A key that stays goes with its lease.
+            with suppress(EtcdError):
+                await self._leave_queue(own)
+            raise
+
+    async def _join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> m.LeaderKey:
+        """Create or find the lease's key.  One of that name with another lease, as after a restore, must go first."""
+        key = b"%s/%x" % (name, lease)
+        put = kv.RequestOp(request_put=kv.PutRequest(key, value or b"", lease))
+        get = kv.RequestOp(kv.RangeRequest(key, keys_only=True))
+        update = kv.RequestOp(request_txn=kv.TxnRequest([_leased(key, lease)], [put]))
+        join = kv.TxnRequest([_created(key, 0)], [put, get], [get] if value is None else [update, get])
+        while True:
+            joined = await self._store.call(join, caller.lease_rights())
+            (found,) = _last_read(joined)
+            if found.lease == lease:
+                return m.LeaderKey(name, key, found.create_revision, lease)
+            await self._changes(caller.client, key, b"", joined.header.revision)
+            caller.check("write", _first(name))
+
+    async def _wait(self, own: m.LeaderKey, caller: Caller) -> kv.ResponseHeader:
+        before = _first(own.name)
+        before.sort_order, before.max_create_revision, before.keys_only = kv.SortOrder.DESCEND, own.rev - 1, True
+        while True:
+            caller.check("write", before)
+            answer: kv.TxnResponse = await self._store.call(
+                kv.TxnRequest([_created(own.key, own.rev), _leased(own.key, own.lease)], [kv.RequestOp(before)])
+            )
+            if not answer.succeeded:
+                raise EtcdError(*errors.SESSION_EXPIRED)
+            if not (earlier := _last_read(answer)):
+                return answer.header
+            await self._changes(caller.client, earlier[0].key, b"", answer.header.revision)
+
+    async def _leave_queue(self, own: m.LeaderKey) -> None:
+        """Delete the key of a failed call, unless it is first: its client may have won through another call."""
+        queue = _first(own.name)
+        is_first = _created(queue.key, own.rev - 1)
+        is_first.result, is_first.range_end = kv.CompareResult.GREATER, queue.range_end
+        await self._store.call(kv.TxnRequest([is_first], [], [kv.RequestOp(request_txn=_withdrawal(own))]))
+
+    async def _changes(self, client: str, key: bytes, range_end: bytes, after: int) -> kv.Events:
+        """The next changes of a range; none if they take long.  The revision is 0 if they are forgotten."""
+        if not self._waiting.take(client, WAITING_MAX):
+            raise EtcdError(*errors.TOO_MANY_REQUESTS)
+        try:
+            return await self._store.watch(kv.RangeWatch(key, range_end, after), WAIT_S)
+        except EtcdError as error:
+            if error.compact_revision:
+                return kv.Events([], 0)
+            raise
+        finally:
+            self._waiting.release(client)
+
+
+def _first(name: bytes) -> kv.RangeRequest:
+    prefix = name + b"/"
+    return kv.RangeRequest(prefix, end_of(prefix), 1, sort_order=kv.SortOrder.ASCEND, sort_target=kv.SortTarget.CREATE)
+
+
+def _created(key: bytes, revision: int) -> kv.Compare:
+    return kv.Compare(target=kv.CompareTarget.CREATE, key=key, create_revision=revision)
+
+
+def _leased(key: bytes, lease: int) -> kv.Compare:
+    return kv.Compare(target=kv.CompareTarget.LEASE, key=key, lease=lease)
+
+
+def _withdrawal(own: m.LeaderKey) -> kv.TxnRequest:
+    delete = kv.RequestOp(request_delete_range=kv.DeleteRangeRequest(own.key))
+    return kv.TxnRequest([_created(own.key, own.rev)], [delete])
+
+
+def _last_read(answer: kv.TxnResponse) -> list[kv.KeyValue]:
+    found = answer.responses[-1].response_range
+    assert found is not None, "the transaction ends with a read"
+    return found.kvs
+
+
+def _checked(leader: m.LeaderKey | None, caller: Caller) -> m.LeaderKey:
+    if leader is None:
+        raise EtcdError(*errors.NO_LEADER_KEY)
+    caller.check("write", kv.RangeRequest(leader.key))
+    return leader

@@ -1,0 +1,305 @@
+"""The messages of etcd's API that the store does not know, with etcd's field names."""
+# ruff: noqa: N815
+
+from enum import IntEnum
+
+from msgspec import Struct, field
+
+from storage.kv.etcd_protocol import Event, KeyValue, ResponseHeader
+
+
+class Empty(Struct):
+    """A request without fields, or one whose fields are not needed."""
+
+
+class Reply(Struct):
+    """A response without further fields, and the base of the others."""
+
+    header: ResponseHeader = field(default_factory=ResponseHeader)
+
+
+# --- Watch ------------------------------------------------------------------------------------------------------------
+
+
+class FilterType(IntEnum):
+    """The kind of events that a watch leaves out."""
+
+    NOPUT = 0
+    NODELETE = 1
+
+
+class WatchCreateRequest(Struct):
+    """Begin a watch.  start_revision 0: after the present one.  watch_id 0: the server chooses one."""
+
+    key: bytes = b""
+    range_end: bytes = b""
+    start_revision: int = 0
+    progress_notify: bool = False
+    filters: list[FilterType] = []
+    prev_kv: bool = False
+    watch_id: int = 0
+    fragment: bool = False
+
+
+class WatchCancelRequest(Struct):
+    """End one watch of the stream."""
+
+    watch_id: int = 0
+
+
+class WatchRequest(Struct):
+    """One field is set."""
+
+    create_request: WatchCreateRequest | None = None
+    cancel_request: WatchCancelRequest | None = None
+    progress_request: Empty | None = None
+
+
+class WatchResponse(Reply):
+    """News of one watch, or with watch_id -1 of all.  fragment: the next response has more events of this one."""
+
+    watch_id: int = 0
+    created: bool = False
+    canceled: bool = False
+    compact_revision: int = 0
+    cancel_reason: str = ""
+    fragment: bool = False
+    events: list[Event] = []
+
+
+# --- Cluster and Maintenance ------------------------------------------------------------------------------------------
+
+
+class Member(Struct):
+    """A server in Raft's configuration.  A standby is a learner."""
+
+    ID: int = 0
+    name: str = ""
+    peerURLs: list[str] = []
+    clientURLs: list[str] = []
+    isLearner: bool = False
+
+
+class MemberListRequest(Struct):
+    """linearizable: fail without a quorum, and miss no committed change."""
+
+    linearizable: bool = False
+
+
+class MemberListResponse(Reply):
+    """The servers, in the order of their ids."""
+
+    members: list[Member] = []
+
+
+class StatusResponse(Reply):
+    """The state of the server that answers.  version: of etcd's API."""
+
+    version: str = ""
+    dbSize: int = 0
+    leader: int = 0
+    raftIndex: int = 0
+    raftTerm: int = 0
+    raftAppliedIndex: int = 0
+    errors: list[str] = []
+    dbSizeInUse: int = 0
+    isLearner: bool = False
+
+
+class AlarmAction(IntEnum):
+    """Whether alarms are listed, raised or cleared."""
+
+    GET = 0
+    ACTIVATE = 1
+    DEACTIVATE = 2
+
+
+class AlarmType(IntEnum):
+    """NOSPACE: the disk or the store is full.  CORRUPT: a leader contradicts what the server has committed."""
+
+    NONE = 0
+    NOSPACE = 1
+    CORRUPT = 2
+
+
+class AlarmRequest(Struct):
+    """alarm NONE: of any type."""
+
+    action: AlarmAction = AlarmAction.GET
+    alarm: AlarmType = AlarmType.NONE
+
+
+class AlarmMember(Struct):
+    """An alarm of one server."""
+
+    memberID: int = 0
+    alarm: AlarmType = AlarmType.NONE
+
+
+class AlarmResponse(Reply):
+    """The alarms that are raised."""
+
+    alarms: list[AlarmMember] = []
+
+
+class HashResponse(Reply):
+    """A checksum of one server's keys."""
+
+    hash: int = 0
+
+
+class HashKVRequest(Struct):
+    """revision 0: the present one."""
+
+    revision: int = 0
+
+
+class HashKVResponse(Reply):
+    """A checksum of one server's keys at a revision."""
+
+    hash: int = 0
+    compact_revision: int = 0
+
+
+class MoveLeaderRequest(Struct):
+    """Make this voter the leader."""
+
+    targetID: int = 0
+
+
+# --- Auth -------------------------------------------------------------------------------------------------------------
+
+
+class AuthenticateRequest(Struct):
+    """The name of a token, and the token."""
+
+    name: str = ""
+    password: str = ""
+
+
+class AuthenticateResponse(Reply):
+    """What the client sends with further calls."""
+
+    token: str = ""
+
+
+class AuthStatusResponse(Reply):
+    """Whether calls need a token."""
+
+    enabled: bool = False
+
+
+class AuthUserGetRequest(Struct):
+    """The name of a token."""
+
+    name: str = ""
+
+
+class AuthUserListResponse(Reply):
+    """The names of all tokens."""
+
+    users: list[str] = []
+
+
+class AuthRolesResponse(Reply):
+    """Each token has one role, of its own name."""
+
+    roles: list[str] = []
+
+
+class AuthRoleGetRequest(Struct):
+    """The name of a token."""
+
+    role: str = ""
+
+
+class PermissionType(IntEnum):
+    """What a role may do with a range."""
+
+    READ = 0
+    WRITE = 1
+    READWRITE = 2
+
+
+class Permission(Struct):
+    """One prefix of a token."""
+
+    permType: PermissionType = PermissionType.READ
+    key: bytes = b""
+    range_end: bytes = b""
+
+
+class AuthRoleGetResponse(Reply):
+    """What a token allows."""
+
+    perm: list[Permission] = []
+
+
+# --- Lock and Election ------------------------------------------------------------------------------------------------
+
+
+class LockRequest(Struct):
+    """Wait for a lock, and hold it as long as the lease lasts."""
+
+    name: bytes = b""
+    lease: int = 0
+
+
+class LockResponse(Reply):
+    """The key exists as long as the lock is held."""
+
+    key: bytes = b""
+
+
+class UnlockRequest(Struct):
+    """The key of a `LockResponse`."""
+
+    key: bytes = b""
+
+
+class LeaderKey(Struct):
+    """The proof of a won election.  rev: when the key was created."""
+
+    name: bytes = b""
+    key: bytes = b""
+    rev: int = 0
+    lease: int = 0
+
+
+class CampaignRequest(Struct):
+    """Wait to be elected, and show this value then."""
+
+    name: bytes = b""
+    lease: int = 0
+    value: bytes = b""
+
+
+class CampaignResponse(Reply):
+    """The caller is elected."""
+
+    leader: LeaderKey | None = None
+
+
+class ProclaimRequest(Struct):
+    """Change the leader's value without an election."""
+
+    leader: LeaderKey | None = None
+    value: bytes = b""
+
+
+class LeaderRequest(Struct):
+    """The name of an election."""
+
+    name: bytes = b""
+
+
+class LeaderResponse(Reply):
+    """The leader's key and value."""
+
+    kv: KeyValue | None = None
+
+
+class ResignRequest(Struct):
+    """Let the next candidate lead."""
+
+    leader: LeaderKey | None = None

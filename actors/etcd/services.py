@@ -1,0 +1,138 @@
+"""A call's way from a transport to its handler (methods.py): the checks before, and the header afterwards."""
+
+from __future__ import annotations
+
+from asyncio import BaseTransport
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, Final
+
+from actors.etcd import errors
+from actors.etcd.auth import Auth, Caller
+from actors.etcd.cluster import Cluster
+from actors.etcd.errors import EtcdError
+from actors.etcd.keys import Keys, Leases
+from actors.etcd.locks import Locks
+from actors.etcd.messages import AlarmRequest, MoveLeaderRequest
+from actors.etcd.methods import CHANGES, METHODS, Method
+from actors.etcd.sizes import result_bytes_max
+from actors.etcd.watch import Watches
+from transport.links.port import peer_host
+from transport.telemetry import tracing
+from transport.telemetry.audit import DENIED, OK, REFUSED, UNKNOWN, Change
+
+if TYPE_CHECKING:
+    from actors.etcd.backend import Backend
+    from actors.gateway.admission import Admission
+    from actors.http.propagation import Headers
+
+_COUNTED: Final = (
+    "KV/",
+    "Lease/LeaseGrant",
+    "Lease/LeaseTimeToLive",
+    "Lease/LeaseLeases",
+    "Lock/Lock",
+    "Election/Campaign",
+    "Election/Proclaim",
+    "Election/Leader",
+)
+"""The methods that a rate limit counts."""
+WAITING: Final = frozenset({"Watch/Watch", "Lock/Lock", "Election/Campaign", "Election/Observe"})
+"""The methods that wait for other clients."""
+
+
+class Services:
+    """etcd's services on one server.  A call that fails raises EtcdError.  Cancel a call when its client has gone."""
+
+    def __init__(self, backend: Backend, admission: Admission) -> None:
+        self.admission = admission
+        self.backend = backend
+        self.keys = Keys(backend)
+        self.leases = Leases(backend)
+        self.watches = Watches(backend)
+        self.locks = Locks(backend, self.leases)
+        self.cluster = Cluster(backend)
+        self.auth = Auth(admission.tokens)
+        self._handlers = {method: attrgetter(method.handler)(self) for method in METHODS if method.handler}
+        self.trace: Callable[[Method, Headers, Awaitable[Any]], Awaitable[Any]] | None = None
+        if tracing.is_on():
+            from actors.etcd.traced import trace
+
+            self.trace = trace
+
+    async def answer(self, method: Method, request: Any, caller: Caller) -> Any:
+        """The response to a unary call."""
+        if self.admission.rate and method.name.startswith(_COUNTED):
+            try:
+                caller.count()
+            except EtcdError as error:
+                if method in CHANGES:
+                    _change(method, caller, request).log(DENIED, error.message)
+                raise
+        if size := result_bytes_max(request):
+            await caller.result.wait(size)
+        caller.is_under_way = method.name not in WAITING
+        answering = self._handlers[method](request, caller)
+        if method in CHANGES or (type(request) is AlarmRequest and request.action.value):
+            answering = _audited(_change(method, caller, request), answering)
+        response = await answering
+        self.backend.sign(response.header)
+        return response
+
+    async def stream(self, method: Method, requests: AsyncIterator[Any], caller: Caller) -> AsyncGenerator[Any]:
+        """The responses of a streaming call.  Take the next when the client has room, and close it in the end."""
+        async with aclosing(self._handlers[method](requests, caller)) as responses:
+            async for response in responses:
+                self.backend.sign(response.header)
+                yield response
+                del response  # a quiet stream must not keep its last one
+
+    def admit(
+        self, method: Method, token: str, needs_leader: bool = False, transport: BaseTransport | None = None
+    ) -> Caller:
+        """The checks that need no request.  A transport reads and answers the call inside `with` of the result."""
+        caller = Caller(self.admission, token, needs_leader, transport)
+        try:
+            caller.admit(method.needs)
+            if method.instead:
+                raise EtcdError(errors.UNIMPLEMENTED, f"quorate: {method.instead}")
+            if needs_leader and not self.backend.has_leader:
+                raise EtcdError(*errors.NO_LEADER)
+        except EtcdError as error:
+            if method in CHANGES:
+                _change(method, caller).log(_outcome(error), error.message)
+            raise
+        return caller
+
+
+def _change(method: Method, caller: Caller, request: Any = None) -> Change:
+    transport = caller.transport
+    details: dict[str, object] = {"revision": getattr(request, "revision", 0)}
+    if type(request) is AlarmRequest:
+        details = {"alarm": f"{request.action.name}:{request.alarm.name}"}
+    elif type(request) is MoveLeaderRequest:
+        details = {"target": f"{request.targetID:016x}"}
+    if certificate := transport and transport.get_extra_info("peercert"):
+        details["certificate"] = dict(pair for part in certificate["subject"] for pair in part).get("commonName")
+    return Change(method.name, caller.who, "etcd", peer_host(transport), details)
+
+
+async def _audited(change: Change, answering: Awaitable[Any]) -> Any:
+    outcome, why = UNKNOWN, ""
+    try:
+        response = await answering
+        outcome = OK
+        return response
+    except EtcdError as error:
+        outcome, why = _outcome(error), error.message
+        raise
+    finally:
+        change.log(outcome, why if why.startswith("etcdserver:") else "")  # other texts may name a key
+
+
+def _outcome(error: EtcdError) -> str:
+    failure = error.code, error.message
+    if failure in (errors.NO_TOKEN, errors.BAD_TOKEN, errors.DENIED) or error.code == errors.UNIMPLEMENTED:
+        return DENIED
+    return UNKNOWN if failure == errors.TIMED_OUT or error.code == errors.UNKNOWN else REFUSED

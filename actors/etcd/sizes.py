@@ -1,0 +1,43 @@
+"""The most that a request may return, which is reserved before the request is carried out."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from actors.etcd.store_client import RANGE_BYTES_MAX
+from storage.kv import etcd_protocol as kv
+from storage.kv.protocol import TXN_ANSWER_BYTES_MAX
+from transport.limits import COMMAND_BYTES_MAX
+
+_PAIR_BYTES_MAX: Final = COMMAND_BYTES_MAX
+
+
+def result_bytes_max(request: Any) -> int:
+    """0 for a request with a small result, and for a range, which reserves as it reads (keys.py)."""
+    kind = type(request)
+    if kind is kv.RangeRequest:
+        return 0
+    if kind is kv.PutRequest:
+        return _PAIR_BYTES_MAX if request.prev_kv else 0
+    if kind is kv.DeleteRangeRequest and request.prev_kv:
+        return TXN_ANSWER_BYTES_MAX if request.range_end else _PAIR_BYTES_MAX
+    if kind is kv.TxnRequest:
+        return _of_transaction(request)
+    if kind is kv.LeaseLeasesRequest or (kind is kv.LeaseTimeToLiveRequest and request.keys):
+        return TXN_ANSWER_BYTES_MAX
+    return 0
+
+
+def _of_transaction(txn: kv.TxnRequest) -> int:
+    present = past = 0
+    for part in kv.parts_of(txn):
+        if isinstance(part, kv.PutRequest | kv.DeleteRangeRequest):
+            present += result_bytes_max(part)
+        elif isinstance(part, kv.RangeRequest) and not part.count_only:
+            pairs = part.limit if part.range_end else 1
+            size = pairs * _PAIR_BYTES_MAX if pairs > 0 else RANGE_BYTES_MAX
+            if part.revision > 0:
+                past += size
+            else:
+                present += size
+    return min(present, TXN_ANSWER_BYTES_MAX) + min(past, RANGE_BYTES_MAX)

@@ -1,0 +1,321 @@
+"""etcd's requests about keys and leases, as commands and queries of the store (storage/kv/etcd_commands.py).
+
+Most requests are one command or query.  Three take several, so that no turn of the store is long and no command
+depends on a server's history:
+
+- A range is read in pages, all at the revision of the first, from a frozen view (storage/kv/read_views.py).  The later
+  pages of a long one are read as the client takes them.
+- A range with more keys than one command may remove is deleted in steps, each at a revision of its own.  From
+  level 3 on the store takes them by itself, and further commands only ask whether it has finished.
+- A transaction's reads at earlier revisions are made before it.  The past does not change, so nobody can tell.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from functools import partial
+from typing import Any, Final
+
+from attrs import frozen
+from msgspec.structs import replace
+
+from actors.gateway.lease_guard import limited
+from storage.kv import etcd_protocol as etcd
+from storage.kv import etcd_rules as rules
+from storage.kv.etcd_protocol import EtcdError
+from storage.kv.leases import Rights
+from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Failed, encode
+from transport.limits import COMMAND_BYTES_MAX
+from transport.util.decoding import decoder
+
+RANGE_BYTES_MAX = 32 << 20
+"""An answer that is made whole, with _KEY_BYTES more for each key: a sorted range, or a transaction's past reads."""
+HEAD_BYTES = 8 << 20
+"""How much of a range in the order of its keys is read before the answer begins."""
+PAGE_BYTES_MAX: Final = LIST_BYTES_MAX + COMMAND_BYTES_MAX
+_KEY_BYTES: Final = 100
+_PART_BYTES: Final = 128 << 10
+
+_RANGE_ATTEMPTS: Final = 4
+_TIMED_OUT: Final = 14, "etcdserver: request timed out"
+
+_SURELY_COMPACTED: Final = -2
+"""A revision that every store refuses in a transaction."""
+
+_decode = decoder(etcd.Result | Failed)
+_copy = decoder(etcd.TxnRequest)
+
+Reserving = Callable[[Callable[[], Awaitable[Any]], Callable[[Any], int]], Awaitable[Any]]
+"""Reads a first page, and reserves the memory that the second argument computes from it."""
+
+
+@frozen
+class LongRange:
+    """The answer to a range, of which only the head is in memory.  following: the query for the next page."""
+
+    head: etcd.RangeResponse
+    _following: etcd.RangeFrom
+    _query: Callable[[etcd.Query], Awaitable[Any]]
+
+    @property
+    def header(self) -> etcd.ResponseHeader:
+        """That of the whole answer."""
+        return self.head.header
+
+    def _head_parts(self) -> Iterator[etcd.RangeResponse]:
+        """The head in parts that are quick to encode."""
+        kvs, start, size = self.head.kvs, 0, 0
+        for end, kv in enumerate(kvs, 1):
+            size += _KEY_BYTES + len(kv.key) + len(kv.value)
+            if size >= _PART_BYTES or end == len(kvs):
+                yield replace(self.head, kvs=kvs[start:end])
+                start, size = end, 0
+
+    async def keep_view(self) -> None:
+        """Let `parts` be read once more: the store keeps its view until each first page has had a last one."""
+        await self._page(etcd.RangeFrom(replace(self._following.request, revision=self._following.revision)))
+
+    async def parts(self) -> AsyncIterator[etcd.RangeResponse]:
+        """All keys, a part in each turn.  The last part says whether the limit has left any out."""
+        for part in self._head_parts():
+            yield part
+            await asyncio.sleep(0)
+        query, limit = self._following, self._following.request.limit
+        left = limit - len(self.head.kvs) if limit > 0 else NUMBER_MAX
+        while query.start and left >= 0:
+            page = await self._page(query)
+            yield replace(self.head, kvs=page.kvs[:left], more=len(page.kvs) > left)
+            query, left = replace(query, start=page.next), left - len(page.kvs)
+
+    async def _page(self, query: etcd.RangeFrom) -> Any:
+        try:
+            return await self._query(query)
+        except EtcdError as error:
+            # The view is lost.  With this code clients ask again.
+            raise EtcdError(*_TIMED_OUT) from error
+
+
+class EtcdStore:
+    """The store behind three operations of the gateway: propose(command), read(query, is_stale), watch(query, s)."""
+
+    def __init__(
+        self,
+        propose: Callable[[bytes], Awaitable[bytes]],
+        read: Callable[[bytes, bool], Awaitable[bytes]],
+        watch: Callable[[bytes, float], Awaitable[bytes]],
+    ) -> None:
+        self._propose = propose
+        self._read = read
+        self._watch = watch
+        self._deletes: set[asyncio.Task[etcd.DeleteRangeResponse]] = set()
+
+    async def call(self, request: etcd.Command | etcd.Query, rights: Rights | None = None) -> Any:
+        """The response to a request, with the revision in its header.  rights: for its leases.  Raises EtcdError."""
+        match request:
+            case etcd.RangeRequest():
+                return await self.range(request)
+            case etcd.TxnRequest():
+                return await self._txn(request, rights)
+            case etcd.DeleteRangeRequest():
+                return await (self._delete_to_the_end(request) if request.range_end else self._delete(request))
+            case etcd.RevisionsRequest():
+                return await self._query(request, is_stale=request.serializable)
+            case etcd.LeaseTimeToLiveRequest():
+                # The store knows only the time of its last entry.  A command that changes nothing tells it the time.
+                await self._command(etcd.RaiseRevision(1))
+                return await self._query(limited(request, rights) if rights else request)
+            case etcd.LeaseLeasesRequest() | etcd.RangeFrom():
+                return await self._query(request)
+            case _:
+                return await self._command(limited(request, rights) if rights else request)
+
+    async def lease_keys(self, lease_id: int) -> list[bytes]:
+        """The keys of a lease, by a query alone."""
+        lease: etcd.LeaseTimeToLiveResponse = await self._query(etcd.LeaseTimeToLiveRequest(lease_id, keys=True))
+        return lease.keys
+
+    async def watch(self, request: etcd.RangeWatch, wait_s: float) -> etcd.Events:
+        """The next changes of a range, or none after `wait_s`.  Raises EtcdError if they are no longer known."""
+        events: etcd.Events = result_of(await self._watch(encoded(request), wait_s))
+        return events
+
+    async def _command(self, command: etcd.Command) -> Any:
+        return result_of(await self._propose(encoded(command)))
+
+    async def _query(self, query: etcd.Query, *, is_stale: bool = False) -> Any:
+        try:
+            return result_of(await self._read(encoded(query), is_stale))
+        except EtcdError as error:
+            if (error.code, error.message) != etcd.NOT_BEGUN:
+                raise
+        await self._command(etcd.RaiseRevision(1))
+        return await self._query(query)
+
+    async def range(self, request: etcd.RangeRequest, reserving: Reserving | None = None, used: int = 0) -> Any:
+        """A RangeResponse; with `reserving` perhaps a LongRange.  used: bytes that the same answer has already."""
+        if not request.range_end:
+            return await self._query(request, is_stale=request.serializable)
+        for _ in range(_RANGE_ATTEMPTS):
+            try:
+                return await self._pages(request, reserving, used)
+            except EtcdError as error:
+                # The view is lost if a snapshot replaces the store, or another server answers a page.
+                if request.revision > 0 or (error.code, error.message) not in (etcd.COMPACTED, etcd.FUTURE_REVISION):
+                    raise
+        raise EtcdError(*_TIMED_OUT)
+
+    async def _pages(
+        self, request: etcd.RangeRequest, reserving: Reserving | None, used: int
+    ) -> etcd.RangeResponse | LongRange:
+        query = partial(self._query, is_stale=request.serializable)
+        read_first = partial(query, etcd.RangeFrom(request))
+        page = first = await (reserving(read_first, partial(_room_for, request)) if reserving else read_first())
+        revision = request.revision if request.revision > 0 else first.revision
+        kvs: list[etcd.KeyValue] = first.kvs
+        needed, size = rules.keys_needed(request), _size(kvs) if page.next else 0
+        while page.next and len(kvs) < needed:
+            following = etcd.RangeFrom(request, page.next, revision)
+            if reserving and size >= HEAD_BYTES and _is_in_key_order(request):
+                return LongRange(rules.arranged(request, kvs, first.count, first.revision), following, query)
+            page = await query(following)
+            more = page.kvs[: needed - len(kvs)]
+            kvs += more
+            size += _size(more)
+            if 0 < request.limit < len(kvs) // 2:
+                # The first few in another order are found in a range of any size.
+                kvs = rules.best(request, kvs)
+                size = _size(kvs)
+            _check_size(used + size)
+        return rules.arranged(request, kvs, first.count, first.revision)
+
+    async def _delete_to_the_end(self, request: etcd.DeleteRangeRequest) -> etcd.DeleteRangeResponse:
+        """Go on when the client hangs up: below level 3 nothing else takes the steps."""
+        deleting = asyncio.create_task(self._delete(request))
+        self._deletes.add(deleting)
+        deleting.add_done_callback(self._deleted)
+        await asyncio.wait([deleting])
+        return deleting.result()
+
+    def _deleted(self, deleting: asyncio.Task[etcd.DeleteRangeResponse]) -> None:
+        self._deletes.remove(deleting)
+        if not deleting.cancelled():
+            deleting.exception()  # or asyncio logs an error that no client waited for
+
+    async def _delete(self, request: etcd.DeleteRangeRequest) -> etcd.DeleteRangeResponse:
+        step: etcd.DeleteStep = await self._command(request)
+        while step.next:
+            deleted = step.response.deleted
+            try:
+                step = await self._command(replace(request, key=step.next))
+            except EtcdError as error:
+                # Most errors promise that nothing was done.  This one leaves it open.
+                raise EtcdError(*_TIMED_OUT) from error
+            step.response.deleted += deleted
+        return step.response
+
+    async def _txn(self, request: etcd.TxnRequest, rights: Rights | None) -> etcd.TxnResponse:
+        rules.check_txn(request)
+        reads = _reads_in(request)
+        past = {}
+        if any(read.revision > 0 for read in reads):
+            request = _copy(encode(request))
+            past = await self._read_past(request)
+        is_stale = bool(reads) and all(read.serializable for read in reads)
+        command = limited(request, rights) if rights else request
+        asked = self._query(request, is_stale=is_stale) if etcd.is_read_only(request) else self._command(command)
+        response: etcd.TxnResponse = await asked
+        if past:
+            _fill_in(request, response, past)
+        return response
+
+    async def _read_past(self, txn: etcd.TxnRequest) -> dict[int, etcd.RangeResponse]:
+        """The answers to reads at a revision, by `id` of the read.
+
+        A read that fails gets a revision that the store refuses alike, and only if its branch is chosen.
+        """
+        refused: dict[str, int] = {etcd.COMPACTED[1]: _SURELY_COMPACTED, etcd.FUTURE_REVISION[1]: NUMBER_MAX}
+        past, size = {}, 0
+        for read in _reads_in(txn):
+            if read.revision <= 0:
+                continue
+            try:
+                past[id(read)] = await self.range(replace(read, serializable=False), used=size)
+            except EtcdError as error:
+                if error.message not in refused:
+                    raise
+                read.revision = refused[error.message]
+            else:
+                size += _size(past[id(read)].kvs)
+                _check_size(size)
+        return past
+
+
+def encoded(request: etcd.Command | etcd.Query | etcd.RangeWatch) -> bytes:
+    """A request as the store takes it.  Raises EtcdError if it is too large."""
+    data = encode(request)
+    if len(data) > COMMAND_BYTES_MAX:
+        raise EtcdError(*etcd.TOO_LARGE)
+    return data
+
+
+def result_of(answer: bytes) -> Any:
+    """The store's answer, decoded.  Raises EtcdError for a refusal."""
+    try:
+        result = _decode(answer)
+    except ValueError:
+        raise EtcdError(*etcd.NO_STORE) from None
+    if type(result) is etcd.Refusal:
+        raise EtcdError(result.code, result.message, result.compact_revision)
+    if type(result) is Failed:
+        if result.is_over_quota:
+            raise EtcdError(*etcd.NO_SPACE)
+        # Below level 2 a store knows no such command, and says so in its own way.
+        if result.message.endswith("`$[0]`"):
+            raise EtcdError(*etcd.LEVEL_TOO_LOW)
+        raise EtcdError(etcd.INVALID_ARGUMENT, f"quorate: {result.message}")
+    return result
+
+
+def _reads_in(txn: etcd.TxnRequest) -> list[etcd.RangeRequest]:
+    return [part for part in etcd.parts_of(txn) if isinstance(part, etcd.RangeRequest)]
+
+
+def _fill_in(txn: etcd.TxnRequest, response: etcd.TxnResponse, past: dict[int, etcd.RangeResponse]) -> None:
+    for op, answer in zip(txn.success if response.succeeded else txn.failure, response.responses, strict=True):
+        if answer.response_range and id(op.request_range) in past:
+            answer.response_range = replace(past[id(op.request_range)], header=answer.response_range.header)
+        elif answer.response_txn and op.request_txn:
+            _fill_in(op.request_txn, answer.response_txn, past)
+
+
+def answer_bytes(kvs: Iterable[etcd.KeyValue]) -> int:
+    """The most that these pairs take in an answer.  JSON is the larger form: it has names, and base64."""
+    size = 2 * _KEY_BYTES
+    for kv in kvs:
+        size += 2 * _KEY_BYTES + (len(kv.key) + len(kv.value)) * 4 // 3
+    return size
+
+
+def _is_in_key_order(request: etcd.RangeRequest) -> bool:
+    return request.sort_target == etcd.SortTarget.KEY and request.sort_order != etcd.SortOrder.DESCEND
+
+
+def _room_for(request: etcd.RangeRequest, first: etcd.RangePage) -> int:
+    """The memory for a range, judged by its first page."""
+    if not first.next or len(first.kvs) >= rules.keys_needed(request):
+        return answer_bytes(first.kvs)
+    most = HEAD_BYTES if _is_in_key_order(request) else RANGE_BYTES_MAX
+    if request.limit > 0:
+        most = min(most, 2 * request.limit * COMMAND_BYTES_MAX)
+    return (most + PAGE_BYTES_MAX) * 3 // 2
+
+
+def _size(kvs: Iterable[etcd.KeyValue]) -> int:
+    return sum(_KEY_BYTES + len(kv.key) + len(kv.value) for kv in kvs)
+
+
+def _check_size(size: int) -> None:
+    if size > RANGE_BYTES_MAX:
+        why = f"quorate: the answer has more than {RANGE_BYTES_MAX >> 20} MiB: read the range in parts, with a limit"
+        raise EtcdError(etcd.RESOURCE_EXHAUSTED, why)

@@ -1,0 +1,53 @@
+"""Requests of the program that embeds a server, to that server's gateway, with the errors that a client would raise."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from actors.runtime.actor import ActorDied, MailboxFull, Timeout
+from transport.client.errors import OutcomeUnknown, Overloaded, error_of
+from transport.protocol import IN_DOUBT, Code, ForStore, Request, Response, decode_payload, encode_payload
+from transport.telemetry import tracing
+
+if TYPE_CHECKING:
+    from actors.runtime.actor import Ref
+
+REQUEST_TIMEOUT_S: Final = 10.0
+GATEWAY_GRACE_S: Final = 1.0
+
+
+class Requests:
+    """The requests of one node.  `gateway()` gives its gateway, and raises Unreachable when the node does not run."""
+
+    def __init__(self, gateway: Callable[[], Ref]) -> None:
+        self._gateway = gateway
+        self._sent = 0
+        self._parents: Callable[[], tracing.Parents] = tuple
+        if tracing.is_on():
+            from transport.telemetry.spans import present
+
+            self._parents = present
+
+    async def send(self, op: str, payload: object, timeout_s: float | None) -> Any:
+        """Send a request and wait for its answer, 10 s unless `timeout_s` says otherwise.  Raises ClientError."""
+        gateway = self._gateway()
+        self._sent += 1
+        limit_s = REQUEST_TIMEOUT_S if timeout_s is None else timeout_s
+        for_store = False
+        if isinstance(payload, list) and type(payload[0]) is ForStore:
+            for_store, payload = True, [bytes(payload[0]), *payload[1:]]
+        request = Request(self._sent, op, encode_payload(payload), int(limit_s * 1000), self._parents(), "", for_store)
+        # The gateway answers within the limit.  The grace is for one that is being restarted.
+        try:
+            response: Response = await gateway.ask(request, timeout_s=limit_s + GATEWAY_GRACE_S)
+        except (MailboxFull, ActorDied, Timeout) as error:
+            if op == "propose" and not isinstance(error, MailboxFull):
+                raise OutcomeUnknown(f"{error}{IN_DOUBT}") from error
+            raise Overloaded(str(error)) from error
+        if response.code != Code.OK:
+            failure = error_of(response)
+            if failure.certainly_not_applied:
+                self._gateway()  # if the server has given up meanwhile, this raises the reason: trying again is useless
+            raise failure
+        return decode_payload(response.payload)

@@ -1,0 +1,180 @@
+"""The questions of watchers (watches.py): which of them a change answers, and the answer in the form of their API."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from attrs import define
+
+from storage.kv import etcd_protocol as etcd
+from storage.kv.history import KeyChange, KeyChanges
+from storage.kv.keys import ALL_KEYS, Span, is_one_key, shared_prefix, span_of
+from storage.kv.keyspace import key_value
+from storage.kv.protocol import Changes, Failed, Query, encode
+from storage.kv.store import change_of
+from transport.protocol import Code, Response, encode_payload
+from transport.util.decoding import Decode, decoder
+
+if TYPE_CHECKING:
+    from actors.runtime.actor import Sender
+
+decode_watch: Decode[Query | etcd.RangeWatch] = decoder(Query | etcd.RangeWatch)
+
+_MEASURED_CHANGES = 16
+
+_revision = attrgetter("revision")
+
+
+@define(eq=False)
+class Question:
+    """What a client asks: which changes of the keys in a span came after a revision?"""
+
+    sender: Sender
+    request_id: int
+    span: Span = ALL_KEYS
+    after: int = 0
+    is_etcd: bool = False
+    prev_kv: bool = False
+    is_open: bool = True
+    """Whether it has no answer yet."""
+
+    def compacted(self, failed: Failed) -> Response:
+        """The answer when its changes are no longer known."""
+        answer = etcd.Refusal(*etcd.COMPACTED, failed.revision + 1) if self.is_etcd else failed
+        return Response(self.request_id, Code.OK, encode_payload(encode(answer)))
+
+
+class ChangesFor:
+    """The changes in one span, for all questions about it.  revision: no change up to it is missing."""
+
+    def __init__(self, changes: Sequence[KeyChange], revision: int) -> None:
+        self._changes = changes
+        self._revision = revision
+        self._encoded: dict[tuple[bool, bool], tuple[int, bytes]] = {}
+        """The last answer of each form, with the place of its first change."""
+
+    def size(self, average: int) -> int:
+        """About how many bytes they have.  Many count as `average` each: thousands of spans may ask in one turn."""
+        if len(self._changes) > _MEASURED_CHANGES:
+            return average * len(self._changes)
+        return sum(len(one.before or b"") + len(one.after or b"") for one in self._changes)
+
+    def response(self, question: Question) -> Response:
+        """The changes after the question's revision.  Most questions have the same one, and get the same bytes."""
+        first = bisect_right(self._changes, question.after, key=_revision)
+        form = question.is_etcd, question.prev_kv
+        if form not in self._encoded or self._encoded[form][0] != first:
+            self._encoded[form] = first, encode_payload(encode(self._answer(question, self._changes[first:])))
+        return Response(question.request_id, Code.OK, self._encoded[form][1])
+
+    def _answer(self, question: Question, changes: Sequence[KeyChange]) -> Changes | etcd.Events:
+        if question.is_etcd:
+            return etcd.Events([*_events(changes, prev_kv=question.prev_kv)], self._revision)
+        return Changes([*map(change_of, changes)], self._revision)
+
+
+def _events(changes: Sequence[KeyChange], *, prev_kv: bool) -> Iterator[etcd.Event]:
+    # A transaction may change a key twice.  etcd's prev_kv is the key before the revision, in both events.
+    records: dict[tuple[int, bytes], bytes | None] = {}
+    for one in changes:
+        record = records.setdefault((one.revision, one.key), one.before) if prev_kv else None
+        before = key_value(one.key, record) if record else None
+        if one.after is None:
+            yield etcd.Event(etcd.EventType.DELETE, etcd.KeyValue(one.key, mod_revision=one.revision), before)
+        else:
+            yield etcd.Event(etcd.EventType.PUT, key_value(one.key, one.after), before)
+
+
+class Questions:
+    """Questions by span.  A span of several keys is found by the prefix that they share."""
+
+    def __init__(self, questions: Iterable[Question] = ()) -> None:
+        self._groups: dict[Span, dict[Question, None]] = {}
+        self._spans: dict[bytes, dict[Span, None]] = {}
+        """By prefix."""
+        self._prefix_sizes: dict[int, int] = {}
+        """How many of these spans have a prefix of each length."""
+        for question in questions:
+            self.add(question)
+
+    def __bool__(self) -> bool:
+        return bool(self._groups)
+
+    def __contains__(self, question: Question) -> bool:
+        return question in self._groups.get(question.span, ())
+
+    def __iter__(self) -> Iterator[Question]:
+        return (question for group in self._groups.values() for question in group)
+
+    def add(self, question: Question) -> None:
+        """Add a question."""
+        span = question.span
+        if span not in self._groups:
+            self._groups[span] = {}
+            if not is_one_key(span):
+                prefix = shared_prefix(span)
+                self._spans.setdefault(prefix, {})[span] = None
+                self._prefix_sizes[len(prefix)] = self._prefix_sizes.get(len(prefix), 0) + 1
+        self._groups[span][question] = None
+
+    def remove(self, question: Question) -> None:
+        """Remove a question that is here."""
+        span = question.span
+        del self._groups[span][question]
+        if self._groups[span]:
+            return
+        del self._groups[span]
+        if not is_one_key(span):
+            prefix = shared_prefix(span)
+            del self._spans[prefix][span]
+            if not self._spans[prefix]:
+                del self._spans[prefix]
+            self._prefix_sizes[len(prefix)] -= 1
+            if not self._prefix_sizes[len(prefix)]:
+                del self._prefix_sizes[len(prefix)]
+
+    def take(self, answer: KeyChanges) -> Iterator[tuple[list[Question], ChangesFor]]:
+        """Remove the questions that these changes answer; yields them by span, with their changes."""
+        for span, concerned in self._by_span(answer.changes).items():
+            last = concerned[-1].revision
+            taken = [question for question in self._groups[span] if question.after < last]
+            for question in taken:
+                self.remove(question)
+            yield taken, ChangesFor(concerned, answer.revision)
+
+    def take_before(self, revision: float) -> list[Question]:
+        """Remove and return the questions whose revision is lower than this one."""
+        taken = [question for question in self if question.after < revision]
+        for question in taken:
+            self.remove(question)
+        return taken
+
+    def _by_span(self, changes: Iterable[KeyChange]) -> dict[Span, list[KeyChange]]:
+        by_span: dict[Span, list[KeyChange]] = {}
+        by_prefix: dict[bytes, list[KeyChange]] = {}
+        for change in changes:
+            key = change.key
+            if (span := span_of(key)) in self._groups:
+                by_span.setdefault(span, []).append(change)
+            for size in self._prefix_sizes:
+                if size <= len(key) and key[:size] in self._spans:
+                    by_prefix.setdefault(key[:size], []).append(change)
+        for prefix, concerned in by_prefix.items():
+            by_span.update(_divided(concerned, self._spans[prefix]))
+        return by_span
+
+
+def _divided(changes: list[KeyChange], spans: Iterable[Span]) -> Iterator[tuple[Span, list[KeyChange]]]:
+    """The spans that have some of these changes, each with them in their order."""
+    keys = [change.key for change in changes]
+    places = sorted(range(len(keys)), key=keys.__getitem__)
+    keys.sort()
+    for span in spans:
+        low, high = bisect_left(keys, span[0]), bisect_left(keys, span[1])
+        if high - low == len(keys):
+            yield span, changes
+        elif low < high:
+            yield span, [changes[place] for place in sorted(places[low:high])]

@@ -1,0 +1,14 @@
+"""The HTTP API and the status page.  They ask the gateway as any client does.
+
+- actor.py, app.py, api.py: the actor, the routes, and their handlers
+- port.py: the check whether HTTP can listen
+- tls.py, certificates.py, x509.py: TLS on a connection, its files, and their fields
+- openapi.py: the OpenAPI document, which also names the parameters of each route
+- guard.py, callers.py: the checks that each request passes
+- preconditions.py: If-Match and If-None-Match
+- watch.py: watches as server-sent events
+- sending.py: responses within the memory budget
+- metrics.py: metrics as Prometheus' text
+- page_files.py, page/: the status page
+- traced.py, propagation.py: spans of OpenTelemetry, and the trace that a request names
+"""

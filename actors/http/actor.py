@@ -1,0 +1,275 @@
+"""The HTTP actor: it listens, serves the API (app.py), and limits the number of connections.
+
+1. A client can open connections at no cost.  So beyond the limit, a new connection replaces the oldest one that has not
+   sent a whole request yet.
+2. If there is none, a few more connections are accepted, for requests about the server's health alone.  Other requests
+   there get a 503.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import resource
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from socket import socket
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+from aiohttp.web import AppRunner, BaseRunner, Request, StreamResponse
+from msgspec import Struct
+
+from actors.gateway.admission import Admission
+from actors.gateway.messages import Finish
+from actors.http.app import make_app
+from actors.http.guard import request_log
+from actors.http.port import why_not_served
+from actors.http.watch import ended_stream, is_event_source
+from actors.runtime.actor import Actor, Context, Sender, handles
+from transport.address import parse_address
+from transport.telemetry.logs import logger
+from transport.util.forks import mark
+from transport.wire import Json
+
+if TYPE_CHECKING:
+    from actors.http.certificates import Certificates
+
+CONNECTIONS_MAX: Final = 2_048
+SPARE: Final = 16
+"""How many connections there may be beyond the limit, for these paths alone."""
+ABOUT_THE_SERVER: Final = frozenset({"/health", "/ready", "/metrics"})
+
+_FULL: Final = (
+    b"HTTP/1.1 503 Service Unavailable\r\nRetry-After: 1\r\nCache-Control: no-store\r\n"
+    b"Content-Length: 0\r\nConnection: close\r\n\r\n"
+)
+
+RECOUNT_S: Final = 0.1
+"""How often a full port looks for closed connections.  A look for each newcomer of a flood would hold puts up."""
+_FEW: Final = 128
+
+READ_BYTES: Final = 64 << 10
+"""What is read from a connection at a time.  So much of a body arrives before it has its reservation."""
+
+IDLE_S: Final = 75.0
+"""How long a connection may be idle.  Proxies end theirs after a minute, and should be the first to."""
+
+log = logger("quorate.http")
+
+
+class Connections:
+    """Counts the connections of one port, whatever they speak.  protocol: makes that of an accepted connection."""
+
+    def __init__(self, api: str, protocol: Callable[[], asyncio.BaseProtocol], connections_max: int) -> None:
+        self._api = api
+        self._protocol = protocol
+        self._max = connections_max
+        self._is_full = False
+        self._recount_at = 0.0
+        self._open: dict[asyncio.Transport, socket] = {}
+        """Closed ones are taken out only at the limit."""
+        self._silent: dict[asyncio.Transport, bool] = {}
+        """Connections without a request so far, the oldest first, and whether they are beyond the limit."""
+
+    def __call__(self) -> asyncio.BaseProtocol:
+        """The first protocol of a new connection."""
+        return _NewConnection(self)
+
+    def let_in(self, transport: asyncio.Transport) -> asyncio.BaseProtocol | None:
+        """The API's protocol for one more connection, None if there are too many.  The first refusal is logged."""
+        if len(self._open) >= self._max and monotonic() >= self._recount_at:
+            self._forget_closed()
+            self._recount_at = monotonic() + (RECOUNT_S if len(self._open) > _FEW else 0.0)
+        is_over = len(self._open) >= self._max and not self._make_room()
+        was_full, self._is_full = self._is_full, is_over
+        if is_over and not was_full:
+            log.warning("%s has %d connections, which is the limit: further ones are turned away", self._api, self._max)
+        if is_over and len(self._open) >= self._max + SPARE:
+            return None
+        self._open[transport] = transport.get_extra_info("socket")
+        self._silent[transport] = is_over
+        return self._protocol()
+
+    def heard(self, transport: asyncio.Transport | None) -> bool:
+        """Note that a connection has sent a request.  Returns whether it is beyond the limit, and has to be closed."""
+        return transport is not None and self._silent.pop(transport, False)
+
+    def transports(self) -> list[asyncio.Transport]:
+        """Those that are open."""
+        self._forget_closed()
+        return [*self._open]
+
+    @web.middleware
+    async def answer(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        """Limit connections beyond the limit to health checks."""
+        is_over = self.heard(request.transport)
+        if is_over and request.path not in ABOUT_THE_SERVER:
+            response: web.StreamResponse = (
+                ended_stream("too many connections")
+                if is_event_source(request)
+                else web.Response(status=503, headers={"Retry-After": "1"})
+            )
+        else:
+            response = await handler(request)
+        if is_over:
+            response.force_close()
+        return response
+
+    def _make_room(self) -> bool:
+        """Close the oldest connection without a request, if there is one."""
+        if not self._silent:
+            return False
+        oldest = next(iter(self._silent))
+        del self._silent[oldest], self._open[oldest]
+        oldest.abort()
+        return True
+
+    def _forget_closed(self) -> None:
+        for transport in [transport for transport, held in self._open.items() if held.fileno() < 0]:
+            del self._open[transport]
+            self._silent.pop(transport, None)
+
+
+class _NewConnection(asyncio.Protocol):
+    """A connection that is accepted or refused once it is made."""
+
+    def __init__(self, connections: Connections) -> None:
+        self._connections = connections
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Hand the connection to the API's protocol, or answer 503 and close it."""
+        # Not when asyncio makes the protocol: it makes several before it counts their connections.
+        writer = cast("asyncio.Transport", transport)
+        protocol = self._connections.let_in(writer)
+        if protocol is not None:
+            if hasattr(transport, "max_size"):  # asyncio's own transports read 256 KiB
+                transport.max_size = READ_BYTES
+            transport.set_protocol(protocol)
+            protocol.connection_made(transport)
+        else:
+            writer.write(_FULL)
+            writer.close()
+
+
+def connections_max() -> int:
+    """The limit for this process."""
+    # A quarter of the files that it may open: links and the disk need some, too.
+    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return CONNECTIONS_MAX if files == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files // 4)
+
+
+class Look(Struct, frozen=True):
+    """A timer: check the files of tokens and certificates."""
+
+
+class HttpActor(Actor):
+    """Serves HTTP at `address` (HOST:PORT).  admission: None admits every request.  names: those of --http-host."""
+
+    api = "HTTP"
+    backlog = 32
+    """The system's queue of new connections.  A client that finds it full waits a second, which slows a flood down."""
+
+    def __init__(
+        self,
+        context: Context,
+        address: str,
+        admission: Admission | None = None,
+        names: tuple[str, ...] = (),
+        tls: Certificates | None = None,
+    ) -> None:
+        super().__init__(context)
+        self._names = names
+        self._admission = admission or Admission()
+        self._address = parse_address(address)
+        self._runner: BaseRunner | None = None
+        self._listener: asyncio.Server | None = None
+        self._connections = Connections(self.api, self._make_protocol, connections_max())
+        self._tls = tls
+        self._handshakes = ThreadPoolExecutor(1, "tls")
+        self._watched = [files for files in (self._admission.tokens, tls) if files is not None]
+        """Of two actors with the same files, one watches them."""
+
+    def _make_runner(self, shutdown_timeout: float, **options: Any) -> BaseRunner:
+        app = make_app(self.context.ref("gateway"), self._address, self._admission, self._names)
+        app.on_response_prepare.append(self._close_if_stopping)
+        app.middlewares.insert(0, self._connections.answer)
+        return AppRunner(app, shutdown_timeout=shutdown_timeout, **options)
+
+    def _make_protocol(self) -> asyncio.BaseProtocol:
+        assert self._runner is not None, "a running actor has one"
+        assert self._runner.server is not None, "it was set up"
+        return self._runner.server()
+
+    def _acceptor(self) -> Callable[[], asyncio.BaseProtocol]:
+        """What makes the protocol of each new socket."""
+        if (tls := self._tls) is None:
+            return self._connections
+        from actors.http.tls import TlsConnection
+
+        return lambda: TlsConnection(self._connections(), tls, self._handshakes)
+
+    async def on_start(self) -> None:
+        """Listen.  Raises HttpError, for the person who starts the server, if that is impossible."""
+        if self._watched:
+            await self._look()
+            self.context.every(1.0, Look())
+        self._runner = self._make_runner(
+            access_log=None,
+            logger=request_log,
+            shutdown_timeout=1.0,
+            keepalive_timeout=IDLE_S,
+            # A body is stored as it is; an encoded one is refused before it is read.
+            auto_decompress=False,
+            read_bufsize=READ_BYTES // 4,
+        )
+        await self._runner.setup()
+        try:
+            # backlog: asyncio accepts as many at a time, before any of them can be refused.
+            self._listener = await asyncio.get_running_loop().create_server(
+                self._acceptor(), self._address.host, self._address.port, reuse_address=True, backlog=32
+            )
+        except OSError as error:
+            raise why_not_served(self._address, error, self.api) from None
+        for listening in self._listener.sockets:
+            mark(listening)
+            with listening.dup() as same:
+                same.listen(self.backlog)
+        log.info("%s: %s://%s", self.api, "https" if self._tls else "http", self._address)
+
+    @handles(Look)
+    async def _on_look(self, msg: Look, sender: Sender) -> None:
+        await self._look()
+
+    async def _look(self) -> None:
+        for files in self._watched:
+            await files.look()
+
+    @handles(Finish)
+    async def _on_finish(self, msg: Finish, sender: Sender) -> Json:
+        """Accept no new connections, and close each existing one after its next answer."""
+        if self._listener is not None:
+            await asyncio.sleep(0)  # accepts the connections that the system has completed
+            self._listener.close()
+            self._listener = None
+        if self._connections.transports():
+            await asyncio.sleep(0.05)  # for requests that are on their way
+        return Json(None)
+
+    async def _close_if_stopping(self, _request: Request, response: StreamResponse) -> None:
+        if self._listener is None:
+            response.headers["Connection"] = "close"
+            response.force_close()
+
+    async def on_stop(self) -> None:
+        """Stop listening, and end the requests in progress."""
+        if self._listener is not None:
+            self._listener.close()
+            self._listener = None
+        if self._runner is not None:
+            await self._runner.cleanup()
+            self._runner = None
+        for transport in self._connections.transports():
+            transport.abort()
+        self._handshakes.shutdown(wait=False, cancel_futures=True)

@@ -1,0 +1,502 @@
+"""The handlers of the HTTP API, one for each path (app.py).
+
+A handler asks the gateway actor, as a client over ZeroMQ would.  The JSON is that of `--format json`.  An error is
+{"error": CODE, "message": TEXT}; openapi.py says what each status means.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from functools import partial
+from typing import Any, Final
+
+from aiohttp import HttpVersion11, web
+from aiohttp.typedefs import Handler
+
+from actors.events.stream import CURSOR
+from actors.gateway.budget import FREE_BYTES
+from actors.gateway.lease_guard import NoLeasesError, with_rights
+from actors.gateway.permissions import EVERY_KEY
+from actors.gateway.request_limits import TIMEOUT_MAX_S
+from actors.gateway.watches import WATCH
+from actors.http.callers import CALLER
+from actors.http.guard import ApiError
+from actors.http.metrics import CONTENT_TYPE, HttpCounts, exposition
+from actors.http.openapi import BODY_TIMEOUT_S, DOCUMENT, INTEGER_MAX, TTL_S
+from actors.http.preconditions import ABSENT, MATCH, NONE_MATCH, Preconditions, command_of, tag_of
+from actors.http.sending import reserve
+from actors.http.watch import WatchStream, ended_stream, is_event_source
+from actors.runtime.actor import AskError, MailboxFull, Ref
+from storage.kv import protocol as store
+from storage.kv.json_codec import (
+    TooManyOperationsError,
+    TransactionError,
+    answer_report,
+    fault_of,
+    keys_of,
+    lease_report,
+    pair_report,
+    parse_txn,
+    reads_of,
+)
+from storage.kv.leases import TTL_MAX_MS, TTL_MIN_MS
+from transport.protocol import (
+    LINEARIZABLE,
+    NO_GATEWAY,
+    STALE,
+    Code,
+    Request,
+    Response,
+    age_s,
+    decode_payload,
+    encode_payload,
+)
+from transport.telemetry import tracing
+from transport.util.text import shortened
+
+TIMEOUT_S: Final = 5.0
+
+STREAMS_MAX: Final = 1_536
+"""Watches over HTTP at a time."""
+
+_STATUS: Final = {
+    Code.BAD_REQUEST: 400,
+    Code.NOT_FOUND: 404,
+    Code.REFUSED: 409,
+    Code.TOO_LARGE: 413,
+    Code.FAILED: 500,
+    Code.NO_LEADER: 503,
+    Code.DIVERGED: 503,
+    Code.OVERLOADED: 503,
+    Code.TIMEOUT: 504,
+    Code.OUTCOME_UNKNOWN: 504,
+}
+_KV_STATUS: Final = {"bad_request": 400, "not_found": 404, "conflict": 409, "compacted": 410, "too_large": 413}
+_PASSING: Final = (503, 504)
+"""Errors after which a read may work if it is sent again."""
+_CONSISTENCIES: Final = (LINEARIZABLE, STALE)
+_to_json = json.JSONEncoder(ensure_ascii=False).encode
+
+
+def json_response(value: Any, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
+    """A JSON response."""
+    text = _to_json(value) + "\n"
+    return web.Response(text=text, status=status, content_type="application/json", headers=headers)
+
+
+class HttpApi:
+    """The handlers of one server."""
+
+    def __init__(self, gateway: Ref, counts: HttpCounts) -> None:
+        self._gateway = gateway
+        self._counts = counts
+
+    # --- keys -------------------------------------------------------------------------------------------------------
+
+    async def get_key(self, request: web.Request) -> web.Response:
+        """Answer with a key, its value and its revision."""
+        conditions = Preconditions.of(request)
+        found, age = await self._query(request, store.get(_key(request), _number(request, "revision", 0)))
+        assert isinstance(found, store.Found), "the answer to a query for a key that is there"
+        # The age differs each time, and so does the body: the ETag is weak.
+        headers = {"ETag": f"W/{tag_of(found.revision)}" if age else tag_of(found.revision)}
+        if conditions is not None and not conditions.is_matched(found.revision):
+            raise _precondition_failed(found.key, found.revision)
+        if conditions is not None and conditions.is_known(found.revision):
+            return web.Response(status=304, headers=headers)
+        return json_response(pair_report(found) | age, headers=headers)
+
+    async def list_keys(self, request: web.Request) -> web.Response:
+        """Answer with a page of keys in order.  The next page begins at its `next`."""
+        limit, revision = _number(request, "limit", store.LIST_LIMIT_MAX), _number(request, "revision", 0)
+        make = store.list_down if _flag(request, "reverse") else store.list_keys
+        query = make(_prefix(request), request.query.get("start", ""), limit, revision)
+        page, age = await self._query(request, query)
+        assert isinstance(page, store.Page), "the answer to a query for keys"
+        items = [pair_report(found) for found in page.items]
+        return json_response({"items": items, "next": page.next or None, "revision": page.revision, **age})
+
+    async def put_key(self, request: web.Request) -> web.Response:
+        """Set a key to the body, whatever its Content-Type."""
+        key, lease, conditions = _key(request), _lease(request), Preconditions.of(request)
+        return await self._change(request, store.Put(key, await _body(request), lease), conditions)
+
+    async def delete_key(self, request: web.Request) -> web.Response:
+        """Remove a key."""
+        return await self._change(request, store.Delete(_key(request)), Preconditions.of(request))
+
+    async def transact(self, request: web.Request) -> web.Response:
+        """Carry out the transaction in the body.  `succeeded` says whether its comparisons held; both are a 200."""
+        try:
+            command = await request[CALLER].decode(parse_txn, await _body(request))
+        except TooManyOperationsError as error:
+            raise ApiError(413, Code.TOO_LARGE, str(error)) from None
+        except TransactionError as error:
+            raise ApiError(400, Code.BAD_REQUEST, f"no transaction: {error}") from None
+        if request[CALLER].grant() is not None:
+            request[CALLER].require("write", keys_of(command))
+        fault = fault_of(command)
+        if fault is not None:
+            raise _failure(fault)
+        caller = request[CALLER]
+        await reserve(caller.result, min(reads_of(command) * store.VALUE_BYTES_MAX, store.TXN_ANSWER_BYTES_MAX))
+        answer = await self._ask(request, "propose", [command])
+
+        async def report() -> web.Response:
+            return json_response(answer_report(_checked(answer[0])))
+
+        # JSON may be six times as large, so the result waits for room as it is.
+        response = await caller.answer.read(report, lambda made: made.content_length or 0)
+        caller.keep_only_answer()
+        return response
+
+    async def watch(self, request: web.Request) -> web.StreamResponse:
+        """Send what changes, as server-sent events (watch.py)."""
+        if "key" in request.query and "prefix" in request.query:
+            raise ApiError(400, Code.BAD_REQUEST, "a watch is of a key or of a prefix, not of both")
+        is_of_key = "key" in request.query
+        watched = _valid_key(request.query["key"]) if is_of_key else _prefix(request)
+        try:
+            return await self._watch(request, watched, is_prefix=not is_of_key)
+        except ApiError as error:
+            if error.status in _PASSING and is_event_source(request):
+                return ended_stream(str(error))
+            raise
+
+    async def _watch(self, request: web.Request, watched: str, *, is_prefix: bool) -> web.StreamResponse:
+        client = request[CALLER].client
+        if not self._counts.streams.take(client, STREAMS_MAX):
+            raise ApiError(503, Code.OVERLOADED, f"{self._counts.streams.used} watches are open here; try again later")
+        try:
+            stream = WatchStream(watched, is_prefix=is_prefix, after=await self._since(request))
+            return await stream.run(request, partial(self._watched, request))
+        finally:
+            self._counts.streams.release(client)
+
+    async def _since(self, request: web.Request) -> int:
+        """The revision after which a watch begins.  A browser that connects again says where it was."""
+        last = request.headers.get("Last-Event-ID", "")
+        if "since" in request.query or last:
+            since = _integer("Last-Event-ID", last) if last else _number(request, "since", 0)
+            await self._check_reached(request, since)
+            return since
+        page, _ = await self._query(request, store.list_keys(limit=1))
+        return int(page.revision)
+
+    async def _check_reached(self, request: web.Request, revision: int) -> None:
+        """Refuse a revision that the store has not reached.
+
+        This server may be behind, so the leader is asked too.  Without a leader the revision is accepted.
+        """
+        own, _, _ = await self._ask(request, "read", [store.list_keys(limit=1), STALE])
+        if revision <= _checked(own).revision:
+            return
+        try:
+            then, _, _ = await self._ask(request, "read", [store.list_keys(limit=1, revision=revision), LINEARIZABLE])
+        except ApiError:
+            return
+        result = _decoded(then)
+        if isinstance(result, store.Failed) and result.code != "compacted":
+            _checked(then)
+
+    async def _watched(self, request: web.Request, query: bytes, wait_s: float) -> store.KvResult:
+        answer = await self._ask(request, WATCH, query, timeout_s=wait_s)
+        return _decoded(answer)
+
+    async def _query(self, request: web.Request, query: bytes) -> tuple[Any, dict[str, Any]]:
+        """The store's result, and `age_s` of a stale one, which belongs into the body."""
+        consistency = request.query.get("consistency", _CONSISTENCIES[0])
+        if consistency not in _CONSISTENCIES:
+            raise ApiError(400, "bad_request", f"consistency is {' or '.join(_CONSISTENCIES)}, not {consistency!r}")
+        result, _, age_ms = await self._ask(request, "read", [query, consistency])
+        age = {"age_s": age_s(age_ms)} if consistency == STALE else {}
+        return _checked(result, **age), age
+
+    async def _change(
+        self, request: web.Request, write: store.Put | store.Delete, conditions: Preconditions | None
+    ) -> web.Response:
+        """Change a key if the headers' conditions hold, and that of `?revision=` too."""
+        revision = _number(request, "revision", 0) if "revision" in request.query else None
+        if conditions is None:
+            answer = _checked((await self._ask(request, "propose", [command_of(write, revision)]))[0])
+            if revision is not None and isinstance(answer, store.Answered) and not answer.succeeded:
+                # With a lease and a revision it was a transaction.
+                there = answer.results[0]
+                has = there.revision if isinstance(there, store.Found) else ABSENT
+                raise _failure(store.conflict(write.key, has, revision))
+            return json_response({"key": write.key, "revision": answer.revision})
+        conditional = conditions.write(write, revision)
+        result = _decoded((await self._ask(request, "propose", [conditional.command]))[0])
+        if isinstance(result, store.Failed) and result.code != "conflict":
+            raise _failure(result)
+        assert isinstance(result, store.Changed | store.Answered | store.Failed), "the answer to a change"
+        is_written, revision = conditional.outcome(result)
+        if is_written:
+            return json_response({"key": write.key, "revision": revision})
+        if isinstance(write, store.Delete) and revision == ABSENT:
+            # A delete of a key that is not there fails in the same way with and without conditions.
+            raise _failure(store.not_found(write.key))
+        raise _precondition_failed(write.key, revision)
+
+    # --- leases -----------------------------------------------------------------------------------------------------
+
+    async def grant_lease(self, request: web.Request) -> web.Response:
+        """Begin a lease.  It ends after `ttl` seconds unless it is renewed."""
+        return await self._change_lease(request, store.grant(_ttl_ms(request)))
+
+    async def get_lease(self, request: web.Request) -> web.Response:
+        """Answer with how long a lease still lasts, and how many keys it has."""
+        leased, age = await self._query(request, store.lease_of(_lease(request)))
+        return json_response(lease_report(leased) | age)
+
+    async def renew_lease(self, request: web.Request) -> web.Response:
+        """Let the time of a lease begin anew."""
+        return await self._change_lease(request, store.renew(_lease(request)))
+
+    async def revoke_lease(self, request: web.Request) -> web.Response:
+        """End a lease now, and remove its keys."""
+        lease = _lease(request)
+        answer = await self._ask(request, "propose", [store.revoke(lease)])
+        return json_response({"lease": lease, "revision": _checked(answer[0]).revision})
+
+    async def _change_lease(self, request: web.Request, command: bytes) -> web.Response:
+        return json_response(lease_report(_checked((await self._ask(request, "propose", [command]))[0])))
+
+    # --- the server -------------------------------------------------------------------------------------------------
+
+    def report(self, op: str) -> Handler:
+        """A handler that answers with an operation of the gateway, whose arguments are the query parameters."""
+
+        async def answer(request: web.Request) -> web.StreamResponse:
+            arguments = {name: value for name, value in request.query.items() if name != "timeout"}
+            return json_response(await self._ask(request, op, arguments))
+
+        return answer
+
+    async def info(self, request: web.Request) -> web.Response:
+        """Answer with the details of this server; commands of event handlers are for tokens that may write all keys."""
+        report = await self._ask(request, "info", {})
+        if not request[CALLER].may("write", [EVERY_KEY]):
+            report["event_handlers"].pop("commands", None)
+        return json_response(report)
+
+    async def events(self, request: web.Request) -> web.Response:
+        """Answer with the events after a cursor, the next cursor, and how many events were missed."""
+        asked = {
+            "cursor": _cursor(request),
+            "wait_s": float(_number(request, "wait", 0)),
+            "recent": True,
+        }
+        page = await self._ask(request, "event.watch", asked)
+        if not request[CALLER].may("read", [EVERY_KEY]):
+            # These have content of users, which a token for some keys may not read.
+            page["entries"] = [event for event in page["entries"] if event["event"] not in ("user", "query")]
+        return json_response(page)
+
+    async def health(self, request: web.Request) -> web.Response:
+        """Answer 200 if this server and its cluster are well, else 503, with the checks."""
+        report = await self._ask(request, "health", {})
+        return json_response(report, status=200 if report["healthy"] else 503)
+
+    async def ready(self, request: web.Request) -> web.Response:
+        """Answer 200 if this server can serve, else 503, with a line of text for each check."""
+        report = await self._ask(request, "health", {})
+        lines = [f"[{'+' if check['ok'] else '-'}]{check['name']}: {check['detail']}" for check in report["checks"]]
+        text = "\n".join([*lines, "ready" if report["ready"] else "not ready", ""])
+        return web.Response(text=text, status=200 if report["ready"] else 503)
+
+    async def metrics(self, request: web.Request) -> web.Response:
+        """Answer with the metrics (docs/metrics.md) as Prometheus' text."""
+        samples = await self._ask(request, "metrics", {})
+        text = exposition(samples | self._counts.samples())
+        return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE})
+
+    async def document(self, _request: web.Request) -> web.Response:
+        """Answer with the OpenAPI document."""
+        return json_response(DOCUMENT)
+
+    # --- the gateway ------------------------------------------------------------------------------------------------
+
+    async def _ask(self, request: web.Request, op: str, payload: Any, *, timeout_s: float | None = None) -> Any:
+        timeout_s = _timeout_s(request) if timeout_s is None else timeout_s
+        message = Request(0, op, encode_payload(payload), round(timeout_s * 1000), tracing.parents.get())
+        if "key" not in request.match_info or "lease" in request.query:
+            message = _with_rights(request, message)
+        if op == "propose":
+            request[CALLER].is_under_way = True
+        try:
+            # A little longer: the gateway answers at the deadline, and says how the request ended.
+            answer: Response = await self._gateway.ask(message, timeout_s=timeout_s + 0.5)
+        except MailboxFull as error:
+            raise ApiError(503, Code.OVERLOADED, f"{error}; nothing was changed") from None
+        except AskError as error:
+            raise ApiError(504, Code.OUTCOME_UNKNOWN, f"{error}; it may or may not have been done") from None
+        if answer.code == NO_GATEWAY:
+            raise ApiError(503, "stopping", answer.message)
+        if answer.code != Code.OK:
+            raise ApiError(_STATUS.get(Code(answer.code), 500), answer.code, answer.message)
+        return decode_payload(answer.payload)
+
+
+def _with_rights(request: web.Request, message: Request) -> Request:
+    caller = request[CALLER]
+    if message.op not in ("propose", "read") or (rights := caller.rights()) is None:
+        return message
+    try:
+        return with_rights(message, rights, caller.admission.identity)
+    except NoLeasesError as error:
+        raise ApiError(403, "forbidden", str(error)) from None
+
+
+def _precondition_failed(key: str, revision: int) -> ApiError:
+    there = f"has the ETag {tag_of(revision)}" if revision else "is not there"
+    why = f"key {store.shown(key)} {there}: that is not what {MATCH}, {NONE_MATCH} or `revision` asks for"
+    return ApiError(412, "precondition_failed", why, revision=revision)
+
+
+def _checked(result: bytes, **more: Any) -> Any:
+    """The store's result; raises ApiError, with `more` in its body, when it is a failure."""
+    decoded = _decoded(result)
+    if isinstance(decoded, store.Failed):
+        raise _failure(decoded, **more)
+    return decoded
+
+
+def _failure(failed: store.Failed, **more: Any) -> ApiError:
+    if failed.is_denied:
+        return ApiError(403, "forbidden", failed.message)
+    if failed.is_over_quota:
+        return ApiError(507, "store_full", store.STORE_FULL)
+    revision = {"revision": failed.revision} if failed.code in ("conflict", "compacted") else {}
+    return ApiError(_KV_STATUS[failed.code], failed.code, failed.message, **revision, **more)
+
+
+def _decoded(result: bytes) -> store.KvResult:
+    try:
+        return store.decode_result(result)
+    except ValueError:
+        raise ApiError(500, Code.FAILED, "this server has another state machine than the key-value store") from None
+
+
+async def _body(request: web.Request) -> bytes:
+    encoding = request.headers.get("Content-Encoding", "identity")
+    if encoding != "identity":
+        why = f"the body is stored as it is, and this one is encoded ({shortened(encoding)}): send it plain"
+        raise ApiError(415, "unsupported_media_type", why)
+    size = request.content_length or (store.VALUE_BYTES_MAX if request.body_exists else 0)
+    if size > store.VALUE_BYTES_MAX:
+        raise _too_large()
+    if size > FREE_BYTES:
+        await reserve(request[CALLER].body, size)
+    body = bytearray()
+    try:
+        async with asyncio.timeout(BODY_TIMEOUT_S):
+            await ask_for_body(request)
+            # Not `request.read`, which keeps the body for as long as the connection is idle.
+            while len(body) <= size and (more := await request.content.readany()):
+                body += more
+    except TimeoutError:
+        why = f"the body did not arrive within {BODY_TIMEOUT_S:g} s; nothing was changed"
+        raise ApiError(408, Code.TIMEOUT, why) from None
+    if len(body) > store.VALUE_BYTES_MAX:
+        raise _too_large()
+    if size > len(body):
+        request[CALLER].body.take(len(body))
+    return bytes(body)
+
+
+def _too_large() -> ApiError:
+    return ApiError(413, Code.TOO_LARGE, f"the body is larger than {store.VALUE_BYTES_MAX} bytes, which is the limit")
+
+
+async def continue_later(_request: web.Request) -> None:
+    """Replace aiohttp's `100 Continue`, which would come before the checks: `ask_for_body` sends it."""
+
+
+async def ask_for_body(request: web.BaseRequest) -> None:
+    """Send `100 Continue` to a client that waits for it."""
+    expected = request.headers.get("Expect", "")
+    if expected and expected.lower() != "100-continue":
+        raise web.HTTPExpectationFailed
+    if expected and request.version >= HttpVersion11:
+        await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        request.writer.output_size = 0  # the answer itself has not begun
+
+
+def _key(request: web.Request) -> str:
+    return _valid_key(request.match_info["key"])
+
+
+def _prefix(request: web.Request) -> str:
+    prefix = request.query.get("prefix", "")
+    fault = store.length_fault(prefix)
+    if fault is not None:
+        raise _failure(fault)
+    return prefix
+
+
+def _valid_key(key: str) -> str:
+    """The key, if the store accepts it; else raises ApiError with the store's reason."""
+    fault = store.put_fault(key, b"")
+    if fault is not None:
+        raise _failure(fault)
+    return key
+
+
+def _number(request: web.Request, name: str, default: int) -> int:
+    return _integer(name, request.query.get(name, str(default)))
+
+
+def _flag(request: web.Request, name: str) -> bool:
+    text = request.query.get(name, "false")
+    if text not in ("true", "false"):
+        raise ApiError(400, Code.BAD_REQUEST, f"{name} is true or false, not {shortened(text)}")
+    return text == "true"
+
+
+def _integer(name: str, text: str, most: int = INTEGER_MAX) -> int:
+    if not (text.isascii() and text.isdigit()):
+        raise ApiError(400, Code.BAD_REQUEST, f"{name} is a number, not {shortened(text)}")
+    if len(text) > len(str(most)) or int(text) > most:
+        raise ApiError(400, Code.BAD_REQUEST, f"{name} is too large: at most {most}, not {shortened(text)}")
+    return int(text)
+
+
+def _lease(request: web.Request) -> int:
+    return _integer("lease", request.match_info.get("lease") or request.query.get("lease", "0"), store.NUMBER_MAX)
+
+
+def _ttl_ms(request: web.Request) -> int:
+    text = request.query.get("ttl", str(TTL_S))
+    try:
+        ttl_ms = round(float(text) * 1000)
+    except (ValueError, OverflowError):
+        ttl_ms = 0
+    if not TTL_MIN_MS <= ttl_ms <= TTL_MAX_MS:
+        why = f"ttl is seconds, {TTL_MIN_MS // 1000} to {TTL_MAX_MS // 1000}, not {shortened(text)}"
+        raise ApiError(400, Code.BAD_REQUEST, why)
+    return ttl_ms
+
+
+def _cursor(request: web.Request) -> str:
+    """The cursor, if it has the form of one.  With one from before a restart, all kept events are the answer."""
+    cursor = request.query.get("cursor", "")
+    if not re.fullmatch(CURSOR, cursor):
+        why = f"cursor is the `cursor` of an answer before, not {shortened(cursor)}; without it you get what is kept"
+        raise ApiError(400, Code.BAD_REQUEST, why)
+    return cursor
+
+
+def _timeout_s(request: web.Request) -> float:
+    text = request.query.get("timeout", str(TIMEOUT_S))
+    try:
+        timeout_s = float(text)
+    except ValueError:
+        timeout_s = 0.0
+    if not 0 < timeout_s <= TIMEOUT_MAX_S:
+        raise ApiError(
+            400, "bad_request", f"timeout is seconds, more than 0 and at most {TIMEOUT_MAX_S:g}, not {text!r}"
+        )
+    return timeout_s

@@ -1,0 +1,193 @@
+"""The HTTP application: its routes, and what every request passes on its way to a handler (api.py).
+
+A request is counted, checked (guard.py, callers.py) and searched for parameters and headers its path does not take.
+The parameters of each path stand in the OpenAPI document.  Every error is answered as JSON.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from aiohttp import web
+from aiohttp.typedefs import Handler, Middleware
+
+from actors.gateway.admission import Admission, Caller, Denied
+from actors.http.api import HttpApi, continue_later, json_response
+from actors.http.callers import CALLER, admit, drop_unread, error_of
+from actors.http.guard import ApiError, check_request
+from actors.http.metrics import HttpCounts
+from actors.http.openapi import PATHS
+from actors.http.page_files import add_page
+from actors.http.preconditions import MATCH, NONE_MATCH
+from actors.http.sending import send_within_budget
+from actors.runtime.actor import Ref
+from transport.address import Address
+from transport.protocol import Code
+from transport.telemetry import tracing
+from transport.util.text import escaped, shortened
+
+_HEADERS: Final = {
+    401: {"WWW-Authenticate": "Bearer"},
+    408: {"Connection": "close"},
+    413: {"Connection": "close"},
+    429: {"Retry-After": "1"},
+    503: {"Retry-After": "1"},
+}
+
+_BEGUN: Final = web.RequestKey("begun", web.StreamResponse)
+
+_KEY: Final = "/v1/kv/{key}"
+_KEY_ROUTE: Final = "/v1/kv/{key:(?s:.+)}"
+"""The key is the whole rest of the path, with slashes and line ends; aiohttp has decoded it."""
+
+
+_PARAMETERS: Final = {
+    (method.upper(), path): [one["name"] for one in operation["parameters"] if one["in"] == "query"]
+    for path, operations in PATHS.items()
+    for method, operation in operations.items()
+    if method != "parameters"
+}
+"""The query parameters that each operation takes, by its method and path."""
+
+_NO_DATE: Final = {"If-Unmodified-Since": "keys have no date: send the key's ETag as If-Match"}
+_NO_PART: Final = {"Content-Range": "a value is set as a whole"}
+_REFUSED_HEADERS: Final = {
+    ("PUT", _KEY): _NO_DATE | _NO_PART,
+    ("DELETE", _KEY): _NO_DATE,
+    ("POST", "/v1/txn"): _NO_DATE
+    | _NO_PART
+    | dict.fromkeys((MATCH, NONE_MATCH), "a transaction has its conditions in `when`"),
+}
+"""Headers that are refused, with the reason: a client that sends one relies on it."""
+
+
+def make_app(
+    gateway: Ref, bound: Address, admission: Admission | None = None, names: Iterable[str] = ()
+) -> web.Application:
+    """The application that serves the API at `bound` by asking `gateway`.
+
+    admission: None admits every request.  names: further ones that requests may be meant for (guard.py).
+    """
+    admission = admission or Admission()
+    counts = HttpCounts()
+    api = HttpApi(gateway, counts)
+    app = web.Application(
+        middlewares=[
+            counts.count,
+            _errors_as_json(bound, frozenset(map(str.lower, names)), admission),
+            send_within_budget,
+            _check_parameters_and_headers,
+        ],
+    )
+    if tracing.is_on():
+        from actors.http.traced import trace
+
+        app.middlewares.insert(0, trace)
+    router = app.router
+    router.add_get("/v1/kv", api.list_keys)
+    router.add_get(_KEY_ROUTE, api.get_key)
+    router.add_put(_KEY_ROUTE, api.put_key, expect_handler=continue_later)
+    router.add_delete(_KEY_ROUTE, api.delete_key)
+    router.add_post("/v1/txn", api.transact, expect_handler=continue_later)
+    router.add_post("/v1/leases", api.grant_lease)
+    router.add_get("/v1/leases/{lease}", api.get_lease)
+    router.add_put("/v1/leases/{lease}", api.renew_lease)
+    router.add_delete("/v1/leases/{lease}", api.revoke_lease)
+    router.add_get("/v1/watch", api.watch)
+    router.add_get("/v1/status", api.report("status"))
+    router.add_get("/v1/members", api.report("members"))
+    router.add_get("/v1/raft/peers", api.report("raft.peers"))
+    router.add_get("/v1/info", api.info)
+    router.add_get("/v1/requests", api.report("requests"))
+    router.add_get("/v1/actors", api.report("actors.list"))
+    router.add_get("/v1/actors/mailboxes", api.report("actors.mailboxes"))
+    router.add_get("/v1/events", api.events)
+    for path, handler in (("/health", api.health), ("/ready", api.ready)):
+        router.add_get(path, handler)
+        router.add_options(path, _with_methods(handler))
+    router.add_get("/metrics", api.metrics)
+    router.add_get("/v1/openapi.json", api.document)
+    add_page(app)
+    app.on_response_prepare.append(_begin_response)
+    return app
+
+
+def _with_methods(handler: Handler) -> Handler:
+    """The same answer for OPTIONS, which some load balancers ask by, with the methods that this asks for."""
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        response = await handler(request)
+        response.headers["Allow"] = "GET,HEAD,OPTIONS"
+        return response
+
+    return answer
+
+
+@web.middleware
+async def _check_parameters_and_headers(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Refuse headers and parameters that the path does not take: a misspelt condition would be no condition."""
+    resource = request.match_info.route.resource
+    operation = (
+        "GET" if request.method in ("HEAD", "OPTIONS") else request.method,
+        resource.canonical if resource else "",
+    )
+    for name, why in _REFUSED_HEADERS.get(operation, {}).items():
+        if name in request.headers:
+            raise ApiError(400, Code.BAD_REQUEST, f"{name} is not known here: {why}")
+    taken = _PARAMETERS.get(operation)
+    if taken is not None:
+        for name in request.query:
+            if name not in taken:
+                known = ", ".join(taken[-1:] + taken[:-1])
+                why = f"unknown parameter {shortened(name)}: {request.method} here takes {known}"
+                raise ApiError(400, Code.BAD_REQUEST, why)
+            if len(request.query.getall(name)) > 1:
+                raise ApiError(400, Code.BAD_REQUEST, f"{name} is given twice")
+    return await handler(request)
+
+
+async def _begin_response(request: web.Request, response: web.StreamResponse) -> None:
+    """Forbid caches to store answers, errors too: without this header they may keep a 404 for as long as they like.
+
+    `no-cache` would let them store values and ask again by ETag, which a new cluster may use for another value.  The
+    files of the status page have that header, as their ETags are checksums.
+    """
+    response.headers.setdefault("Cache-Control", "no-store")
+    if type(response) is web.StreamResponse:  # all others are sent after their call has ended
+        request[_BEGUN] = response
+
+
+def _errors_as_json(bound: Address, names: Collection[str], admission: Admission) -> Middleware:
+    """Check the request and its token, and answer every error as JSON, aiohttp's own too."""
+
+    @web.middleware
+    async def answer(request: web.Request, handler: Handler) -> web.StreamResponse:
+        try:
+            check_request(request, bound, names)
+            if request.match_info.http_exception and request.path.startswith(("/v3", "/version")):
+                raise ApiError(404, "not_found", "etcd's API has a port of its own: `start --etcd HOST:PORT` opens it")
+            with Caller(admission, request.headers.get("Authorization", ""), request.transport) as caller:
+                request[CALLER] = caller
+                admit(request, caller)
+                return await handler(request)
+        except Denied as denied:
+            if _BEGUN not in request:
+                return _as_json(request, error_of(denied))
+            # The status is sent already.  The client learns the reason when it connects again.
+            drop_unread(request)
+            return request[_BEGUN]
+        except (ApiError, web.HTTPException) as error:
+            return _as_json(request, error)
+
+    return answer
+
+
+def _as_json(request: web.Request, error: ApiError | web.HTTPException) -> web.StreamResponse:
+    if isinstance(error, ApiError):
+        return json_response(error.body, error.status, _HEADERS.get(error.status))
+    code = error.reason.lower().replace(" ", "_")
+    allowed = {"Allow": error.headers["Allow"]} if "Allow" in error.headers else {}
+    return json_response(
+        {"error": code, "message": f"{request.method} {escaped(request.path)}: {error.reason}"}, error.status, allowed
+    )

@@ -1,0 +1,67 @@
+"""Admission (actors/gateway/admission.py) in HTTP's terms: what each route needs, and the status of each refusal."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from aiohttp import web
+
+from actors.gateway.admission import Caller, Denied, Reason
+from actors.http.guard import ApiError
+from transport.protocol import Code
+
+if TYPE_CHECKING:
+    from actors.gateway.tokens import Role
+
+CALLER: Final = web.RequestKey("caller", Caller)
+
+OPEN: Final = frozenset({"/health", "/ready", "/v1/openapi.json", "/"})
+"""Routes that need no token.  The status page is one, as it shows nothing without the API."""
+PAGE: Final = "/page/"
+
+_ERRORS: Final = {
+    Reason.NO_TOKEN: (401, "unauthorized"),
+    Reason.UNKNOWN_TOKEN: (401, "unauthorized"),
+    Reason.FORBIDDEN: (403, "forbidden"),
+    Reason.OVER_RATE: (429, "rate_limited"),
+    Reason.IN_DOUBT: (504, Code.OUTCOME_UNKNOWN),
+}
+
+
+def admit(request: web.Request, caller: Caller) -> None:
+    """Check the rights and the rate of a request, before its body is read.  Raises Denied."""
+    if caller.admission.tokens is None and caller.admission.rate is None:
+        return
+    resource = request.match_info.route.resource
+    route = resource.canonical if resource is not None else ""
+    if not (route in OPEN or route.startswith(PAGE)):
+        caller.require(*_needs(request, route))
+    is_upkeep = request.method in ("PUT", "DELETE")
+    if route.startswith(("/v1/kv", "/v1/txn")) or (route.startswith("/v1/leases") and not is_upkeep):
+        caller.count()
+
+
+def error_of(denied: Denied) -> ApiError:
+    """The answer to a refused request."""
+    return ApiError(*_ERRORS[denied.reason], str(denied))
+
+
+def drop_unread(request: web.BaseRequest) -> None:
+    """Close the connection of an ended call if its client is behind: a proper end would wait for it to read."""
+    if request.transport is not None and request.transport.get_write_buffer_size():
+        request.transport.abort()
+
+
+def _needs(request: web.Request, route: str) -> tuple[Role, list[str]]:
+    """The role that a request needs, and the keys or prefixes that it is about.
+
+    The keys of a transaction are in its body, so its handler checks them.  The store checks those of a lease.
+    """
+    role: Role = "read" if request.method in ("GET", "HEAD") else "write"
+    if "key" in request.match_info:
+        return role, [request.match_info["key"]]
+    if route in ("/v1/kv", "/v1/watch"):
+        return role, [request.query.get("key", request.query.get("prefix", ""))]
+    if role == "read" or route.startswith(("/v1/txn", "/v1/leases")):
+        return role, []
+    return role, [""]

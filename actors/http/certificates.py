@@ -1,0 +1,243 @@
+"""The files of --tls-cert, --tls-key and --tls-client-ca, as a context for new connections.
+
+They are read again when they change.  If they cannot be used then, those from before stay in force.  An expired
+certificate does not end a start: the cluster would lose a voter over it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import ssl
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from operator import attrgetter
+from pathlib import Path
+from typing import Final, NamedTuple, NoReturn
+
+from actors.config import ConfigError
+from actors.http.x509 import Certificate, Crl, certificate_of, certificates_in, crls_in
+from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
+from transport.telemetry.logs import logger
+from transport.util.paths import state_of
+from transport.util.text import content_of, shortened
+
+_CERTIFICATE: Final = "CERTIFICATE"
+_KEY: Final = "PRIVATE KEY"
+_EXPIRES: Final = attrgetter("expires")
+
+log = logger("quorate.http")
+
+
+class Validity(NamedTuple):
+    """From when to when one certificate or CRL of the files is valid."""
+
+    what: str
+    begins: datetime
+    expires: datetime
+
+    @property
+    def fault(self) -> str:
+        """Why it is not valid now; "" if it is."""
+        now = datetime.now(UTC)
+        if now < self.begins:
+            return f"{self.what} is not valid before {self.begins}: check this machine's clock"
+        return f"{self.what} expired at {self.expires}: renew it" if now > self.expires else ""
+
+
+class Certificates:
+    """The certificates of one server.  Raises ConfigError, with one line about the file that cannot be used.
+
+    names_tokens: a client certificate's common name stands for the token of that name.
+    """
+
+    def __init__(self, cert: Path, key: Path, client_ca: Path | None, *, names_tokens: bool = False) -> None:
+        self.names_tokens = names_tokens
+        self.checks: set[Callable[[], None]] = set()
+        """Called at each look: one for each open connection that has a client certificate."""
+        self._files = cert, key, client_ca
+        self._read = self._seen = [*map(state_of, self._files)]
+        self.context, self._validities, self._crls = _load(*self._files)
+        self._issuer_expires: dict[str, datetime] = {}
+        self._refusal = self._logged = ""
+
+    @property
+    def earliest(self) -> Validity:
+        """What expires first: the certificate, one of its chain, a client CA or a CRL."""
+        return min(self._validities, key=_EXPIRES)
+
+    @property
+    def expires(self) -> datetime:
+        """When the first of them expires."""
+        return self.earliest.expires
+
+    @property
+    def fault(self) -> str:
+        """Why the present files are not used, or handshakes will fail; "" if all is well."""
+        return self._refusal or next((one.fault for one in self._validities if one.fault), "")
+
+    def admit(self, tls: ssl.SSLObject) -> Certificate | None:
+        """The client's certificate after a handshake, with the earliest end of its chain.  Raises ValueError."""
+        if (der := tls.getpeercert(binary_form=True)) is None:
+            return None
+        client = certificate_of(der)
+        # A resumed session has no chain, so the end of the chain is kept from the full handshake.
+        if not tls.session_reused and (issuers := _verified_chain(tls)[1:]):
+            ends = min(one.expires for one in issuers)
+            self._issuer_expires[client.issuer] = max(ends, self._issuer_expires.get(client.issuer, ends))
+        client = client._replace(expires=min(client.expires, self._issuer_expires.get(client.issuer, client.expires)))
+        fault = self.fault_of(client, tls.context)
+        # OpenSSL verifies nothing when it resumes a session.
+        if tls.session_reused and (crl := self._crls.get(client.issuer)) and datetime.now(UTC) > crl.expires:
+            fault = "CRL has expired"
+        if not fault:
+            return client
+        if tls.context is self.context and not self._refusal:
+            self._read = []  # A new context knows no sessions, so the client gets to show a renewed certificate.
+        raise ValueError(fault)
+
+    def fault_of(self, client: Certificate, verified_by: ssl.SSLContext) -> str:
+        """Why an admitted certificate is no longer valid; "" if it is."""
+        if verified_by is not self.context and (crl := self._crls.get(client.issuer)) and client.serial in crl.serials:
+            return "certificate revoked"
+        return "certificate has expired" if datetime.now(UTC) > client.expires else ""
+
+    def reload(self) -> None:
+        """Make the next look read the files, changed or not."""
+        self._read, self._seen, self._logged = [], [*map(state_of, self._files)], ""
+
+    async def look(self) -> None:
+        """Read the files if they have changed, but not since the last look: a key may be yet to follow."""
+        before, self._seen = self._seen, [*map(state_of, self._files)]
+        if before == self._seen != self._read:
+            self._read = self._seen
+            refusal = await self._renew()
+            if self._read or not self._refusal:  # a certificate that waits for its time is read at each look
+                Change("tls.reload", ANONYMOUS, "file").log(REFUSED if refusal else OK)
+            self._refusal = refusal and f"{refusal}; the certificates from before stay in force"
+        logged, self._logged = self._logged, self.fault
+        if self._logged not in ("", logged):
+            log.error("%s", self._logged)
+        for check in [*self.checks]:
+            check()
+
+    async def _renew(self) -> str:
+        """Take the present files, or return why not."""
+        try:
+            context, validities, crls = await asyncio.to_thread(_load, *self._files)
+        except ConfigError as error:
+            return str(error)
+        own = validities[0]
+        if (fault := own.fault) and not self._validities[0].fault:
+            if own.expires > datetime.now(UTC):
+                self._read = []  # each look tries again, until it is valid
+            return fault
+        self.context, self._validities, self._crls = context, validities, crls
+        log.info("the certificates were read anew: %s expires at %s", self.earliest.what, self.expires)
+        return ""
+
+
+def reason_of(error: BaseException) -> str:
+    """What OpenSSL or the system says, without numbers and places in their source."""
+    if isinstance(error, ssl.SSLError):
+        reason = getattr(error, "verify_message", None) or error.reason or "PEM_LIB"
+        return "it is cut off or damaged" if reason == "PEM_LIB" else reason.lower().replace("_", " ")
+    return getattr(error, "strerror", None) or str(error)
+
+
+def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext, list[Validity], dict[str, Crl]]:
+    """The context, the validities with that of the server's certificate first, and the CRL of each issuer."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.set_ciphers("@SECLEVEL=2:ECDHE+AESGCM:ECDHE+CHACHA20")
+    context.options |= ssl.OP_NO_RENEGOTIATION
+    # HTTP/2 is for gRPC alone, whose clients offer nothing else.
+    context.set_alpn_protocols(["http/1.1", "h2"])
+    with _reading("--tls-cert", cert, _CERTIFICATE) as pem:
+        # Below, OpenSSL would not say which of two files is damaged.
+        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(cert)
+        own, *chain = certificates_in(pem)
+    validities = [Validity(f"--tls-cert {cert}", own.begins, own.expires), *_of_cas(chain, f"--tls-cert {cert}")]
+    with _reading("--tls-key", key, _KEY):
+        try:
+            context.load_cert_chain(cert, key, _refuse_password)
+        except ssl.SSLError as error:
+            if error.reason in ("KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+                raise ValueError(f"it is not the key of the first certificate in {cert}") from None
+            if error.reason in ("EE_KEY_TOO_SMALL", "CA_KEY_TOO_SMALL", "CA_MD_TOO_WEAK"):
+                raise ConfigError(f"--tls-cert {cert} is too weak: use SHA-256, and 2048 bits for RSA") from None
+            raise
+    if not _can_shake_hands(context):
+        raise ConfigError(f"no TLS handshake can use --tls-key {key}: make a key of RSA, P-256, P-384 or Ed25519")
+    crls: dict[str, Crl] = {}
+    if client_ca is not None:
+        with _reading("--tls-client-ca", client_ca, _CERTIFICATE) as pem:
+            context.load_verify_locations(client_ca)
+            validities += _of_cas(certificates_in(pem), f"--tls-client-ca {client_ca}")
+            crls = {crl.issuer: crl for crl in sorted(crls_in(pem), key=_preference)}
+        validities += [
+            Validity(f"the CRL of {shortened(issuer)} in --tls-client-ca {client_ca}", crl.begins, crl.expires)
+            for issuer, crl in crls.items()
+        ]
+        context.verify_mode = ssl.CERT_REQUIRED
+        # As in etcd, an intermediate CA can be trusted without its root.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+        if context.cert_store_stats()["crl"]:
+            context.verify_flags |= ssl.VERIFY_CRL_CHECK_LEAF
+    return context, validities, crls
+
+
+def _of_cas(cas: list[Certificate], file: str) -> list[Validity]:
+    """Their validities.  A renewed CA replaces its earlier certificate."""
+    used = {(ca.subject, ca.key): ca for ca in sorted(cas, key=_preference)}
+    return [Validity(f"the CA {shortened(ca.subject)} in {file}", ca.begins, ca.expires) for ca in used.values()]
+
+
+def _preference(one: Certificate | Crl) -> tuple[bool, datetime, datetime]:
+    """Of several editions, the newest valid one counts."""
+    return one.begins <= datetime.now(UTC) <= one.expires, one.begins, one.expires
+
+
+def _can_shake_hands(context: ssl.SSLContext) -> bool:
+    """Whether it answers an ordinary client's hello.  OpenSSL loads keys that TLS has no signature scheme for."""
+    hello = ssl.MemoryBIO()
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello)
+    try:
+        for side in (client, context.wrap_bio(hello, ssl.MemoryBIO(), server_side=True)):
+            with suppress(ssl.SSLWantReadError):
+                side.do_handshake()
+    except ssl.SSLError:
+        return False
+    return True
+
+
+def _verified_chain(tls: ssl.SSLObject) -> list[Certificate]:
+    if sys.version_info >= (3, 13):
+        return [*map(certificate_of, tls.get_verified_chain())]
+    chain = vars(tls)["_sslobj"].get_verified_chain()
+    return certificates_in("".join(one.public_bytes() for one in chain).encode())
+
+
+@contextmanager
+def _reading(option: str, path: Path, kind: str) -> Iterator[bytes]:
+    """Yield the file, which has a PEM block of that kind.  Any error becomes a ConfigError that names the file."""
+    try:
+        if path.exists() and not path.is_file():
+            raise ValueError("it is not a regular file")
+        with path.open("rb") as file:
+            data = content_of(file)
+        block = re.search(rf"-----BEGIN [A-Z ]*{kind}-----(.+?)-----END".encode(), data, re.DOTALL)
+        if block is None:
+            tool = "pkey" if kind == _KEY else "x509"
+            advice = f"; `openssl {tool} -inform der` converts DER" if data.startswith(b"\x30") else ""
+            raise ValueError(f"it has no whole {kind} in PEM format{advice}")
+        yield data
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"cannot use {option} {path}: {reason_of(error)}") from None
+
+
+def _refuse_password() -> NoReturn:
+    """OpenSSL would ask at the terminal."""
+    raise ValueError("it is encrypted; `openssl pkey` writes it without its password")

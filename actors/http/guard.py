@@ -1,0 +1,117 @@
+"""Checks that every request passes first: it is meant for this server, comes from no other site, and is valid text.
+
+Without tokens, anybody who can reach the API may use it.  A web page could do so through its reader's browser, in two
+ways:
+1. By a name whose address changes to 127.0.0.1 once the page is loaded (DNS rebinding).  The browser still sends that
+   name as the Host, so a server on a loopback address answers to loopback names alone, and to those of --http-host.
+2. By requests that a browser sends for any page without asking the server first.  The page cannot read the answer, but
+   a write would be done.  Browsers say which site such a request comes from, and no page can change that.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Collection
+from functools import cache
+from typing import Any
+from urllib.parse import unquote_to_bytes
+
+from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
+
+from transport.address import Address, is_loopback
+from transport.telemetry.logs import logger
+from transport.util.text import shortened
+
+_is_loopback = cache(is_loopback)
+"""For the server's own hosts: parsing an address costs more than all other checks."""
+
+
+class ApiError(Exception):
+    """A request that is answered with an error."""
+
+    def __init__(self, status: int, code: str, message: str, **more: Any) -> None:
+        super().__init__(message)
+        self.status = status
+        self.body = {"error": code, "message": message, **more}
+
+
+def check_request(request: web.BaseRequest, bound: Address, names: Collection[str] | None = None) -> None:
+    """Raise ApiError for a request for another server, of another site's page, or with a target that is no UTF-8.
+
+    names: those of --http-host, in small letters; None where that option is not meant.
+    """
+    host = _host(request.headers.get("Host", ""))
+    if (
+        host
+        and host != bound.host
+        and _is_loopback(bound.host)
+        and not is_loopback(host)
+        and host not in (bound.host.lower(), *map(_host, names or ()))
+    ):
+        advice = "" if names is None else "; if that is its own name, start it with --http-host"
+        raise ApiError(
+            web.HTTPMisdirectedRequest.status_code,
+            "misdirected_request",
+            f"this server answers to localhost and {bound.host}, not to the Host {shortened(host)}{advice}",
+        )
+    if _is_of_another_site(request, names or ()):
+        raise ApiError(
+            web.HTTPForbidden.status_code,
+            "cross_site_request",
+            "a page of another site made this request: this server answers to programs and to its own page",
+        )
+    target = request.raw_path
+    if target.isascii() and "%" not in target:
+        return
+    try:
+        unquote_to_bytes(target).decode()
+        is_text = re.search("%(?![0-9A-Fa-f]{2})", target) is None
+    except UnicodeError:
+        is_text = False
+    if not is_text:
+        raise ApiError(400, "bad_request", f"{shortened(target)} is not URL-encoded UTF-8 text")
+
+
+def _is_of_another_site(request: web.BaseRequest, names: Collection[str]) -> bool:
+    site = request.headers.get("Sec-Fetch-Site")  # "none": the user has typed the address
+    if site is not None:
+        is_link = request.method == "GET" and request.headers.get("Sec-Fetch-Mode") == "navigate"
+        return site not in ("same-origin", "none") and not is_link
+    # Browsers say no more than this to addresses that have neither TLS nor a loopback name.
+    origin = request.headers.get("Origin")
+    if origin is None:
+        return False
+    name = origin.lower().partition("://")[2]
+    return name != request.headers.get("Host", "").lower() and name not in names
+
+
+def as_one_line(record: logging.LogRecord) -> bool:
+    """A log filter: a malformed request is no fault of this server, and gets one line without a traceback.
+
+    The line has the kind of the error alone: aiohttp's reason quotes the request, which may have a token or a value in
+    it.  Connections that end in the middle of a request or an answer are not logged.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    if isinstance(error, ConnectionError):
+        return False
+    if isinstance(error, HttpProcessingError):
+        record.msg, record.args = "%s: it is no proper HTTP (%s)", (record.getMessage(), type(error).__name__)
+        if record.levelno > logging.WARNING:
+            record.levelno, record.levelname = logging.WARNING, "WARNING"
+        record.exc_info = record.exc_text = None
+    return True
+
+
+request_log = logger("quorate.http.requests", as_one_line, burst=1)
+"""aiohttp's log of malformed requests.  It is limited, as a client can send thousands."""
+
+
+def _host(header: str) -> str:
+    """The host of a Host header, without the port, brackets and a final dot; "" when there is none."""
+    host = header.strip().lower()
+    if host.startswith("["):
+        literal, _, port = host[1:].partition("]")
+        return literal if port[:1] in ("", ":") else host
+    return host.partition(":")[0].rstrip(".")

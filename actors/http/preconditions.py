@@ -1,0 +1,136 @@
+"""If-Match and If-None-Match (RFC 9110, section 13): a key's entity tag is its revision, in quotes.
+
+The store compares when it applies the command, so nothing can change the key between comparison and write.  All
+comparisons of a transaction have to hold.  "One of these tags" is therefore sent as its opposite: if the key has none
+of them do nothing, else write.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from aiohttp import web
+from attrs import frozen
+
+from actors.http.guard import ApiError
+from storage.kv import protocol as store
+from transport.protocol import Code
+from transport.util.text import shortened
+
+MATCH: Final = "If-Match"
+NONE_MATCH: Final = "If-None-Match"
+ABSENT: Final = 0
+"""The revision of a key that is not there."""
+
+_TAG: Final = re.compile(r'(W/)?"([\x21\x23-\x7e\x80-\U0010ffff]*)"')
+
+
+def tag_of(revision: int) -> str:
+    """A key's entity tag."""
+    return f'"{revision}"'
+
+
+@frozen
+class Tags:
+    """The revisions that one of the headers lists.  Other tags match no key, and are left out."""
+
+    is_any: bool
+    strong: frozenset[int]
+    weak: frozenset[int]
+
+
+@frozen
+class Preconditions:
+    """The headers of a request, None for one that is not given."""
+
+    match: Tags | None
+    none_match: Tags | None
+
+    @classmethod
+    def of(cls, request: web.Request) -> Preconditions | None:
+        """Read them; None if there are none.  Raises ApiError for a header that is no list of tags."""
+        match, none_match = _tags(request, MATCH), _tags(request, NONE_MATCH)
+        return None if match is None and none_match is None else cls(match, none_match)
+
+    def is_matched(self, revision: int) -> bool:
+        """Whether If-Match holds for a key that is there.  A weak tag matches nothing here."""
+        return self.match is None or self.match.is_any or revision in self.match.strong
+
+    def is_known(self, revision: int) -> bool:
+        """Whether If-None-Match has this revision, so that the client has the value already."""
+        tags = self.none_match
+        return tags is not None and (tags.is_any or revision in tags.strong | tags.weak)
+
+    def write(self, write: store.Put | store.Delete, revision: int | None) -> ConditionalWrite:
+        """The command that changes the key if the conditions hold.  revision: one that it must have as well."""
+        wanted = None if revision is None else frozenset({revision})
+        unwanted: frozenset[int] = frozenset()
+        if self.match is not None and self.match.is_any:
+            unwanted |= {ABSENT}
+        elif self.match is not None:
+            wanted = self.match.strong if wanted is None else wanted & self.match.strong
+        if self.none_match is not None and self.none_match.is_any:
+            wanted = frozenset({ABSENT}) if wanted is None else wanted & {ABSENT}
+        elif self.none_match is not None:
+            unwanted |= self.none_match.strong | self.none_match.weak
+        key, look = write.key, store.Get(write.key)
+        if wanted is None:
+            return ConditionalWrite(store.txn(_none_of(key, unwanted), [write], [look]), is_then=True)
+        wanted -= unwanted
+        if len(wanted) == 1:
+            # The usual case.  A transaction would have no room for the longest key with the largest value.
+            (only,) = wanted
+            return ConditionalWrite(command_of(write, only), is_then=True)
+        return ConditionalWrite(store.txn(_none_of(key, wanted), [look], [write]), is_then=False)
+
+
+@frozen
+class ConditionalWrite:
+    """A command.  is_then: whether a transaction writes if its comparisons hold, or if one does not."""
+
+    command: bytes
+    is_then: bool
+
+    def outcome(self, result: store.Changed | store.Answered | store.Failed) -> tuple[bool, int]:
+        """Whether it has written, and the revision of the change; if it has not, the key's present revision."""
+        if not isinstance(result, store.Answered):
+            return isinstance(result, store.Changed), result.revision
+        (done,) = result.results
+        if result.succeeded is not self.is_then:
+            return False, done.revision if isinstance(done, store.Found) else ABSENT
+        # False is the answer to a delete without a key.
+        return (False, ABSENT) if done is False else (True, result.revision)
+
+
+def command_of(write: store.Put | store.Delete, revision: int | None) -> bytes:
+    """The command for a write.  revision: what the key's must be, None for any."""
+    if isinstance(write, store.Put) and write.lease:
+        if revision is None:
+            return store.put(write.key, write.value, write.lease)
+        return store.txn([store.Compare(write.key, "revision", "==", revision)], [write], [store.Get(write.key)])
+    if isinstance(write, store.Put):
+        return store.put(write.key, write.value) if revision is None else store.put_if(write.key, write.value, revision)
+    return store.delete(write.key) if revision is None else store.delete_if(write.key, revision)
+
+
+def _none_of(key: str, revisions: frozenset[int]) -> list[store.Compare]:
+    return [store.Compare(key, "revision", "!=", revision) for revision in sorted(revisions)]
+
+
+def _tags(request: web.Request, name: str) -> Tags | None:
+    lines = request.headers.getall(name, None)
+    if lines is None:
+        return None
+    # Several headers of one name are one list.
+    text = ",".join(lines)
+    if text.strip(" \t") == "*":
+        return Tags(is_any=True, strong=frozenset(), weak=frozenset())
+    tags = _TAG.findall(text)
+    # What is between two commas is one tag or nothing; no header has a NUL.
+    if not tags or any(part.strip(" \t") not in ("", "\0") for part in _TAG.sub("\0", text).split(",")):
+        why = f'{name} is * or the ETag of an answer, as in {name}: "7", not {shortened(text)}'
+        raise ApiError(400, Code.BAD_REQUEST, why)
+    revisions = [(weak, int(tag)) for weak, tag in tags if re.fullmatch("[1-9][0-9]{0,17}", tag)]
+    strong = frozenset(revision for weak, revision in revisions if not weak)
+    return Tags(is_any=False, strong=strong, weak=frozenset(revision for weak, revision in revisions if weak))

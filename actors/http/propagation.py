@@ -1,0 +1,39 @@
+"""The trace that a request's headers name, in the formats of OTEL_PROPAGATORS.  Imported only by servers that trace."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from opentelemetry.context import Context
+from opentelemetry.propagators.textmap import Getter, TextMapPropagator
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+from transport.telemetry.logs import logger
+
+Headers = Collection[tuple[bytes, bytes]]
+
+try:
+    from opentelemetry.propagate import get_global_textmap
+except ValueError:
+    logger("quorate.http").warning("OTEL_PROPAGATORS names a propagator that is not installed: tracecontext is used")
+
+    def get_global_textmap() -> TextMapPropagator:
+        """The default.  A platform's variable must not keep a server from starting."""
+        return TraceContextTextMapPropagator()
+
+
+class _Getter(Getter[Headers]):
+    def get(self, carrier: Headers, key: str) -> list[str] | None:
+        wanted = key.lower().encode()
+        return [value.decode("latin-1") for name, value in carrier if name.lower() == wanted] or None
+
+    def keys(self, carrier: Headers) -> list[str]:
+        return [name.lower().decode("latin-1") for name, _ in carrier]
+
+
+def context_of(headers: Headers) -> Context:
+    """The caller's context.  It is empty if the headers name no trace, or are malformed."""
+    try:
+        return get_global_textmap().extract(headers, Context(), _Getter())
+    except ValueError:
+        return Context()

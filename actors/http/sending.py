@@ -1,0 +1,113 @@
+"""Responses over HTTP/1 within the memory budget: they are written in parts, as the client takes them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterable, Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from actors.gateway.budget import FREE_BYTES
+from actors.gateway.request_limits import TIMEOUT_MAX_S
+from actors.http.callers import CALLER
+from actors.http.guard import ApiError
+from transport.liveness import bytes_moved
+from transport.protocol import Code
+
+if TYPE_CHECKING:
+    from actors.gateway.admission import Caller
+    from actors.gateway.memory import Reservation
+
+PART_BYTES: Final = 64 << 10
+_PARTS_PER_TURN: Final = 16
+
+
+class Output:
+    """A response on its way to a client, which is dropped if it reads nothing."""
+
+    def __init__(self, request: web.BaseRequest, caller: Caller, response: web.StreamResponse) -> None:
+        self._request = request
+        self._caller = caller
+        self._response = response
+
+    async def write(self, data: bytes) -> None:
+        """Return when the connection has taken all but the last part.  Raises ConnectionError."""
+        await self._caller.send(self, self._write(data))
+
+    def is_closed(self) -> bool:
+        """Whether the client has gone."""
+        return self._request.transport is None
+
+    def taken(self) -> int:
+        """What the client's system has acknowledged.  On a slow link one part may take long."""
+        transport = self._request.transport
+        return bytes_moved(transport.get_extra_info("socket").fileno())[0] if transport else 0
+
+    def drop(self) -> str:
+        """Close the connection."""
+        if self._request.transport:
+            self._request.transport.abort()
+        return self._request.remote or ""
+
+    async def _write(self, data: bytes) -> None:
+        await self._response.prepare(self._request)
+        for number, start in enumerate(range(0, len(data), PART_BYTES), 1):
+            await self._response.write(data[start : start + PART_BYTES])
+            if number % _PARTS_PER_TURN == 0:
+                await asyncio.sleep(0)
+
+
+async def respond(
+    request: web.BaseRequest, caller: Caller, headers: Mapping[str, str], body: bytes | AsyncIterable[bytes]
+) -> web.StreamResponse:
+    """Send a 200 whose memory the caller has reserved."""
+    response = web.StreamResponse(headers=headers)
+    output = Output(request, caller, response)
+    try:
+        # aiohttp notices a lost connection again when the handler returns.
+        with suppress(ConnectionError):
+            if isinstance(body, bytes):
+                response.content_length = len(body)
+                await output.write(body)
+            else:
+                async for part in body:
+                    await output.write(part)
+    except BaseException:
+        output.drop()  # the status is sent, and half an answer must not pass for a whole one
+        raise
+    return response
+
+
+async def reserve(reservation: Reservation, size: int) -> None:
+    """Wait for room, before anything is changed.  Not for ever: a handler goes on when its client has gone."""
+    if reservation.take(size):
+        return
+    try:
+        async with asyncio.timeout(TIMEOUT_MAX_S):
+            await reservation.wait(size)
+    except TimeoutError:
+        why = f"slow transfers have left no memory for {TIMEOUT_MAX_S:g} s; nothing was changed, try again later"
+        raise ApiError(503, Code.OVERLOADED, why) from None
+
+
+@web.middleware
+async def send_within_budget(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """A read whose answer finds no room is made again later.  Health checks and metrics never wait."""
+    while True:
+        response = await handler(request)
+        body = response.body if isinstance(response, web.Response) else None
+        if type(body) is not bytes or len(body) <= FREE_BYTES or not request.path.startswith("/v1/"):
+            return response
+        if response.status != web.HTTPOk.status_code or request.method == "HEAD":
+            return response
+        caller, size = request[CALLER], len(body)
+        # A transaction has reserved its answer itself.
+        if request.method != "GET" or caller.answer.take(size):
+            return response if size <= PART_BYTES else await respond(request, caller, response.headers, body)
+        del response, body
+        await reserve(caller.answer, size)
+        if request.transport is None:
+            raise ApiError(503, Code.OVERLOADED, "the client has gone while its answer waited for memory")

@@ -1,0 +1,27 @@
+"""A span for each request about data.  Imported only where requests are traced."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from actors.http.propagation import context_of
+from transport.telemetry.spans import begin_in, fail, within
+
+
+@web.middleware
+async def trace(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """The span is named by the route: the path has the key."""
+    resource = request.match_info.route.resource
+    route = resource.canonical if resource else ""
+    if not route.startswith(("/v1/kv", "/v1/txn", "/v1/leases")):
+        return await handler(request)
+    attributes = {"http.request.method": request.method, "http.route": route}
+    with within(begin_in(context_of(request.raw_headers), f"{request.method} {route}", attributes)) as span:
+        response = await handler(request)
+        span.set_attribute("http.response.status_code", response.status)
+        if response.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            fail(span, str(response.status))
+        return response

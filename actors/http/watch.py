@@ -1,0 +1,117 @@
+"""Watches over HTTP, as server-sent events (HTML standard, section 9.2).
+
+The id of each event is its revision, so a browser that connects again goes on where it was, at any server:
+
+    event: update       {"revision": N, "changes": [{"key", "value" or "value_base64"} or {"key", "deleted": true}]}
+    event: bookmark     {"revision": N}: nothing happened up to there
+    event: compacted    {"revision": N, "message"}: the store no longer knows what was asked for; the end
+
+A browser's EventSource shows no status to its page, and any but 200 ends it for good.  So it hears by the event that it
+asks for changes from too long ago, where programs get 410.  Where they get 503, its stream ends with the time after
+which it connects again.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import groupby
+from operator import attrgetter
+from typing import Any, Final
+
+from aiohttp import web
+
+from actors.http.callers import CALLER
+from actors.http.guard import ApiError
+from actors.http.sending import Output, reserve
+from storage.kv.json_codec import update_report
+from storage.kv.protocol import Changes, Failed, KvResult, watch
+from transport.util.text import on_one_line
+
+_HEADERS: Final = {
+    "Content-Type": "text/event-stream",
+    "Cache-Control": "no-store",
+    # nginx would collect several kilobytes of events before it passes on the first.
+    "X-Accel-Buffering": "no",
+}
+_RETRY_MS: Final = 1_000
+_CHANGE_BYTES: Final = 256
+"""About what a change takes in an event besides its value."""
+
+
+def is_event_source(request: web.Request) -> bool:
+    """Whether the client is a browser's EventSource, or a library that does the same."""
+    return _HEADERS["Content-Type"] in request.headers.get("Accept", "").lower()
+
+
+def ended_stream(reason: str) -> web.Response:
+    """A stream without events, after which an EventSource connects again."""
+    # Without the empty line that would end an event: simple readers expect data in each.
+    return web.Response(body=f"retry: {_RETRY_MS}\n: {on_one_line(reason)}\n".encode(), headers=_HEADERS)
+
+
+Ask = Callable[[bytes, float], Awaitable[KvResult]]
+"""Asks this server a watch query, which may wait for so many seconds."""
+
+
+class WatchStream:
+    """One client's stream."""
+
+    def __init__(self, key: str, *, is_prefix: bool, after: int) -> None:
+        self._key = key
+        self._is_prefix = is_prefix
+        self._after = after
+
+    async def run(self, request: web.Request, ask: Ask) -> web.StreamResponse:
+        """Write events until the client disconnects, or its revision is compacted."""
+        # The first answer comes before the response begins, so that an error can still have its own status.
+        answer = await ask(self._query(), 0.0)
+        if isinstance(answer, Failed) and not is_event_source(request):
+            raise ApiError(web.HTTPGone.status_code, answer.code, answer.message, revision=answer.revision)
+        response = web.StreamResponse(headers=_HEADERS)
+        await response.prepare(request)
+        if request.method == "HEAD":
+            return response
+        output, room = Output(request, request[CALLER], response), request[CALLER].answer
+        size = 0
+        # If this server fails to answer, the stream ends, and the client connects again, perhaps to another server.
+        with suppress(ApiError, ConnectionError):
+            while isinstance(answer, Changes) and not output.is_closed():
+                # Encoding takes long, so it begins only if there is room for the values at least.
+                size = max(size, sum(_CHANGE_BYTES + len(one.value or b"") for one in answer.changes))
+                events, revision = _events(answer) if room.take(size) else b"", answer.revision
+                del answer
+                if not events or not room.take(size := len(events)):
+                    # The changes are read again later: a thousand streams would keep a thousand answers in memory.
+                    del events
+                    await reserve(room, size)
+                    if output.is_closed():
+                        return response
+                    answer = await ask(self._query(), 15.0)
+                    continue
+                await output.write(events)
+                self._after, size = revision, 0
+                del events
+                room.release()
+                # Not for longer: proxies end connections that are quiet for a minute.
+                answer = await ask(self._query(), 15.0)
+            if isinstance(answer, Failed):
+                await response.write(_event("compacted", {"revision": answer.revision, "message": answer.message}))
+        return response
+
+    def _query(self) -> bytes:
+        return watch(self._key, self._after, is_prefix=self._is_prefix)
+
+
+def _events(answer: Changes) -> bytes:
+    updates = [
+        _event("update", update_report(revision, changes))
+        for revision, changes in groupby(answer.changes, key=attrgetter("revision"))
+    ]
+    return b"".join(updates) or _event("bookmark", {"revision": answer.revision})
+
+
+def _event(name: str, data: dict[str, Any]) -> bytes:
+    text = json.dumps(data, ensure_ascii=False)
+    return f"event: {name}\nid: {data['revision']}\ndata: {text}\n\n".encode()

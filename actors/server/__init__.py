@@ -1,0 +1,8 @@
+"""One server, put together from the actors of the other folders.
+
+- node.py, node_status.py: `Node`, and what it reports to the program that embeds it
+- wiring.py: the supervision tree
+- process.py, systemd.py: a process that runs one server, and its notifications to systemd
+- stopping.py: stopping in order
+- faults.py: fault injection, for tests and local clusters
+"""

@@ -1,0 +1,475 @@
+"""One server: its start, its requests from the program that embeds it (`quorate.Node`), and its end with an exit code.
+
+The actors are made in wiring.py, and started in this order:
+
+1. All that joining a cluster takes, up to gossip.  While other servers hear of this one, a thread imports the modules
+   of the others, which takes Python as long as everything before.
+2. What serves clients: they may send requests while Raft reads its log.
+3. Raft, and the actors that depend on it.
+4. HTTP and etcd's API, whose library is the largest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import socket
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Self
+
+import msgspec
+from attrs import evolve
+
+from actors.app import STORE, app_name, load_app
+from actors.config import DEFAULT_PORT, ConfigError, NodeConfig
+from actors.console.ports import check_console_ports
+from actors.exposure import warn_of_exposure
+from actors.gateway.local_client import Requests
+from actors.gateway.log_tap import LogTap
+from actors.gossip.actor import Process
+from actors.http.port import check_http
+from actors.identity import Identity
+from actors.keyring.keyring import Keyring
+from actors.leaving import Leaving
+from actors.runtime.actor import AskError, Timeout
+from actors.runtime.system import System
+from actors.server.faults import LinkFaults
+from actors.server.node_status import Member, Status
+from actors.server.stopping import Stopping
+from actors.server.wiring import Wiring, import_etcd, import_http, import_rest
+from storage.disk.data_dir import DataDir
+from storage.disk.keyring_file import read_keyring, remove_keyring
+from storage.disk.serf_db import SerfState
+from storage.state_machine import StateMachine
+from transport.address import parse_address
+from transport.client.errors import ClientError, NoLeader, Overloaded, Unreachable
+from transport.descriptors import check_descriptors
+from transport.errors import QuorateError
+from transport.keys import ClusterKey, Ring, load_cluster, starting_ring
+from transport.links.links import check_free
+from transport.protocol import Stale, age_s
+from transport.telemetry.logs import logger
+from transport.util.clock import boot_time
+from transport.util.forked_loop import drop_tasks, part
+from transport.util.forks import tell_forks
+
+if TYPE_CHECKING:
+    from actors.gateway.tokens import Tokens
+    from actors.http.certificates import Certificates
+    from actors.runtime.actor import Ref
+    from actors.runtime.supervisor import Supervisor
+
+EXIT_OK = 0
+EXIT_GAVE_UP = 70
+ANSWER_GRACE_S = 0.3
+"""How long the process goes on after a leave, so that the answer reaches its client."""
+_LOOK_S = 0.5
+"""How often a watch looks for changes that Raft does not announce: those of members, and the end of this node."""
+_DESCRIPTORS = 64
+"""File descriptors: a started server has about fifty open, and needs some for connections."""
+
+_log = logger("quorate.node")
+
+
+class Node:
+    """One server inside this process and event loop: `async with Node(config) as node` starts and stops it.
+
+    `machine()` makes an empty state machine.  Without it, the server takes that of `config.app`, or the key-value
+    store.  With `etcd="HOST:PORT"` it serves etcd's API there.  Raises ConfigError or AppError, one clear line each.
+    """
+
+    def __init__(
+        self, config: NodeConfig, machine: Callable[[], StateMachine] | None = None, *, etcd: str | None = None
+    ) -> None:
+        if etcd is not None:
+            config = evolve(config, etcd=etcd)
+        config.check()
+        self.config = config
+        self.identity: Identity
+        self.system: System
+        self.tokens: Tokens | None = None
+        self.tls: Certificates | None = None
+        self.logs = LogTap(f"{random.SystemRandom().getrandbits(32):08x}")
+        self.remembered: list[str] = []
+        """Addresses of the members known before this start, also of those that are down."""
+        self.newer_key = ""
+        """The fingerprint of the cluster's key, when the cluster has retired the key file's."""
+        self.is_starting = False
+        """Whether a start has begun and not ended yet; HTTP comes last."""
+        self._is_open = False
+        self._started_at = boot_time()
+        self._machine = machine or (load_app(config.app) if config.app else None)
+        self._app = app_name(self._machine) if self._machine else STORE
+        if (config.quota or config.compact_after) and self._app != STORE:
+            raise ConfigError(f"--quota and --compact-after are for the key-value store, not for {self._app}")
+        if config.etcd and self._app != STORE:
+            raise ConfigError(
+                f"etcd's API needs the key-value store, and this server runs {self._app}: leave --etcd out"
+            )
+        self._data_dir: DataDir
+        self._keyring: Keyring
+        self._wiring: Wiring
+        self._supervisors: list[Supervisor] = []
+        self._requests = Requests(self._gateway)
+        self._leaving: asyncio.Task[dict[str, Any]] | None = None
+        self._exit: asyncio.Future[int]
+        self._failure: QuorateError | None = None
+        """Why this server has to go, although no supervisor has given up."""
+        self._gave_up = ""
+        """Why a supervisor has given up, in one line: requests are refused with it."""
+        self._is_forked = False
+        """Whether this is a copy in a forked child: the server runs in the parent."""
+        tell_forks(self)
+
+    # --- start and end ---
+
+    async def __aenter__(self) -> Self:
+        await self.start()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.stop()
+
+    async def start(self) -> None:
+        """Start all actors.  Raises QuorateError with one clear line, after it has stopped those that ran."""
+        if self._is_open or self.is_starting:
+            raise RuntimeError("this node runs already, or a start of it has not ended yet")
+        check_descriptors(_DESCRIPTORS, "a server")
+        config = self.config
+        self._exit = asyncio.get_running_loop().create_future()
+        self._gave_up = ""
+        self._is_forked = False
+        key = load_cluster(config.key_file) if config.key_file else None
+        self._data_dir = DataDir.open(config.data_dir)
+        self._is_open = self.is_starting = True
+        try:
+            self.logs.open()
+            found_cluster = self._load_identity(key)
+            self.system = System(
+                server_id=lambda: self.identity.id,
+                address=lambda: self.identity.address,
+                rng=random.Random(),
+            )
+            self._wiring = Wiring(
+                server=self,
+                system=self.system,
+                data_dir=self._data_dir,
+                keyring=self._keyring,
+                app=self._app,
+                machine=self._machine,
+                process=Process(self.system.loop_lag_s, self._fail),
+                on_escalate=self._give_up,
+            )
+            await self._start_actors(found_cluster)
+        except BaseException as error:
+            was_stopped = not self._is_open
+            await self.stop()
+            if was_stopped and isinstance(error, Exception | asyncio.CancelledError) and not _is_cancelled():
+                # The stop has caused the error.
+                raise QuorateError("this node was stopped while it started") from error
+            raise
+        finally:
+            self.is_starting = False
+
+    def _load_identity(self, key: ClusterKey | None) -> bool:
+        """Read identity, members and keys from the data directory; returns whether this server founds a cluster."""
+        config = self.config
+        known = self._data_dir.identify(config.name or _default_name(config), self._app)
+        self.identity = self._identify(known)
+        self.remembered = [member.address for member in known.members]
+        self._keyring = Keyring(self._choose_ring(key) if key else None)
+        # A server that knows others looks for them.  A crash in the first start may have left a cluster id and nothing
+        # else.  Then founding goes on: the raft actor founds only on an empty log.
+        return not config.peers and all(member.id == known.id for member in known.members)
+
+    async def _start_actors(self, found_cluster: bool) -> None:
+        config = self.config
+        # First, so that a taken port ends the start before another server has heard of this one.
+        check_free(config.bind)
+        if config.http_address is not None:
+            check_http(config.http_address)
+        if config.etcd:
+            check_http(config.etcd, "etcd")
+        if config.http_address or config.etcd:
+            self.tokens = _read_tokens(config)
+            self.tls = _read_certificates(config)
+        warn_of_exposure(config)
+        check_console_ports(config.monitor_port)
+        # Both are made before either starts, so that mail between their actors is kept.
+        edge, root = self._wiring.edge(), self._wiring.root(found_cluster=found_cluster)
+        self._supervisors = [edge, root]
+        await root.start(through="gossip")
+        await self._import(import_rest)
+        await edge.start()
+        await root.start()
+        if config.http_address or config.etcd:
+            # Imported only where HTTP is on: its library takes 10 MB.
+            await self._import(import_etcd if config.etcd else import_http)
+            web = self._wiring.web()
+            self._supervisors.insert(0, web)
+            await web.start()
+
+    async def _import(self, modules: Callable[[], object]) -> None:
+        """Import in a thread: a pause of the event loop would look like a failure to other servers."""
+        await asyncio.to_thread(modules)
+        if not self._is_open:
+            # The node was stopped meanwhile, which ends its start like a cancellation.
+            raise asyncio.CancelledError
+
+    async def stop(self) -> None:
+        """Hand leadership over, answer open requests, and stop all actors.  It leaves only with `leave_on_stop`."""
+        if not self._is_open:
+            return
+        self._is_open = False
+        try:
+            if not self.is_starting and not self._gave_up and self._failure is None:
+                await Stopping(self.system, self.identity, self.config).run()
+        finally:
+            for supervisor in self._supervisors:
+                await supervisor.stop()
+            self._supervisors.clear()
+            if hasattr(self, "system"):
+                self.system.close()
+            self._data_dir.close()
+            self.logs.close()
+
+    def forked(self) -> None:
+        """Called in a forked child: detach this copy, so that nothing in the child touches the parent's server."""
+        if self._is_open:
+            self._is_open = self.is_starting = False
+            self._is_forked = True
+            self._supervisors = []
+            loop = self._exit.get_loop()
+            part(loop)
+            drop_tasks(loop)
+
+    async def leave(self) -> dict[str, Any]:
+        """Leave the cluster for good; `wait` returns 0 a moment later.  Raises QuorateError if the server has to stay.
+
+        A second call joins the attempt under way.  Cancelling a call does not cancel the attempt.
+        """
+        self._check_process()
+        if self._leaving is None or self._leaving.done():
+            self._leaving = asyncio.get_running_loop().create_task(self._leave(), name="leave")
+        return await asyncio.shield(self._leaving)
+
+    async def _leave(self) -> dict[str, Any]:
+        answer = await Leaving(self.system, self.identity).leave()
+        asyncio.get_running_loop().call_later(ANSWER_GRACE_S, self._end, EXIT_OK)
+        return answer
+
+    async def wait(self) -> int:
+        """Wait until the server has left (0), was asked to stop (0), or gave up (70).
+
+        Raises QuorateError when this server has to go, since another live one of the cluster has its name.
+        """
+        self._check_process()
+        code = await asyncio.shield(self._exit)
+        if self._failure is not None:
+            raise self._failure
+        return code
+
+    def request_stop(self) -> None:
+        """Make `wait` return 0."""
+        self._end(EXIT_OK)
+
+    async def reload(self) -> None:
+        """Read tokens and certificates again, now.  A file with a mistake is logged, and changes nothing."""
+        for files in (self.tokens, self.tls):
+            if files is not None:
+                files.reload()
+                await files.look()
+
+    # --- requests of the same program ---
+
+    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
+        """Replicate one command; returns what the state machine answered.  Raises ClientError, as a client does."""
+        results: list[bytes] = await self._requests.send("propose", [command], timeout_s)
+        return results[0]
+
+    async def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
+        """Ask the state machine, linearizably.  Raises ClientError."""
+        answer: list[Any] = await self._requests.send("read", [query, "linearizable"], timeout_s)
+        result: bytes = answer[0]
+        return result
+
+    async def read_stale(self, query: bytes, *, timeout_s: float | None = None) -> Stale[bytes]:
+        """Ask this server's own copy, at once and without a leader.  Raises ClientError."""
+        result, _, age_ms = await self._requests.send("read", [query, "stale"], timeout_s)
+        return Stale(result, age_s(age_ms))
+
+    async def watch(self, query: bytes) -> AsyncIterator[bytes]:
+        """The answer to a query, now and whenever it has changed, until this node stops.  Raises ClientError.
+
+        The first answer is linearizable.  Later ones come from this server's own copy, and never go back.  A slow
+        reader skips answers, and gets the latest.
+        """
+        last, applied, _ = await self._requests.send("read", [query, "linearizable"], None)
+        yield last
+        while await self._wait_for_change(applied):
+            try:
+                answer, index, _ = await self._requests.send("read", [query, "stale"], None)
+            except (NoLeader, Overloaded, Unreachable):
+                await asyncio.sleep(_LOOK_S)
+                continue
+            if index > applied:
+                applied = index
+                if answer != last:
+                    yield (last := answer)
+
+    async def members(self) -> list[Member]:
+        """The members that this server knows, itself included, by name.  Raises ClientError."""
+        return msgspec.convert(await self._requests.send("members", {}, None), list[Member])
+
+    async def status(self) -> Status:
+        """This server's role, its leader and the members.  It needs no quorum.  Raises ClientError."""
+        report = await self._requests.send("status", {}, None)
+        return msgspec.convert({**report, "members": await self.members()}, Status)
+
+    async def health(self) -> dict[str, Any]:
+        """What `GET /health` answers: `healthy`, `ready` and the `checks`.  Raises ClientError."""
+        report: dict[str, Any] = await self._requests.send("health", {}, None)
+        return report
+
+    async def watch_status(self) -> AsyncIterator[Status]:
+        """The status, now and whenever it has changed, until this node stops.  Raises ClientError.
+
+        A new leader is told at once, other changes within half a second.  A slow reader gets the latest.
+        """
+        last = await self.status()
+        yield last
+        while await self._wait_for_change(None):
+            status = last
+            with suppress(ClientError):  # An actor is being restarted, or the node stops.
+                status = await self.status()
+            if status != last:
+                yield (last := status)
+
+    async def _wait_for_change(self, applied: int | None) -> bool:
+        """Wait for another leader or entries after `applied`, at most `_LOOK_S`; returns whether this node runs."""
+        from actors.raft.messages import AwaitChange
+
+        if self._is_open:
+            self._gateway()  # It raises if this node has given up.
+            try:
+                await self.system.ref("raft", owner="node").ask(AwaitChange(applied, _LOOK_S), timeout_s=_LOOK_S)
+            except Timeout:
+                pass
+            except AskError:
+                await asyncio.sleep(_LOOK_S)
+        return self._is_open
+
+    def _check_process(self) -> None:
+        if self._is_forked:
+            raise Unreachable("this node runs in the process that this one was forked from: ask it through a Client")
+
+    def _gateway(self) -> Ref:
+        self._check_process()
+        if not self._is_open:
+            raise Unreachable("this node does not run: await start() first")
+        if self._gave_up:
+            raise Unreachable(f"this node gave up: {self._gave_up}; mend that, then stop() it and start() it again")
+        return self.system.ref("gateway", owner="node")
+
+    # --- for the gateway (actors/gateway/server_interface.py) ---
+
+    @property
+    def faults(self) -> LinkFaults | None:
+        """The fault hooks, if this server was started with them."""
+        if not self.config.fault_hooks:
+            return None
+        return LinkFaults(self.system, lambda: self._wiring.links.links if self._wiring.links else None)
+
+    def uptime_s(self) -> float:
+        """Seconds since this object was made."""
+        return boot_time() - self._started_at
+
+    def link_stats(self) -> dict[str, Any]:
+        """Counters of the links."""
+        return self._wiring.links.links.stats() if self._wiring.links else {}
+
+    def client_host(self, routing_id: bytes) -> str:
+        """The host of a client at the links; "" if it has gone."""
+        return self._wiring.links.links.client_host(routing_id) if self._wiring.links else ""
+
+    # --- identity, keys and exit ---
+
+    def _identify(self, known: SerfState) -> Identity:
+        config = self.config
+        identity = Identity(
+            known.id, known.name, config.advertised, known.boot, config.all_tags, known.cluster_id, self._app
+        )
+        if not identity.cluster_id and config.knows_only_itself:
+            raise ConfigError(
+                f"--peer {config.peers[0]} is this server itself, which nobody lets in: leave --peer out to start a "
+                "new cluster, or name a server of the cluster to join"
+            )
+        if not identity.cluster_id and not config.peers:
+            identity.adopt_cluster(f"{random.SystemRandom().getrandbits(64):016x}")
+        return identity
+
+    def _choose_ring(self, key: ClusterKey) -> Ring:
+        """The keys to start with: those that a rotation of the key file's key has left, or that key alone."""
+        kept = read_keyring(self._data_dir.path)
+        ring = starting_ring(key, kept)
+        if ring is not kept:
+            remove_keyring(self._data_dir.path)
+        elif key.fingerprint in ring.retired:
+            _log.warning(
+                "the key file %s holds key %s, which the cluster has retired: this server goes on %s, from its data "
+                "directory; copy the new key file here",
+                self.config.key_file,
+                key.fingerprint,
+                ring,
+            )
+            self.newer_key = ring.used.fingerprint
+        return ring
+
+    def _give_up(self, line: str) -> None:
+        _log.critical("giving up: %s", line)
+        self._gave_up = self._gave_up or line
+        self._end(EXIT_GAVE_UP)
+
+    def _fail(self, error: QuorateError) -> None:
+        self._failure = self._failure or error
+        self._end(error.exit_code)
+
+    def _end(self, code: int) -> None:
+        if not self._exit.done():
+            self._exit.set_result(code)
+
+
+def _is_cancelled() -> bool:
+    """Whether the present task is being cancelled."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+def _read_tokens(config: NodeConfig) -> Tokens | None:
+    """Who may use HTTP.  Raises TokenFileError."""
+    if config.http_tokens is None and not config.secure:
+        return None
+    # Most servers have no tokens, and import this module only after they have joined.
+    from actors.gateway.tokens import Tokens
+
+    return Tokens.load(config.http_tokens) if config.http_tokens is not None else Tokens([])
+
+
+def _read_certificates(config: NodeConfig) -> Certificates | None:
+    """Those for TLS.  Raises ConfigError."""
+    if config.tls_cert is None or config.tls_key is None:
+        return None
+    from actors.http.certificates import Certificates
+
+    return Certificates(config.tls_cert, config.tls_key, config.tls_client_ca, names_tokens=config.tls_client_names)
+
+
+def _default_name(config: NodeConfig) -> str:
+    """The host's name, with the port unless it is the default, since servers of one host need different names."""
+    port = parse_address(config.advertised).port
+    host = socket.gethostname()
+    return host if port == DEFAULT_PORT else f"{host}-{port}"

@@ -1,0 +1,207 @@
+"""One server as a process: its signals, its garbage collector, and the lines that it prints first."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import signal
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import closing
+from itertools import chain
+from logging import INFO
+from shlex import quote
+
+from actors.config import CONSOLE_PORTS, HTTP_PORT_OFFSET, NodeConfig
+from actors.exposure import unprotected
+from actors.gateway.log_tap import json_line
+from actors.identity import Identity
+from actors.server.node import Node
+from actors.server.systemd import Systemd
+from transport.address import PORT_MAX, Address, format_address, parse_address
+from transport.links.port import why_not_free
+from transport.telemetry.audit import ANONYMOUS, OK, Change
+from transport.telemetry.logs import logger
+from transport.util.open_files import raise_open_files
+from transport.util.program_name import PROGRAM
+
+PORT_STEP = 10
+"""Between the ports of two servers on one machine, as in `cluster up`."""
+PORTS_TRIED_MAX = 64
+
+_log = logger("quorate.node")
+
+
+# --- the first lines ---
+
+
+def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] = (), newer_key: str = "") -> str:
+    """Where the server is, and the line that starts one more, at a port that no remembered member has."""
+    joined = ("joining by " + ", ".join(config.peers)) if config.peers else f"cluster {identity.cluster_id}"
+    scheme = "https://" if config.tls_cert else ""
+    lines = [
+        f"server    {identity.name} ({identity.id[:8]}), {joined}",
+        f"address   {identity.address}" + (" (encrypted)" if config.key_file else ""),
+        f"http      {scheme + config.http_address if config.http_address else 'off'}",
+        *([f"etcd      {config.etcd_advertised}"] if config.etcd else []),
+        f"data      {config.data_dir.absolute()}",
+    ]
+    if config.monitor_port:
+        lines.append(f"console   127.0.0.1:{config.monitor_port}")
+    if config.fault_hooks:
+        # A server of a local cluster, to which `cluster up` adds others.
+        return "\n".join(lines)
+    lines += [f"open      {line}" for line in unprotected(config)]
+    host = parse_address(identity.address).host
+    port = second_port(config, ports_at(host, remembered))
+    bind = format_address(host, port)
+    options = "".join([*_protecting_options(config, newer_key), *_shared_options(config)])
+    if config.etcd:
+        options += f" --etcd {quote(str(_second_etcd(config, port)))}"
+    lines.append(
+        f"one more  {PROGRAM} start --bind {bind} --peer {identity.address} "
+        f"--data-dir {quote(f'{config.data_dir}-2')}{options}"
+    )
+    return "\n".join(lines)
+
+
+def _shared_options(config: NodeConfig) -> Iterator[str]:
+    """Options that have to be the same on all servers of a cluster, where they are not the default."""
+    defaults = NodeConfig(data_dir=config.data_dir)
+    for name in ("app", "profile", "max_voters", "min_voters", "dead_server_timeout", "quota", "compact_after"):
+        value = getattr(config, name)
+        if value != getattr(defaults, name):
+            yield f" --{name.replace('_', '-')} {quote(str(value))}"
+
+
+def _protecting_options(config: NodeConfig, newer_key: str) -> Iterator[str]:
+    """Options that protect this server.  A second one without them would serve the same store to anybody."""
+    if config.key_file is not None:
+        # Only the operator knows where the file of a newer key is.
+        key_file = f"the file with key {newer_key}" if newer_key else str(config.key_file)
+        yield f" --key {quote(key_file)}"
+    for name in ("http_tokens", "tls_cert", "tls_key", "tls_client_ca"):
+        if path := getattr(config, name):
+            yield f" --{name.replace('_', '-')} {quote(str(path))}"
+    if config.http == "off":
+        yield " --http off"
+    for name in ("tls_client_names", "secure", "insecure", "insecure_port", "insecure_http"):
+        if getattr(config, name):
+            yield f" --{name.replace('_', '-')}"
+
+
+def _second_etcd(config: NodeConfig, port: int) -> Address:
+    """Where one more server, at `port`, can serve etcd's API: as far from this server's as its port is, if free."""
+    own = parse_address(config.etcd)
+    first = own.port + port - parse_address(config.advertised).port
+    near = chain(range(first, first + PORTS_TRIED_MAX), range(own.port - 1, own.port - PORTS_TRIED_MAX, -1))
+    fit = (one for one in near if 0 < one <= PORT_MAX and one not in (own.port, port, port + HTTP_PORT_OFFSET))
+    return Address(own.host, next(filter(_is_free, fit), first))
+
+
+def _is_free(port: int) -> bool:
+    return why_not_free(Address("127.0.0.1", port)) is None
+
+
+def ports_at(host: str, addresses: Iterable[str]) -> set[int]:
+    """The ports of the addresses with this host, and the next ones, which are for HTTP."""
+    here = [address.port for address in map(parse_address, addresses) if address.host == host]
+    return {port + offset for port in here for offset in (0, HTTP_PORT_OFFSET)}
+
+
+def second_port(config: NodeConfig, members: Collection[int] = (), is_free: Callable[[int], bool] = _is_free) -> int:
+    """A port for one more server on this machine: it is free, and so is the next one, which is for HTTP.
+
+    members: ports of members, which may be down at present.
+    If PORTS_TRIED_MAX ports are taken, the result is only none of this server's and of the members'.
+    """
+    own = parse_address(config.advertised).port
+    used = {own, parse_address(config.bind).port, *members}
+    used.update(parse_address(address).port for address in (config.http_address, config.etcd) if address)
+    if config.monitor_port:
+        used.update(range(config.monitor_port, config.monitor_port + CONSOLE_PORTS))
+    upwards = range(own + PORT_STEP, PORT_MAX - HTTP_PORT_OFFSET + 1, PORT_STEP)
+    downwards = range(own - PORT_STEP, 1024, -PORT_STEP)
+    others = [port for port in chain(upwards, downwards) if used.isdisjoint((port, port + HTTP_PORT_OFFSET))]
+    tried = others[:PORTS_TRIED_MAX]
+    return next((port for port in tried if is_free(port) and is_free(port + HTTP_PORT_OFFSET)), others[0])
+
+
+# --- the process ---
+
+
+async def run(config: NodeConfig, reload_settings: Callable[[], None] = lambda: None) -> int:
+    """Run one server until it is stopped (SIGINT, SIGTERM, SIGHUP), has left, or gives up; returns the exit code.
+
+    SIGUSR1 reloads.  So does SIGHUP under systemd, where no terminal can end.
+    Raises QuorateError when it cannot start.
+    """
+    raise_open_files()
+    node = Node(config)
+    loop = asyncio.get_running_loop()
+    for number in _stop_signals():
+        # Before the start, since other servers know of this one before its start has ended.
+        loop.add_signal_handler(number, _stop, node, number)
+    with closing(Systemd()) as systemd:
+        reload = asyncio.Event()
+        for number in (signal.SIGUSR1, signal.SIGHUP) if systemd.address else (signal.SIGUSR1,):
+            loop.add_signal_handler(number, reload.set)
+        await node.start()
+        chores = systemd.feed_watchdog(), systemd.report(node.health), _reload(reload, reload_settings, node, systemd)
+        tasks = [loop.create_task(chore) for chore in chores]
+        try:
+            return await _serve(node)
+        finally:
+            for task in tasks:
+                task.cancel()
+            systemd.notify("STOPPING=1", "STATUS=")
+            await node.stop()
+
+
+async def _serve(node: Node) -> int:
+    # The objects that exist now will stay: the garbage collector need not search them.
+    gc.collect()
+    gc.freeze()
+    text = banner(node.config, node.identity, node.remembered, node.newer_key)
+    _print(_as_json_log(text) if node.config.log_format == "json" else text)
+    return await node.wait()
+
+
+async def _reload(asked: asyncio.Event, reload_settings: Callable[[], None], node: Node, systemd: Systemd) -> None:
+    while await asked.wait():
+        asked.clear()
+        with systemd.reloading():
+            try:
+                reload_settings()
+                await node.reload()
+            except Exception:
+                # Otherwise this task would end unseen, and systemd would wait for it.
+                _log.exception("the reload failed")
+
+
+def _stop(node: Node, number: signal.Signals) -> None:
+    Change("stop", ANONYMOUS, "signal", details={"name": number.name}).log(OK)
+    node.request_stop()
+
+
+def _stop_signals() -> list[signal.Signals]:
+    """The signals that stop a server.  The end of its terminal does, too, unless it was started by `nohup`."""
+    ends = [signal.SIGINT, signal.SIGTERM]
+    return ends if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else [*ends, signal.SIGHUP]
+
+
+def _as_json_log(text: str) -> str:
+    """Each line as one of the log: with stdout and stderr in one file a program can read every line."""
+    records = [_log.makeRecord(_log.name, INFO, "", 0, line, (), None) for line in text.split("\n")]
+    return "\n".join(map(json_line, records))
+
+
+def _print(text: str) -> None:
+    """Print.  A server goes on without a usable stdout, such as a file on a full disk."""
+    try:
+        print(text, flush=True)
+    except OSError as error:
+        _log.warning("cannot print the addresses of this server: %s", error.strerror)
+        # Otherwise Python would try to write the rest at the end, and exit with code 120.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -1,0 +1,161 @@
+"""Stopping in order: what a server does before its actors end, also after it has left for good (actors/leaving.py).
+
+1. It hands over its leadership and its vote, and leaves if it is meant to (actors/reconciler/handover.py).  A leader
+   stays until the others know the new one: the outcome of a write that was forwarded to a stopped server is unknown.
+2. HTTP and etcd's API take no new connections, and close each open one with its next answer.
+3. The gateway answers all open requests.  A program's own state is then saved in a snapshot.
+4. If another server has stopped meanwhile and made this one the leader, it transfers leadership again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from actors.app import STORE
+from actors.gateway.messages import Finish, OperatorRequest
+from actors.gossip.member import Status
+from actors.gossip.messages import MembersRequest, MembersView
+from actors.leaving import LeaveError, Leaving
+from actors.raft.messages import RaftStatusRequest, RaftView, TakeSnapshot, TransferLeadership, ViewRequest
+from actors.reconciler.handover import Handover, Step
+from actors.reconciler.messages import StopNotice, WhoStops
+from actors.reconciler.plan import Policy
+from actors.runtime.actor import AskError
+from transport.protocol import Code, Response, decode_payload, encode_payload
+from transport.telemetry.logs import logger
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine
+
+    from actors.config import NodeConfig
+    from actors.identity import Identity
+    from actors.runtime.system import System
+
+LIMIT_S: Final = 9.0
+"""For all steps together: most systems kill a process ten seconds after they have told it to end."""
+ANSWERS_S: Final = 3.0
+"""The part of it that is kept for answers, however long the transfer takes."""
+LAST_HANDOVER_S: Final = 1.0
+ASK_TIMEOUT_S: Final = 2.0
+POLL_S: Final = 0.01
+STEP_S: Final = 0.05
+
+_log = logger("quorate.node")
+
+
+class Stopping:
+    """The end of one run of a server."""
+
+    def __init__(self, system: System, identity: Identity, config: NodeConfig) -> None:
+        self._system = system
+        self._identity = identity
+        self._config = config
+        self._patience_s = min(config.raft_timing.election_max_s, ANSWERS_S)
+        """How long the others may take to know the new leader, and open requests to be answered.  An election timeout
+        fits, since it is longer where servers are far apart."""
+        self._followers: list[str] = []
+        """The addresses of the servers that may still take this one for their leader."""
+
+    async def run(self) -> None:
+        """Take the steps.  One that fails, or takes too long, is logged."""
+        end = asyncio.get_running_loop().time() + LIMIT_S
+        await self._try("giving up its place", self._resign(), end - ANSWERS_S)
+        await self._try("the handover", self._hand_over(), end - ANSWERS_S)
+        await self._try("answering clients", self._answer(), end)
+        if self._identity.app != STORE:
+            await self._try("the snapshot", self._snapshot(), end - LAST_HANDOVER_S)
+        await self._try("the last handover", self._hand_over(), end)
+
+    async def _try(self, what: str, step: Coroutine[Any, Any, None], until: float) -> None:
+        """Run a step until it ends or its time is up; never raises."""
+        try:
+            async with asyncio.timeout_at(until):
+                await step
+        except (AskError, LeaveError) as error:
+            _log.warning("while stopping: %s failed: %s", what, error)
+        except TimeoutError:
+            _log.warning("while stopping: %s took too long and was skipped", what)
+
+    async def _answer(self) -> None:
+        """Accept no new requests, and answer the open ones."""
+        for actor in ("http", "etcd", "gateway"):
+            if self._system.serves(actor):
+                await self._ask(actor, Finish(self._patience_s), self._patience_s + ASK_TIMEOUT_S)
+
+    async def _resign(self) -> None:
+        """Tell all members of the stop, and take the steps of the handover."""
+        gossip: MembersView = await self._ask("gossip", MembersRequest())
+        own = next(member for member in gossip.members if member.id == gossip.local)
+        if own.status == Status.LEFT:
+            return
+        for member in gossip.members:
+            if member.status not in (Status.FAILED, Status.LEFT):
+                self._system.ref("reconciler", member.address, owner="node").tell(StopNotice(own.id, own.incarnation))
+        leaves = self._config.leave_on_stop
+        handover = Handover(own.id, Policy.of(self._config), leaves, asyncio.get_running_loop().time())
+        while (step := await self._next_step(handover)).kind in ("wait", "transfer"):
+            if step.successor is None or not (await self._transfer(step.successor.name))["ok"]:
+                await asyncio.sleep(STEP_S)
+        if step.kind == "leave":
+            await Leaving(self._system, self._identity).leave()
+        elif leaves:
+            _log.info("stopping without leaving: no other server stays, or they have no quorum")
+
+    async def _next_step(self, handover: Handover) -> Step:
+        view: RaftView = await self._ask("raft", ViewRequest())
+        members = (await self._ask("gossip", MembersRequest())).members
+        stopping = (await self._ask("reconciler", WhoStops(members))).value
+        if leader := (await self._ask("raft", RaftStatusRequest())).value["leader_address"]:
+            with suppress(AskError):
+                raft = self._system.ref("raft", leader, owner="node")
+                view = await raft.ask(ViewRequest(), timeout_s=self._patience_s)
+        return handover.next(asyncio.get_running_loop().time(), members, stopping, view)
+
+    async def _snapshot(self) -> None:
+        """Save the state, so that a new version of the program does not apply the old commands by its new rules."""
+        await self._ask("raft", TakeSnapshot(only_if_used=True), LIMIT_S)
+
+    async def _hand_over(self) -> None:
+        """Transfer leadership, if this server still leads and is not alone, and wait until the others know."""
+        while (raft := (await self._ask("raft", RaftStatusRequest())).value)["role"] == "leader":
+            if len(raft["peers"]) == 1:
+                return
+            answer = await self._transfer()
+            if not answer["ok"] and not answer.get("tried"):
+                _log.warning("stopping as the leader: %s", answer["reason"])
+                return
+        followers, self._followers = self._followers, []
+        if followers:
+            _log.info("handed over the leadership")
+            await asyncio.gather(*map(self._await_new_leader, followers))
+
+    async def _transfer(self, name: str = "") -> Any:
+        """Try once to transfer leadership, to the fittest voter unless one is named; returns Raft's answer."""
+        peers = (await self._ask("raft", RaftStatusRequest())).value["peers"]
+        self._followers = [peer["address"] for peer in peers if peer["id"] != self._identity.id]
+        # Raft has a shorter limit of its own.
+        return (await self._ask("raft", TransferLeadership(name), LIMIT_S)).value
+
+    async def _await_new_leader(self, address: str) -> None:
+        """Wait until the gateway at `address` forwards nothing to this server any more.
+
+        Its answer comes after all that it has forwarded, since both take the same lane.
+        """
+        gateway = self._system.ref("gateway", address, owner="node")
+        question = OperatorRequest("status", encode_payload({}), round(self._patience_s * 1000))
+        try:
+            async with asyncio.timeout(self._patience_s):
+                while True:
+                    answer: Response = await gateway.ask(question, timeout_s=self._patience_s)
+                    if answer.code == Code.OK:
+                        leader = decode_payload(answer.payload)["leader_id"]
+                        if leader not in ("", self._identity.id):
+                            return
+                    await asyncio.sleep(POLL_S)
+        except (AskError, TimeoutError) as error:
+            _log.debug("while stopping: %s does not say who leads: %s", address, error)
+
+    async def _ask(self, actor: str, msg: object, timeout_s: float = ASK_TIMEOUT_S) -> Any:
+        return await self._system.ref(actor, owner="node").ask(msg, timeout_s=timeout_s)

@@ -1,0 +1,76 @@
+"""What a server tells systemd, as sd_notify(3) describes it: that it serves, lives, reloads or stops."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+from transport.client.errors import ClientError
+from transport.telemetry.logs import logger
+from transport.util.text import escaped
+
+_STARTING_S: Final = 0.2
+_SERVING_S: Final = 2.0
+"""How often the server's health is checked before it is ready, and afterwards."""
+
+_log = logger("quorate.node")
+
+
+class Systemd:
+    """The service manager of this process.  Without one, nothing is sent."""
+
+    def __init__(self) -> None:
+        # The variables are removed, or an event handler would take them for its own.
+        address, usec, pid = (os.environ.pop(name, "") for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"))
+        self.address = "\0" + address[1:] if address.startswith("@") else address
+        self._watchdog_s = int(usec) / 1e6 if usec.isdecimal() and pid in ("", str(os.getpid())) else 0.0
+        self._is_ready = False
+        # Made now: a server that has run out of file descriptors must not look hung.
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+
+    def close(self) -> None:
+        """Close the socket."""
+        self._socket.close()
+
+    def notify(self, *lines: str) -> bool:
+        """Send one message without waiting; returns whether it was sent."""
+        if not self.address:
+            return False
+        try:
+            self._socket.sendto("\n".join(lines).encode(), self.address)
+        except OSError as error:
+            _log.warning("cannot notify systemd at NOTIFY_SOCKET: %s", error.strerror or error)
+            return False
+        return True
+
+    async def feed_watchdog(self) -> None:
+        """Show that the event loop turns.  Health does not count: a restart brings no quorum back."""
+        while self._watchdog_s:
+            self.notify("WATCHDOG=1")
+            await asyncio.sleep(self._watchdog_s / 4)
+
+    async def report(self, health: Callable[[], Awaitable[Any]]) -> None:
+        """Say when the server is ready, and keep the line of `systemctl status` up to date."""
+        told = ""
+        while self.address:
+            with suppress(ClientError):  # The gateway is being restarted.
+                checks = (await health())["checks"]
+                faults = "; ".join(escaped(check["detail"]) for check in checks if not check["ok"])
+                message = f"STATUS=not ready: {faults}" if faults else "READY=1\nSTATUS=serving"
+                if message != told and self.notify(message):
+                    told = message
+                    self._is_ready |= not faults
+            await asyncio.sleep(_SERVING_S if self._is_ready else _STARTING_S)
+
+    @contextmanager
+    def reloading(self) -> Iterator[None]:
+        """Announce a reload and its end.  The end is READY=1, so a server that is not ready yet says nothing."""
+        is_told = self._is_ready and self.notify("RELOADING=1", f"MONOTONIC_USEC={time.monotonic_ns() // 1000}")
+        yield
+        if is_told:
+            self.notify("READY=1")

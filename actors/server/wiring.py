@@ -1,0 +1,231 @@
+"""The supervision tree of one server, and what each actor is made with.
+
+    root  persistence → links → gossip → raft → reconciler → keys
+    edge  events, console, gateway, compactor
+    web   http, etcd
+
+`root` is *rest for one*: each actor may depend on those before it, so a crash restarts it and all after it.  `edge` and
+`web` are *one for one*: what serves clients and people fails alone.
+
+The actors that join a cluster are imported with this module.  The others are imported where they are made, or before by
+`import_rest`, `import_http` and `import_etcd`: node.py says when.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property, partial
+from time import monotonic
+from typing import TYPE_CHECKING
+
+from attrs import define, evolve
+
+from actors.events.handlers import answers
+from actors.gossip.actor import GossipActor
+from actors.gossip.config import gossip_config
+from actors.gossip.context import Wanted
+from actors.links import LinksActor
+from actors.persistence import PersistenceActor
+from actors.runtime.supervisor import ChildSpec, Strategy, Supervisor
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from types import ModuleType
+
+    from actors.gateway.admission import Admission
+    from actors.gateway.server_interface import Server
+    from actors.gateway.store_guard import StoreGuard
+    from actors.gossip.actor import Process
+    from actors.keyring.keyring import Keyring
+    from actors.raft.replays import Replays
+    from actors.runtime.actor import Actor, Context
+    from actors.runtime.system import System
+    from storage.disk.data_dir import DataDir
+    from storage.state_machine import StateMachine
+
+
+def import_rest() -> tuple[ModuleType, ...]:
+    """Import what a server needs after it has joined its cluster; this takes as long as all imports before."""
+    from actors.console import actor as console
+    from actors.events import actor as events
+    from actors.gateway import actor as gateway
+    from actors.keyring import actor as keyring
+    from actors.raft import actor as raft
+    from actors.reconciler import actor as reconciler
+    from storage import sessions
+    from storage.kv import store
+
+    return console, events, gateway, keyring, raft, reconciler, store, sessions
+
+
+def import_http() -> ModuleType:
+    """Import HTTP.  Its library takes as long to import as all the rest, and 10 MB."""
+    from actors.http import actor as http
+
+    return http
+
+
+def import_etcd() -> ModuleType:
+    """Import etcd's API."""
+    from actors.etcd import actor as etcd
+
+    return etcd
+
+
+@define(kw_only=True, slots=False)
+class Wiring:
+    """What the actors of one run are made with.
+
+    server: the server as a whole.
+    machine: makes the state machine; None for the key-value store.
+    on_escalate: called with the reason when a supervisor gives up.
+    """
+
+    server: Server
+    system: System
+    data_dir: DataDir
+    keyring: Keyring
+    app: str
+    machine: Callable[[], StateMachine] | None
+    process: Process
+    on_escalate: Callable[[str], None]
+    links: LinksActor | None = None
+    replays: Replays | None = None
+
+    def root(self, *, found_cluster: bool) -> Supervisor:
+        """The actors that a server cannot do without."""
+        children = [
+            ChildSpec("persistence", partial(PersistenceActor, data_dir=self.data_dir)),
+            ChildSpec("links", self._links),
+            ChildSpec("gossip", self._gossip),
+            ChildSpec("raft", partial(self._raft, found_cluster=found_cluster)),
+            ChildSpec("reconciler", self._reconciler),
+            ChildSpec("keys", self._keys),
+        ]
+        return self._supervisor("root", Strategy.REST_FOR_ONE, children)
+
+    def edge(self) -> Supervisor:
+        """The actors that serve clients and people."""
+        children = [ChildSpec("events", self._events), ChildSpec("gateway", self._gateway)]
+        if self.server.config.monitor_port:
+            children.insert(1, ChildSpec("console", self._console))
+        if self.server.config.compact_after:
+            from actors.gateway.compactor import Compactor
+
+            children.append(ChildSpec("compactor", partial(Compactor, age_s=self.server.config.compact_after)))
+        return self._supervisor("edge", Strategy.ONE_FOR_ONE, children)
+
+    def web(self) -> Supervisor:
+        """The actors that serve HTTP and etcd's API, where these are on."""
+        config = self.server.config
+        children = [ChildSpec("http", partial(self._http, address=config.http_address))] if config.http_address else []
+        if config.etcd:
+            children.append(ChildSpec("etcd", self._etcd))
+        return self._supervisor("web", Strategy.ONE_FOR_ONE, children)
+
+    def _supervisor(self, name: str, strategy: Strategy, children: Sequence[ChildSpec]) -> Supervisor:
+        return Supervisor(self.system, name, strategy=strategy, children=children, on_escalate=self.on_escalate)
+
+    def _links(self, context: Context) -> LinksActor:
+        server = self.server
+        self.links = LinksActor(
+            context, system=self.system, identity=server.identity, config=server.config, keyring=self.keyring
+        )
+        return self.links
+
+    def _gossip(self, context: Context) -> Actor:
+        config, identity = self.server.config, self.server.identity
+        return GossipActor(
+            context,
+            identity=identity,
+            config=evolve(gossip_config(config.timing_profile), app=self.app),
+            process=self.process,
+            wanted=Wanted(
+                config.peers,
+                expect=0 if identity.cluster_id else config.bootstrap_expect,
+                replay=config.replay,
+                answers=partial(answers, config.handlers),
+            ),
+        )
+
+    def _raft(self, context: Context, *, found_cluster: bool) -> Actor:
+        from actors.raft.actor import RaftActor
+        from actors.raft.own_machine import EntryMark, OwnMachines
+        from actors.raft.replays import Replays
+        from storage.backup.restorable_store import RestorableStore
+        from storage.kv.store import KeyValueStore
+
+        self.replays = self.replays or Replays()
+        mark = EntryMark(self.data_dir.path) if self.machine else None
+        if mark is not None:
+            self.system.handler_watch.explain = mark.explain
+        return RaftActor(
+            context,
+            identity=self.server.identity,
+            config=self.server.config,
+            machine=OwnMachines(self.machine) if self.machine else lambda: RestorableStore(KeyValueStore()),
+            replays=self.replays,
+            mark=mark,
+            found_cluster=found_cluster,
+        )
+
+    def _reconciler(self, context: Context) -> Actor:
+        from actors.reconciler.actor import Reconciler
+        from actors.reconciler.plan import Policy
+
+        return Reconciler(context, server_id=self.server.identity.id, policy=Policy.of(self.server.config))
+
+    def _keys(self, context: Context) -> Actor:
+        from actors.keyring.actor import KeyringActor
+
+        return KeyringActor(context, keyring=self.keyring, server_id=self.server.identity.id)
+
+    def _events(self, context: Context) -> Actor:
+        from actors.events.actor import EventsActor
+
+        config = self.server.config
+        return EventsActor(context, identity=self.server.identity, handlers=config.handlers, key_file=config.key_file)
+
+    def _console(self, context: Context) -> Actor:
+        from actors.console.actor import ConsoleActor
+
+        config = self.server.config
+        return ConsoleActor(context, server=self.server.identity.name, first_port=config.monitor_port)
+
+    def _gateway(self, context: Context) -> Actor:
+        from actors.gateway.actor import Gateway
+
+        return Gateway(context, server=self.server, admission=self._admission, guard=self._guard)
+
+    @cached_property
+    def _admission(self) -> Admission:
+        """One for all ports, which outlives the restarts of their actors."""
+        from actors.gateway.admission import Admission
+        from actors.gateway.rate_limit import RateLimit
+
+        per_s = self.server.config.rate_limit
+        return Admission(
+            self.server.tokens, RateLimit(per_s, monotonic) if per_s else None, self.server.identity, self.keyring
+        )
+
+    @cached_property
+    def _guard(self) -> StoreGuard | None:
+        """Made once, before Raft starts: a program may take the last object of its factory for the one in use."""
+        from actors.gateway.store_guard import guard_for
+
+        return guard_for(self.machine()) if self.machine else None
+
+    def _http(self, context: Context, *, address: str) -> Actor:
+        from actors.http.actor import HttpActor
+
+        return HttpActor(
+            context,
+            address=address,
+            admission=self._admission,
+            names=self.server.config.http_hosts,
+            tls=self.server.tls,
+        )
+
+    def _etcd(self, context: Context) -> Actor:
+        from actors.etcd.actor import EtcdActor
+
+        return EtcdActor(context, self.server, self._admission)

@@ -1,0 +1,187 @@
+"""Reading all keys of a cluster at one revision, while it is written to and while servers fail.
+
+One server keeps a frozen view for the backup (actors/raft/backups.py).  If that server fails, a file is begun anew
+at another one.  A pipe cannot be, and servers of earlier releases keep no views: then the keys are listed at the
+backup's revision, which works while the history reaches that far, and shows neither leases nor versions.
+
+A program's own state is read from such a view too.  In a pipe it ends with its server.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
+
+from msgspec import convert
+from msgspec.structs import replace
+
+from actors.app import STORE
+from commands.common.options import Remote
+from commands.common.printing import is_terminal, overwrite, say
+from commands.kv import answer_of
+from quorate.version import __version__
+from storage.backup.file_format import BackupError, BackupPage, BackupWriter, Head, StatePage
+from storage.kv.protocol import Page, decode_result, list_keys
+from transport.address import parse_addresses
+from transport.client.errors import BadRequest, ClientError, NotFound, Refused, TurnedAway
+from transport.util.text import amount, counted
+
+if TYPE_CHECKING:
+    from transport.client.one_server import SyncClient
+
+PROGRESS_LINES_S: Final = 10.0
+
+
+class Progress:
+    """The progress on stderr, every half second on a terminal, else every ten seconds."""
+
+    def __init__(self, verb: str) -> None:
+        self._verb = verb
+        self._period_s = 0.5 if is_terminal(err=True) else PROGRESS_LINES_S
+        self._began = self._shown = time.monotonic()
+
+    def show(self, keys: int, size: int) -> None:
+        """Show how much is done, unless it was shown just before."""
+        now = time.monotonic()
+        if now >= self._shown + self._period_s:
+            self._shown = now
+            rate = size / max(now - self._began, 1e-3)
+            count = f"{counted(keys, 'key')}, " if keys else ""
+            overwrite(f"{self._verb}: {count}{amount(size)}, {amount(rate)}/s")
+
+    def close(self) -> None:
+        """End the line on a terminal."""
+        if self._shown > self._began and is_terminal(err=True):
+            say(err=True)
+
+
+class Source:
+    """A cluster that backups are made of.  It remembers the servers that it has heard of."""
+
+    def __init__(self, remote: Remote, *, of_state: bool | None = False) -> None:
+        """of_state: whether to read a program's snapshot instead of keys; None: if the cluster has no keys."""
+        self._of_state = of_state
+        self.left_out = ""
+        """The subclass of the store, if the latest backup has only its keys."""
+        self.knows_leases = True
+        """Whether the latest backup says which keys have a lease."""
+        self._remote = self._server = remote
+        self._addresses = self._given = [*map(str, parse_addresses(remote.address))]
+        self._writer: BackupWriter | None = None
+        self._next = ""
+
+    def write(self, file: BinaryIO, *, is_pipe: bool = False) -> BackupWriter:
+        """Write a backup.  It fails once every server was tried, and --timeout has passed since the first failure."""
+        self._writer = None
+        failures, deadline = 0, 0.0
+        while True:
+            if failures and not is_pipe:
+                self._writer = None
+                file.seek(0)
+                file.truncate()
+            self._server = replace(self._remote, address=self._addresses[failures % len(self._addresses)])
+            try:
+                with self._server.client() as client, closing(Progress("read")) as progress:
+                    return self._copy(client, file, progress)
+            except (TurnedAway, Refused):
+                raise
+            except ClientError:
+                failures, deadline = failures + 1, deadline or time.monotonic() + self._remote.timeout_s
+                if failures >= len(self._addresses) and time.monotonic() >= deadline:
+                    raise
+            time.sleep(0.2)
+
+    def report_done(self) -> None:
+        """Tell the server of the latest backup that it is stored, for its metrics.  Earlier releases refuse that."""
+        with suppress(ClientError):
+            self._server.ask("backup.done")
+
+    def cluster_id(self) -> str:
+        """The cluster of the first server."""
+        with replace(self._remote, address=self._given[0]).client() as client:
+            return str(self._meet(client)["cluster_id"])
+
+    def _meet(self, client: SyncClient) -> Any:
+        """Learn of the other servers from one; returns its status."""
+        others = [row["address"] for row in client.call("members") if row["status"] != "left"]
+        self._addresses = [*dict.fromkeys(self._given + others)]
+        return client.call("status")
+
+    def _copy(self, client: SyncClient, file: BinaryIO, progress: Progress) -> BackupWriter:
+        status, view = self._meet(client), secrets.randbits(63)
+        cluster_id, app = status["cluster_id"], status.get("app", STORE)
+        if self._writer is not None and self._writer.head.app:
+            raise BackupError("the server failed in the midst of the backup: run it again, or back up to a file")
+        if self._of_state and app == STORE:
+            raise BackupError("--state needs a program's own state machine, on a server of release 0.3 or later")
+        if self._of_state or (self._of_state is None and not status.get("has_keys", True)):
+            first = state_page(client, view, "")
+            head = Head(first.index, cluster_id, time.time(), __version__, app, first.time_ms)
+            self._writer = BackupWriter(file, head)
+            _copy_state(client, view, first, self._writer, progress)
+            return self._writer
+        self.left_out = "" if app == STORE else app
+        if self._writer is None:
+            self.knows_leases = True
+            page = self._first_page(client, view)
+            self._writer = BackupWriter(file, Head(page.revision, cluster_id, time.time(), __version__))
+        elif cluster_id != self._writer.head.cluster_id:
+            raise NotFound("a server of another cluster has taken the address of this one's")
+        else:
+            self.knows_leases = False
+            page = _listed(client, self._next, self._writer.head.revision)
+        writer = self._writer
+        while True:
+            writer.add(page.pairs, page.ttls_ms, page.heads)
+            progress.show(writer.keys, writer.bytes)
+            self._next = page.next
+            if not page.next:
+                writer.end()
+                return writer
+            page = _viewed(client, view, page.next) if self.knows_leases else _listed(client, page.next, page.revision)
+
+    def _first_page(self, client: SyncClient, view: int) -> BackupPage:
+        acknowledged = answer_of(client.read(list_keys(limit=1)), Page).revision
+        try:
+            page = _viewed(client, view, "")
+        except (BadRequest, Refused):
+            self.knows_leases = False
+            return _listed(client, "", 0)
+        if page.revision < acknowledged:
+            raise NotFound("the server is behind its cluster: back up from another one")
+        return page
+
+
+def state_page(client: SyncClient, view: int, start: str, of: str = "state") -> StatePage:
+    """A page of a program's state.  The first one is no older than any acknowledged write."""
+    # A read without queries tells the index, and does not call the program.
+    acknowledged = 0 if start else client.call("read", [[], "linearizable"])[1]
+    page = convert(client.call("backup", {"view": view, "start": start, "of": of}), StatePage)
+    if page.index < acknowledged:
+        raise NotFound("the server is behind its cluster: ask another one")
+    return page
+
+
+def _copy_state(client: SyncClient, view: int, page: StatePage, writer: BackupWriter, progress: Progress) -> None:
+    writer.add_chunks(page.chunks)
+    while page.next:
+        page = state_page(client, view, page.next)
+        writer.add_chunks(page.chunks)
+        progress.show(0, writer.bytes)
+    writer.end()
+
+
+def _viewed(client: SyncClient, view: int, start: str) -> BackupPage:
+    return convert(client.call("backup", {"view": view, "start": start}), BackupPage)
+
+
+def _listed(client: SyncClient, start: str, revision: int) -> BackupPage:
+    page = decode_result(client.read(list_keys(start=start, revision=revision)))
+    if not isinstance(page, Page):
+        raise BackupError(
+            f"revision {revision} is so many changes ago that the servers have dropped it: "
+            "back up to a file, from a server of this release"
+        )
+    return BackupPage(page.revision, [(found.key, found.value) for found in page.items], {}, page.next)

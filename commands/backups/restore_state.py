@@ -1,0 +1,55 @@
+"""`restore` for a program's own state machine."""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import closing
+from typing import BinaryIO
+
+from commands.backups.backup_source import state_page
+from commands.backups.restore_keys import new_history
+from commands.backups.restore_upload import Cluster, current_status
+from commands.common.options import Remote
+from storage.backup.file_format import BackupError, BackupReader, Head
+from storage.backup.staging import STAGING_LEVEL, Begin, StorePlan
+from transport.protocol import encode_payload
+from transport.util.text import shortened
+
+
+def restore_state(remote: Remote, file: BinaryIO, checked: BackupReader, *, force: bool, replace: bool) -> None:
+    """Make a backup, which `checked` has read to its end, the state of a cluster."""
+    head, upload = checked.head, secrets.randbits(63)
+    with closing(Cluster(remote)) as cluster:
+        status = cluster.ask(lambda client: client.call("status"), 0)
+        if "app" in status and status["app"] != head.app:
+            raise BackupError(
+                f"the backup is of the app {shortened(head.app)}, and the cluster runs {status['app']}: check --address"
+            )
+        cluster.find_others()
+        if cluster.ask(current_status).get("level", 1) < STAGING_LEVEL:
+            raise BackupError(
+                f"a program's state is restored from level {STAGING_LEVEL} on: upgrade all servers, and see `status`"
+            )
+        may_replace = replace and (force or status["cluster_id"] == head.cluster_id)
+        if not may_replace:  # also here, so that a mistaken command does not end another restore
+            _check_empty(cluster, head, status["cluster_id"], replace=replace)
+        # A subclass of the store begins a new history, and needs the time for that.
+        plan = StorePlan("replace", new_history(head, 0)[0], 0, 0) if status.get("has_keys") else None
+        begin = Begin(upload, head.app, checked.parts, head.time_ms, plan)
+        with cluster.uploading(begin, revision=head.revision, force=force, replace=replace):
+            if not may_replace:  # the servers notice every write after the beginning
+                _check_empty(cluster, head, status["cluster_id"], replace=replace)
+            file.seek(0)
+            cluster.send_parts(begin, map(encode_payload, BackupReader(file, "the backup").chunks()))
+            cluster.commit(begin, replace=may_replace)
+
+
+def _check_empty(cluster: Cluster, head: Head, cluster_id: str, *, replace: bool) -> None:
+    if cluster.ask(lambda client: state_page(client, 0, "", of="emptiness")).is_empty:
+        return
+    if replace:
+        raise BackupError(
+            f"the backup is of cluster {head.cluster_id[:8]}, and this is cluster {cluster_id[:8]}: check --address, "
+            "or add --force to replace its state"
+        )
+    raise BackupError(f"the state of {head.app} is not empty: take it back to the backup with --replace")

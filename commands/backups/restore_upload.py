@@ -1,0 +1,117 @@
+"""Sending a backup through the log: it goes in parts, and one entry commits it.
+
+Every step may be sent again (storage/backup/staging.py), so the command goes on at another server when one fails.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from msgspec import structs
+
+from commands.backups.backup_source import Progress
+from commands.common.options import Remote
+from storage.backup.staging import Abort, Begin, Commit, Part, Step
+from transport.address import parse_addresses
+from transport.client.errors import ClientError, NoLeader, NotFound, OutcomeUnknown, Overloaded, Refused, Unreachable
+from transport.protocol import RESTORE_STEP
+
+if TYPE_CHECKING:
+    from transport.client.one_server import SyncClient
+
+T = TypeVar("T")
+
+FAILOVER_S: Final = 15.0
+"""How long a step is tried beyond --timeout."""
+LOAD_S: Final = 600.0
+"""The same for the commit, which waits for the class's `restore`."""
+
+
+class Cluster:
+    """A connection to one server of a cluster at a time."""
+
+    def __init__(self, remote: Remote) -> None:
+        self._addresses = [*map(str, parse_addresses(remote.address))]
+        self.server = structs.replace(remote, address=self._addresses[0])
+        self._client = self.server.client()
+
+    def close(self) -> None:
+        """Hang up."""
+        self._client.close()
+
+    def find_others(self) -> None:
+        """Learn the addresses of all servers that are alive."""
+        rows = self.ask(lambda client: client.call("members"))
+        others = [row["address"] for row in rows if row["status"] == "alive"]
+        self._addresses = [*dict.fromkeys([self.server.address, *others])]
+
+    def ask(self, question: Callable[[SyncClient], T], patience_s: float = FAILOVER_S) -> T:
+        """The first answer.  Without patience each server is tried once."""
+        deadline = time.monotonic() + (patience_s and patience_s + self.server.timeout_s)
+        failures = 0
+        while True:
+            try:
+                return question(self._client)
+            except (NoLeader, NotFound, OutcomeUnknown, Overloaded, Unreachable):
+                failures += 1
+                if failures >= len(self._addresses) and time.monotonic() >= deadline:
+                    raise
+            self._addresses.append(self._addresses.pop(0))
+            self.server = structs.replace(self.server, address=self._addresses[0])
+            self._client.close()
+            self._client = self.server.client()
+            time.sleep(0.2)
+
+    @contextmanager
+    def uploading(self, begin: Begin, **details: object) -> Iterator[None]:
+        """Begin an upload, and give it up if the block fails.  The details are for the audit."""
+        self._send(begin)
+        self.server.audit("restore", "begun", **details)
+        try:
+            yield
+        except BaseException:
+            with suppress(ClientError):
+                self.server.ask(RESTORE_STEP, Abort(begin.upload))
+            self.server.audit("restore", "failed", **details)
+            raise
+        self.server.audit("restore", "done", **details)
+
+    def send_parts(self, begin: Begin, parts: Iterator[bytes]) -> None:
+        """Send the parts in order.  A thread makes the next one while the servers work."""
+        number = size = 0
+        with closing(Progress("sent")) as progress, ThreadPoolExecutor(1) as thread:
+            coming = thread.submit(lambda: next(parts, b""))
+            while data := coming.result():
+                coming = thread.submit(lambda: next(parts, b""))
+                try:
+                    self._send(Part(begin.upload, number, data))
+                except OutcomeUnknown:
+                    raise NoLeader("the cluster has stopped answering; nothing was restored: run it again") from None
+                number, size = number + 1, size + len(data)
+                progress.show(0, size)
+
+    def commit(self, begin: Begin, *, replace: bool) -> Any:
+        """Make the upload the state; returns the servers' answer."""
+        try:
+            return self._send(Commit(begin.upload, replace), LOAD_S)
+        except Refused:
+            raise
+        except ClientError as error:
+            option = "--force" if begin.plan and begin.plan.mode != "replace" else "--replace"
+            raise OutcomeUnknown(
+                "the cluster did not confirm the restore, and has either its old state or all of the backup: run it "
+                f"again with {option}"
+            ) from error
+
+    def _send(self, step: Step, patience_s: float = FAILOVER_S) -> Any:
+        return self.ask(lambda client: client.call(RESTORE_STEP, step), patience_s)
+
+
+def current_status(client: SyncClient) -> Any:
+    """A server's status once it has caught up: one that has just started may not know the level yet."""
+    client.call("read", [[], "linearizable"])
+    return client.call("status")

@@ -1,0 +1,215 @@
+"""The types of options and arguments: texts, words, tags, times and paths, read as people write them."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from math import ceil, isnan
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+from click.types import StringParamType
+
+from transport.address import parse_address
+from transport.util.paths import at_home, is_quoted
+from transport.util.text import is_utf8, shortened
+
+if TYPE_CHECKING:
+    PathType = click.Path[Path]
+    ChoiceType = click.Choice[str]
+else:
+    # click before 8.2 has no generic types.
+    PathType = click.Path
+    ChoiceType = click.Choice
+
+SECONDS_MAX: Final = 86_400.0
+
+STDIO: Final = "-"
+"""As a path: stdin or stdout."""
+
+
+class Text(StringParamType):
+    """UTF-8 text, which is all that a server takes.  check: returns the value, or raises ValueError with the reason."""
+
+    def __init__(self, check: Callable[[str], Any] = str) -> None:
+        self._check = check
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """The value, or the usage error."""
+        text = super().convert(value, param, ctx)
+        if not is_utf8(text):
+            self.fail(f"{shortened(text)} is not UTF-8 text", param, ctx)
+        try:
+            return self._check(text)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+
+
+def non_empty(text: str) -> str:
+    """The text.  Raises ValueError for an empty one."""
+    # It comes from a shell variable that was not set.
+    if not text:
+        raise ValueError("it is empty: give a value, or leave it out")
+    return text
+
+
+def _host_port(text: str) -> str:
+    parse_address(non_empty(text))
+    return text
+
+
+class Choice(ChoiceType):
+    """One of some words, in capitals or not."""
+
+    def __init__(self, words: Iterable[str]) -> None:
+        super().__init__(tuple(words), case_sensitive=False)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        """The word as it is in the list, or the usage error."""
+        return super().convert(value.strip(), param, ctx)
+
+
+class Tags(StringParamType):
+    """Tags: KEY=VALUE, or several of them with commas between, or a table of a file."""
+
+    name = "tags"
+    _SEVERAL = re.compile(r"[\w.-]+=[^=,]*(,\s*[\w.-]+=[^=,]*)+")
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """The tags by name, or the usage error."""
+        if isinstance(value, dict):
+            return value
+        text = TEXT.convert(value, param, ctx)
+        tags = {}
+        for part in re.split(r",\s*", text) if self._SEVERAL.fullmatch(text) else [text]:
+            name, equals, content = part.partition("=")
+            if not (name and equals):
+                self.fail(f"{part!r} is not a tag: write KEY=VALUE", param, ctx)
+            tags[name] = content
+        return tags
+
+    def split_envvar_value(self, rv: str) -> Sequence[str]:
+        """The texts in an environment variable, with blanks between, and commas if one likes."""
+        return re.split(r",?\s+", rv.strip())
+
+
+def joined(tags: Iterable[Mapping[str, str]]) -> dict[str, str]:
+    """All tags of an option that was given several times; of two with one name the later."""
+    return {name: value for some in tags for name, value in some.items()}
+
+
+_UNITS_S: Final = {
+    "ms": 0.001,
+    "s": 1,
+    "sec": 1,
+    "second": 1,
+    "m": 60,
+    "min": 60,
+    "minute": 60,
+    "h": 3600,
+    "hour": 3600,
+    "d": 86_400,
+    "day": 86_400,
+}
+_TIME: Final = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+)", re.ASCII | re.IGNORECASE)
+
+
+def seconds_of(text: str) -> float:
+    """The seconds in 2.5, 10 s, 5min, 72h or 1h30m.  Raises BadParameter."""
+    with suppress(ValueError):
+        return float(text)
+    total, rest = 0.0, text.rstrip()
+    while part := _TIME.match(rest):
+        # Only M is another unit than m: some programs write months so.
+        unit = part[2] if part[2] == "M" else part[2].lower()
+        if not (unit_s := _UNITS_S.get(unit) or _UNITS_S.get(unit.removesuffix("s"))):
+            break
+        total, rest = total + float(part[1]) * unit_s, rest[part.end() :]
+    if rest or not text.strip():
+        why = "is not a time: write seconds, or a unit as in 500ms, 10s, 5min, 72h or 3d"
+        raise click.BadParameter(f"{shortened(text)} {why}")
+    return total
+
+
+class Seconds(click.FloatRange):
+    """A time in seconds, or with a unit."""
+
+    name = "seconds"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """The seconds, or the usage error."""
+        given = seconds_of(value) if isinstance(value, str) else value
+        seconds = float(super().convert(given, param, ctx))
+        if isnan(seconds):  # it passes every comparison with a limit
+            self.fail(f"{value!r} is not a number of seconds", param, ctx)
+        return seconds
+
+
+class Size(StringParamType):
+    """A number of bytes, or with a unit.  kB, MB, GB and TB count in thousands; KiB, Ki and K and so on in 1024s."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """The bytes, or the usage error."""
+        found = re.fullmatch(r"(\d{1,19}(?:\.\d+)?)\s*(?:([kmgt])(i?b?)|b|bytes)?", str(value).strip().lower())
+        if found is None:
+            self.fail(f"{shortened(str(value))} is not a size: write bytes, or a unit as in 500MB or 2GiB", param, ctx)
+        return ceil(float(found[1]) * (1000 if found[3] == "b" else 1024) ** " kmgt".index(found[2] or " "))
+
+
+class NonEmptyPath(PathType):
+    """A path that is not empty: "" would be the current folder, and comes from a variable that was not set."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """The path, or the usage error."""
+        path = os.fspath(value)
+        if not path:
+            self.fail("an empty path: name one, or leave it out", param, ctx)
+        if is_quoted(path) and not os.path.lexists(path):
+            self.fail(f"{path} has quotes around it, which are part of the name: leave them out", param, ctx)
+        if path.endswith("\r") and not os.path.lexists(path):
+            self.fail(f"{shortened(path)} ends with the line end of a file from Windows", param, ctx)
+        path = at_home(path)
+        if self.readable and os.path.isfile(path) and not os.access(path, os.R_OK):
+            # Often root has made it for a service.
+            self.fail(f"{path} is not readable for this user: use sudo, or chgrp and chmod 640 the file", param, ctx)
+        return super().convert(path, param, ctx)
+
+
+class OutputPath(NonEmptyPath):
+    """Where binary data is written: - is stdout, unless that is a terminal."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """The path, or the usage error."""
+        path = super().convert(value, param, ctx)
+        if path == STDIO and (sys.stdout is None or sys.stdout.isatty()):
+            self.fail("binary data is not written to a terminal: name a file, or use a pipe", param, ctx)
+        return path
+
+
+class OpenInput(click.File):
+    """A file that is open for reading bytes; - is stdin."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """The open file, or the usage error."""
+        if value == STDIO and sys.stdin is None:
+            self.fail("stdin is closed", param, ctx)
+        return super().convert(at_home(os.fspath(value)), param, ctx)
+
+
+TEXT: Final = Text()
+NON_EMPTY: Final = Text(non_empty)
+HOST_PORT: Final = Text(_host_port)
+TAGS: Final = Tags()
+TIMEOUT: Final = Seconds(0, SECONDS_MAX, min_open=True)
+FILE: Final = NonEmptyPath(dir_okay=False, path_type=Path)
+FOLDER: Final = NonEmptyPath(file_okay=False, path_type=Path)
+EXISTING_PATH: Final = NonEmptyPath(exists=True, allow_dash=True)
+INPUT_PATH: Final = NonEmptyPath(dir_okay=False, allow_dash=True)
+OUTPUT_PATH: Final = OutputPath(dir_okay=False, allow_dash=True)
+OPEN_INPUT: Final = OpenInput("rb")

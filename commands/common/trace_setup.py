@@ -1,0 +1,77 @@
+"""The traces of `start`: OpenTelemetry's SDK, set up by its own variables.  A program with a `Node` does that itself.
+
+Platforms set these variables for all their programs.  So a server that cannot trace says so, and runs without.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from functools import partial
+from threading import Thread
+from typing import Final
+from urllib.parse import unquote
+
+import click
+
+from quorate.version import __version__
+from transport.telemetry.logs import logger, told
+
+FLUSH_S: Final = 0.5
+"""How long the end of the process waits for the collector.  The SDK would wait for half a minute."""
+
+_OTLP: Final = {"http/protobuf": "otlp_proto_http", "grpc": "otlp_proto_grpc"}
+
+_log = logger("quorate.start")
+
+
+def configure_traces() -> None:
+    """Export spans, if the environment names a collector or an exporter."""
+    wanted = (os.getenv("OTEL_TRACES_EXPORTER") or ("otlp" if _otlp("ENDPOINT") else "none")).lower()
+    if wanted == "none" or os.getenv("OTEL_SDK_DISABLED", "").lower() == "true":
+        return
+    # The exporter's HTTP client would quote such a header, with its secret.
+    if any(re.search(r"[^\t -~\xa0-\xff]", unquote(one).strip()) for one in (_otlp("HEADERS") or "").split(",")):
+        _log.warning("no traces: OTEL_EXPORTER_OTLP_HEADERS has a character that no header can have, as a line end")
+        return
+    protocol = _otlp("PROTOCOL") or "http/protobuf"
+    try:
+        _export([_OTLP.get(protocol, protocol) if one == "otlp" else one for one in map(str.strip, wanted.split(","))])
+    except ImportError:
+        _log.warning("no traces: OpenTelemetry is missing; pip install '.[otel]'")
+    except KeyError as error:
+        _log.warning("no traces: the exporter %s is not installed; the extra otel has OTLP by http/protobuf", error)
+    except Exception as error:
+        _log.warning("no traces: OpenTelemetry refuses its settings; check the variables OTEL_*: %s", told(error))
+    else:
+        _log.info("traces are exported: %s", wanted)
+
+
+def _otlp(setting: str) -> str | None:
+    return os.getenv(f"OTEL_EXPORTER_OTLP_TRACES_{setting}") or os.getenv(f"OTEL_EXPORTER_OTLP_{setting}")
+
+
+def _export(exporters: list[str]) -> None:
+    from importlib.metadata import entry_points
+
+    from opentelemetry.sdk.resources import OTELResourceDetector, Resource
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import BatchSpanProcessor
+    from opentelemetry.trace import set_tracer_provider
+
+    own = Resource.create({"service.name": "quorate", "service.version": __version__})
+    provider = TracerProvider(resource=own.merge(OTELResourceDetector().detect()), shutdown_on_exit=False)
+    for name in exporters:
+        exporter = entry_points(group="opentelemetry_traces_exporter")[name].load()
+        provider.add_span_processor(BatchSpanProcessor(exporter()))
+    set_tracer_provider(provider)
+    click.get_current_context().call_on_close(partial(_flush, provider.shutdown))
+
+
+def _flush(shut_down: Callable[[], object]) -> None:
+    thread = Thread(target=shut_down, daemon=True)
+    thread.start()
+    thread.join(FLUSH_S)
+    if thread.is_alive():
+        _log.warning("the collector has not answered within %g s: the last spans are lost", FLUSH_S)

@@ -1,0 +1,100 @@
+"""Following a server's log, events or members: the same request again and again, until the server is gone.
+
+The command `monitor` follows the log.
+
+A lost connection is made anew, because the server may have changed only its key or restarted only its gateway.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from datetime import datetime
+from typing import Any, Final, Self
+
+import click
+
+from commands.common.option_types import Choice
+from commands.common.options import Remote, remote_command
+from commands.common.printing import is_terminal, say, say_json, say_lines
+from transport.client.errors import TurnedAway, Unreachable
+from transport.util.text import escaped_lines
+
+WAIT_S: Final = 10.0
+"""How long a request waits in the server for an entry.  The connection itself notices a server that is gone."""
+
+
+class Follower:
+    """A connection for many requests to one server."""
+
+    def __init__(self, remote: Remote) -> None:
+        self._remote = remote
+        self._open = ExitStack()
+        self._client = self._open.enter_context(remote.client())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._open.close()
+
+    def ask(self, op: str, arguments: Mapping[str, Any] | None = None, *, wait_s: float = 0.0) -> Any:
+        """The answer to one request, which may wait in the server for `wait_s`.  Raises Unreachable."""
+        # A rotation of the key cuts the connection three times.
+        for losses in range(5):
+            try:
+                return self._client.call(op, arguments, timeout_s=wait_s + self._remote.timeout_s)
+            except TurnedAway:
+                raise  # the server runs, and the error says why it refuses
+            except Unreachable:
+                if not self._client.has_connected:
+                    if not losses:
+                        raise
+                    break
+            self._open.close()
+            self._client = self._open.enter_context(self._remote.client())
+        raise Unreachable(f"the server at {self._remote.address} went away: it has ended, or the network is down")
+
+
+def follow(remote: Remote, op: str, arguments: Mapping[str, Any], noun: str) -> Iterator[Any]:
+    """The entries of a feed: first those that the server has kept, then new ones.  Raises Unreachable at the end.
+
+    noun: what the entries are called in the message about dropped ones.
+    """
+    cursor = ""
+    with Follower(remote) as follower:
+        while True:
+            page = follower.ask(op, {**arguments, "cursor": cursor, "wait_s": WAIT_S}, wait_s=WAIT_S)
+            if page["dropped"]:
+                say(f"{page['dropped']} {noun} dropped: they came faster than this command could read them", err=True)
+            yield from page["entries"]
+            cursor = page["cursor"]
+
+
+@click.command()
+@click.option(
+    "--log-level",
+    type=Choice(["debug", "info", "warning", "error"]),
+    default="info",
+    show_default=True,
+    help="Show messages of this level and above, also those that the server itself does not log.",
+)
+@remote_command()
+def monitor(remote: Remote, log_level: str) -> None:
+    """Follow a server's log, beginning with its last lines.
+
+    The command ends when it is interrupted, or when the server ends.  With json and jsonl, each line is an object.
+    """
+    for entry in follow(remote, "monitor", {"level": log_level}, "lines"):
+        if remote.form == "table":
+            say_lines(_line(entry))
+        else:
+            say_json(entry)
+
+
+def _line(entry: dict[str, Any]) -> str:
+    """The line as the server writes it, in this machine's time zone: with a date, unless on a terminal."""
+    form = "%H:%M:%S.%f" if is_terminal() else "%Y-%m-%d %H:%M:%S.%f"
+    clock = datetime.fromisoformat(entry["time"]).astimezone().strftime(form)[:-3]
+    text = f"{clock} {entry['level'].upper():<7} {entry['logger']}: {entry['message']}"
+    return escaped_lines(f"{text}\n{entry['traceback']}" if "traceback" in entry else text)

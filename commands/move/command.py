@@ -1,0 +1,131 @@
+"""The command `move`: its options, its signals and its report.  The work is in mover.py."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+import click
+
+from commands.common.environment import environment
+from commands.common.option_types import FILE, NON_EMPTY, TIMEOUT, Choice, Text
+from commands.common.printing import say, say_json
+from transport.util.text import counted, shortened
+
+if TYPE_CHECKING:
+    from commands.move.endpoints import Access
+
+
+def _urls(text: str) -> list[str]:
+    urls = []
+    for one in map(str.strip, text.split(",")):
+        if "@" in one:
+            raise ValueError("a URL cannot have a user: give --source-user or --target-user")
+        url = urlsplit(one if "://" in one else f"http://{one}")
+        if url.scheme not in ("http", "https") or not url.hostname or not url.port or url.path.strip("/"):
+            raise ValueError(f"{shortened(one)} is no client URL: write http://HOST:PORT or https://HOST:PORT")
+        urls.append(f"{url.scheme}://{url.netloc}")
+    return list(dict.fromkeys(urls))
+
+
+def _options_of(side: str) -> list[click.Parameter]:
+    variable = environment(f"{side}-password")
+    user = f"A user of the {side} who may use all keys.  The password is in {variable}, or is asked for."
+    return [
+        click.Option([f"--{side}-user"], type=NON_EMPTY, metavar="NAME", help=user),
+        click.Option([f"--{side}-cacert"], type=FILE, help=f"The CA of the {side}'s TLS.  [default: the system's]"),
+        click.Option([f"--{side}-cert"], type=FILE, help=f"A client certificate for the {side}."),
+        click.Option([f"--{side}-key"], type=FILE, help="The private key of that certificate."),
+    ]
+
+
+@click.command()
+@click.argument("source", type=Text(_urls))
+@click.argument("target", type=Text(_urls))
+@click.option("--follow", is_flag=True, help="Follow changes, and begin the last step at Ctrl-C or SIGTERM.")
+@click.option("--replace", is_flag=True, help="Delete all keys and leases of the target first.")
+@click.option("--renumber", is_flag=True, help="Into etcd: keep only the order of revisions.  Fencing tokens may fall.")
+@click.option("--timeout", type=TIMEOUT, default=60.0, show_default=True, help="How long a cluster may fail to serve.")
+@click.option("--format", "form", type=Choice(["text", "json"]), default="text", help="json for scripts.")
+def move(follow: bool, replace: bool, renumber: bool, timeout: float, form: str, **given: Any) -> None:
+    """Copy a running etcd into Quorate, or back.
+
+    SOURCE and TARGET are client URLs of an etcd, or the --etcd addresses of Quorate.  Give those of all servers, with
+    commas between: then the move goes on when one dies.  The source is only read, and has to fit into this command's
+    memory.  The target has to be empty.
+
+    The last step waits until the source has not been written for a second, compares all keys and leases, and renews
+    the leases.  After an error or an interruption, run the command again with --replace.
+    """
+    import asyncio
+
+    from commands.move.mover import Mover
+
+    source, target = (
+        _access(side, given[side], *(given[f"{side}_{option}"] for option in ("user", "cacert", "cert", "key")))
+        for side in ("source", "target")
+    )
+    mover = Mover(lambda line: say(line, err=True), follow=follow, replace=replace, renumber=renumber)
+
+    def on_signal(task: asyncio.Task[Any]) -> None:
+        if mover.is_following and mover.is_in_step:
+            mover.is_following = False
+            say("the last step begins; another Ctrl-C gives the move up", err=True)
+        else:
+            task.cancel()
+
+    async def run() -> dict[str, Any]:
+        task = asyncio.create_task(mover.run(source, target, timeout))
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, on_signal, task)
+        return await task
+
+    try:
+        report = asyncio.run(run())
+    except asyncio.CancelledError:
+        raise KeyboardInterrupt from None
+    if form == "json":
+        say_json(report)
+    else:
+        revisions = "the same revisions" if report["same_revisions"] else "higher revisions in the same order"
+        moved = f"{counted(report['keys'], 'key')} and {counted(report['leases'], 'lease')}"
+        advice = "point the programs at the target now"
+        if report["renumbered"]:
+            revisions = "new revisions in the same order"
+            advice = "reset stored revisions and fencing tokens, then restart the programs at the target"
+        say(f"moved and verified {moved}, with {revisions}: {advice}")
+
+
+move.params += [*_options_of("source"), *_options_of("target")]
+
+
+def _access(
+    side: str, urls: list[str], user: str | None, cacert: Path | None, cert: Path | None, key: Path | None
+) -> Access:
+    import ssl
+
+    from commands.move.endpoints import Access
+
+    if key and not cert:
+        raise click.UsageError(f"--{side}-key needs --{side}-cert")
+    if (cacert or cert) and not all(url.startswith("https") for url in urls):
+        raise click.UsageError(f"certificates are given for the {side}: write its URLs with https://")
+    try:
+        tls = ssl.create_default_context(cafile=cacert)
+        if cert:
+            tls.load_cert_chain(cert, key)
+    except OSError as error:
+        files = ", ".join(str(file) for file in (cacert, cert, key) if file)
+        raise click.UsageError(f"cannot use the PEM files of the {side} ({files}): {error.strerror}") from None
+    # etcdctl's NAME:PASSWORD works too.
+    name, _, password = (user or "").partition(":")
+    variable = environment(f"{side}-password")
+    password = password or os.environ.get(variable, "")
+    if name and not password:
+        if not os.isatty(0):
+            raise click.UsageError(f"--{side}-user needs a password: set {variable}")
+        password = click.prompt(f"Password at the {side}", hide_input=True, err=True)
+    return Access(side, urls, tls, name, password)

@@ -1,0 +1,271 @@
+"""A client of etcd's JSON API for one cluster.  It goes on at another server when one fails.
+
+A request is sent again when its outcome is unknown, so it has to be one that may arrive twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from io import BytesIO
+from itertools import chain, islice
+from typing import Any, Final, TypeVar
+
+import aiohttp
+import msgspec
+from attrs import field, frozen
+from msgspec import Struct
+
+from commands.move.plan import Key
+from storage.kv.etcd_protocol import COMPACTED, RESOURCE_EXHAUSTED
+from transport.errors import QuorateError, UnreachableError
+
+EVERY_KEY: Final[dict[str, Any]] = {"key": b"\0", "range_end": b"\0"}
+SILENCE_S: Final = 3.0
+"""How long a server may keep quiet at the first attempt.  It doubles each time that all servers have."""
+RETRY_S: Final = 0.05
+IN_FLIGHT: Final = 32
+PAGE_BYTES: Final = 4 << 20
+PAGE_KEYS_MAX: Final = 16_384
+NO_SUCH_METHOD: Final = 12
+_NO_GATEWAY: Final = "404 page not found"
+"""What etcd answers without its JSON gateway, which is off by default under --config-file."""
+_UNAUTHENTICATED: Final = 16
+_PASSING: Final = {1, 2, 4, 13, 14}
+"""gRPC's codes for cancelled, unknown, too late, internal and unavailable."""
+
+T = TypeVar("T")
+
+
+@frozen
+class Access:
+    """How to reach a cluster.  side: "source" or "target"."""
+
+    side: str
+    urls: Sequence[str]
+    tls: ssl.SSLContext
+    user: str
+    password: str = field(repr=False)
+
+
+class RefusedError(QuorateError):
+    """A server has refused a request.  why: gRPC's code and etcd's text."""
+
+    def __init__(self, side: str, code: int, message: str) -> None:
+        needs_user = code in (7, _UNAUTHENTICATED) or "user" in message
+        super().__init__(f"the {side} refuses: {message}" + (f"; check --{side}-user" if needs_user else ""))
+        self.code, self.why = code, (code, message)
+
+
+class _Header(Struct, frozen=True):
+    cluster_id: int = 0
+    revision: int = 0
+
+
+class _Event(Struct):
+    kv: Key
+
+
+class _Lease(Struct):
+    id: int = msgspec.field(name="ID")
+
+
+class Answer(Struct, rename={"ttl_s": "TTL", "granted_s": "grantedTTL"}):
+    """The fields that a move needs, of all of etcd's answers.  Streams wrap theirs in `result` or `error`."""
+
+    header: _Header = _Header()
+    kvs: list[Key] = []
+    more: bool = False
+    count: int = 0
+    events: list[_Event] = []
+    canceled: bool = False
+    leases: list[_Lease] = []
+    ttl_s: int = 0
+    granted_s: int = 0
+    token: str = ""
+    result: Answer | None = None
+    error: Answer | str = ""
+    code: int = 0
+    grpc_code: int = 0
+    message: str = ""
+
+
+# Not strict: numbers come as text.
+_decode: Final = msgspec.json.Decoder(Answer, strict=False).decode
+
+
+class Endpoints:
+    """The servers of one cluster.  timeout_s: for how long none of them may serve."""
+
+    def __init__(self, session: aiohttp.ClientSession, access: Access, timeout_s: float) -> None:
+        self.cluster_id = 0
+        self._session = session
+        self._access = access
+        self._timeout_s = timeout_s
+        self._url = access.urls[0]
+        self._token = ""
+        self._signing_in = asyncio.Lock()
+
+    async def call(self, path: str, *, silence_s: float = SILENCE_S, **request: Any) -> Answer:
+        """The answer to /v3/PATH.  Raises RefusedError, or UnreachableError."""
+        side, urls = self._access.side, self._access.urls
+        deadline = time.monotonic() + self._timeout_s
+        silent_attempts = 0
+        untried = set(urls)
+        while True:
+            url, token = self._url, self._token
+            wait_s = min(silence_s * 2 ** (silent_attempts // len(urls)), self._timeout_s)
+            try:
+                if self._access.user and not token:
+                    token = await self._sign_in(url, max(wait_s, SILENCE_S))
+                return await self._attempt(url, path, request, wait_s)
+            except RefusedError as error:
+                code, why = error.why
+                if token and (code == _UNAUTHENTICATED or "auth store is old" in why):
+                    self._token = "" if token == self._token else self._token
+                elif code not in _PASSING and "too many requests" not in why:
+                    raise
+            except aiohttp.ClientConnectorCertificateError as error:
+                why = str(error.certificate_error)
+                raise QuorateError(f"{url} is not trusted: {why}; check --{side}-cacert") from None
+            except TimeoutError:
+                silent_attempts += 1
+                why = "no answer"
+            except (aiohttp.ClientError, OSError) as error:
+                why = _reason(error)
+                untried.discard(url)
+            # A cluster that has never answered is a wrong address, and not worth the wait.
+            if time.monotonic() > deadline or not (untried or self.cluster_id):
+                hint = "the address, and http or https" + (f", and --{side}-cert" if url.startswith("https") else "")
+                raise UnreachableError(f"the {side} does not serve at {url}: {why}; check {hint}")
+            self._leave(url)
+            await asyncio.sleep(RETRY_S)
+
+    async def watch(self, after: int) -> AsyncGenerator[Answer]:
+        """The changes of all keys after a revision, until the server fails or keeps quiet.  Raises RefusedError."""
+        url, request = self._url, {"create_request": {**EVERY_KEY, "start_revision": after + 1}}
+        with suppress(aiohttp.ClientError, OSError):
+            async with self._post(url, "watch", request, SILENCE_S) as response:
+                # aiohttp's own lines are limited to less than one large value.
+                rest = bytearray()
+                async for chunk in response.content.iter_any():
+                    rest += chunk
+                    if b"\n" in chunk:
+                        *lines, rest = rest.split(b"\n")
+                        for line in filter(None, lines):
+                            yield self._answer(url, response.status, line)
+                if response.status != 200:
+                    self._answer(url, response.status, rest)
+
+    async def revision(self) -> int:
+        """The revision of the store, linearizably."""
+        return (await self.call("kv/range", key=b"\0")).header.revision
+
+    async def keys(self) -> tuple[dict[bytes, Key], int]:
+        """All keys, and the one revision at which they were read."""
+        found: dict[bytes, Key] = {}
+        start, revision, limit = b"\0", 0, 8
+        while True:
+            try:
+                page = await self.call("kv/range", key=start, range_end=b"\0", revision=revision, limit=limit)
+            except RefusedError as error:
+                if error.why == COMPACTED:
+                    found, start, revision = {}, b"\0", 0
+                elif error.code == RESOURCE_EXHAUSTED and limit > 1:
+                    limit = max(limit // 8, 1)
+                else:
+                    raise
+                continue
+            revision = revision or page.header.revision
+            found.update((one.key, one) for one in page.kvs)
+            if not page.more:
+                return found, revision
+            start = page.kvs[-1].key + b"\0"
+            size = sum(len(one.key) + len(one.value) for one in page.kvs)
+            limit = min(limit * PAGE_BYTES // size + 1, limit * 8, PAGE_KEYS_MAX)
+
+    async def leases(self) -> set[int]:
+        """The ids of all leases.  An etcd answers from one server's own copy."""
+        return {lease.id for lease in (await self.call("lease/leases")).leases}
+
+    async def granted_s(self, lease: int) -> int:
+        """The time to live with which a lease was granted; 0 if there is no such lease."""
+        return (await self.call("lease/timetolive", ID=lease)).granted_s
+
+    async def _sign_in(self, url: str, wait_s: float) -> str:
+        async with self._signing_in:
+            if not self._token:
+                user = {"name": self._access.user, "password": self._access.password}
+                self._token = (await self._attempt(url, "auth/authenticate", user, wait_s)).token
+            return self._token
+
+    async def _attempt(self, url: str, path: str, request: object, wait_s: float) -> Answer:
+        async with self._post(url, path, request, wait_s) as response:
+            return self._answer(url, response.status, await response.read())
+
+    def _post(
+        self, url: str, path: str, request: object, wait_s: float
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        return self._session.post(
+            f"{url}/v3/{path}",
+            data=BytesIO(msgspec.json.encode(request)),
+            headers={"Content-Type": "application/json", **({"Authorization": self._token} if self._token else {})},
+            ssl=self._access.tls,
+            allow_redirects=False,
+            timeout=aiohttp.ClientTimeout(self._timeout_s, sock_connect=wait_s, sock_read=wait_s),
+        )
+
+    def _answer(self, url: str, status: int, body: bytes | bytearray) -> Answer:
+        side = self._access.side
+        try:
+            answer = _decode(body)
+        except ValueError:
+            answer = Answer()
+        fault = answer.error if isinstance(answer.error, Answer) else answer
+        if code := fault.code or fault.grpc_code:
+            raise RefusedError(side, NO_SUCH_METHOD if fault.message == "Not Found" else code, fault.message)
+        answer = answer.result or answer
+        if not answer.header.cluster_id:
+            if status >= 500 or (status == 200 and self.cluster_id):
+                raise ConnectionError(f"HTTP {status} without an answer")
+            text = body[:120].decode(errors="replace").strip().partition("\n")[0]
+            why = f"{url} answers HTTP {status} ({text}); give a client URL of etcd 3.4 or later, or Quorate's --etcd"
+            if text == _NO_GATEWAY:
+                why = (
+                    f"{url} does not serve etcd's JSON gateway (HTTP 404). If it is a client URL of etcd 3.4 or later, "
+                    "restart that etcd with `enable-grpc-gateway: true` in its --config-file, or --enable-grpc-gateway"
+                )
+            raise RefusedError(side, NO_SUCH_METHOD, why)
+        self.cluster_id = self.cluster_id or answer.header.cluster_id
+        if answer.header.cluster_id != self.cluster_id:
+            raise QuorateError(f"{url} belongs to another cluster than the rest of the {side}: check the addresses")
+        return answer
+
+    def _leave(self, url: str) -> None:
+        """Turn to the next server, unless another request has done so."""
+        if url == self._url:
+            urls = self._access.urls
+            self._url = urls[(urls.index(url) + 1) % len(urls)]
+
+
+def _reason(error: Exception) -> str:
+    """Why a connection failed, without aiohttp's dump of its objects."""
+    if isinstance(error, aiohttp.ClientResponseError):
+        return "its answer is not HTTP (Quorate's address is that of --etcd)"
+    return str(error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error)
+
+
+async def for_each(items: Iterable[T], do: Callable[[T], Awaitable[object]]) -> None:
+    """Do something for each item, for several at a time."""
+    waiting = iter(items)
+
+    async def work(first: T) -> None:
+        for item in chain([first], waiting):
+            await do(item)
+
+    async with asyncio.TaskGroup() as tasks:
+        for first in islice(waiting, IN_FLIGHT):
+            tasks.create_task(work(first))

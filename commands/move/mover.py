@@ -1,0 +1,163 @@
+"""A move, step by step.
+
+1. Read the source, and check that it fits and that the target is another cluster, and empty.
+2. Copy in rounds: grant new leases, write the keys that have changed, revoke the leases that have ended.
+3. Once the last step is asked for and the source is quiet, read both clusters anew and compare them.  If the source has
+   changed meanwhile, go on with 2.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+import aiohttp
+
+from commands.move.endpoints import Access, Endpoints, for_each
+from commands.move.plan import differences, has_same_revisions, listed, shown
+from commands.move.source import Source
+from commands.move.target import AGAIN, MARKER, Target, target_at
+from transport.errors import QuorateError
+from transport.util.text import counted
+
+ROUND_S: Final = 0.2
+QUIET_S: Final = 1.0
+PROGRESS_S: Final = 5.0
+_PASSING_LEASE_S: Final = 60
+"""For a lease that will be revoked in a moment."""
+
+
+class Mover:
+    """One move.  say: tells the operator how far it is."""
+
+    def __init__(self, say: Callable[[str], None], *, follow: bool, replace: bool, renumber: bool = False) -> None:
+        self.is_following = follow
+        """The last step begins when this is False."""
+        self.is_in_step = False
+        self._say = say
+        self._replace = replace
+        self._renumber = renumber
+        self._source: Source
+        self._target: Target
+
+    async def run(self, source: Access, target: Access, timeout_s: float) -> dict[str, Any]:
+        """Move, and return a report.  Raises QuorateError."""
+        try:
+            async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as tasks:
+                self._source = Source(Endpoints(session, source, timeout_s))
+                self._target = await target_at(Endpoints(session, target, timeout_s), renumber=self._renumber)
+                await self._begin()
+                beside = [self._source.follow(), self._target.keep_alive(), self._show_progress()]
+                running = [tasks.create_task(one) for one in beside]
+                report = await self._copy()
+                for task in running:
+                    task.cancel()
+        except ExceptionGroup as group:
+            first: Exception = group
+            while isinstance(first, ExceptionGroup):
+                first = first.exceptions[0]
+            raise first from None
+        return report
+
+    async def _begin(self) -> None:
+        source, target = self._source, self._target
+        await source.read()
+        if await self._is_one_cluster():
+            raise QuorateError("source and target are the same cluster: check the addresses")
+        if MARKER in source.keys:
+            raise QuorateError("the source is the target of a move that has not ended: are the two swapped?")
+        if self._replace and not source.keys:
+            raise QuorateError("the source has no keys, so --replace would only empty the target: are the two swapped?")
+        target.check_fit(source.keys.values(), len(await source.endpoints.leases()))
+        target.check_gap(source.revision - await target.endpoints.revision())
+        await target.begin(replace=self._replace)
+
+    async def _is_one_cluster(self) -> bool:
+        if self._source.endpoints.cluster_id != self._target.endpoints.cluster_id:
+            return False
+        # Two etcds with the same settings have the same id.
+        lease = secrets.randbits(62) + 1
+        await self._target.grant(lease, _PASSING_LEASE_S)
+        is_shared = await self._source.endpoints.granted_s(lease) > 0
+        await self._target.revoke(lease)
+        return is_shared
+
+    async def _copy(self) -> dict[str, Any]:
+        await self._round()
+        self.is_in_step = True
+        if self.is_following:
+            self._say("in step, and following: stop the programs that write to the source, then press Ctrl-C")
+        revision, changed_at = 0, 0.0
+        while True:
+            latest = await self._source.endpoints.revision()
+            if latest != revision:
+                revision, changed_at = latest, time.monotonic()
+            is_quiet = time.monotonic() >= changed_at + QUIET_S
+            if is_quiet and not self.is_following and (report := await self._finish(revision)):
+                return report
+            await asyncio.sleep(ROUND_S)
+            await self._round()
+
+    async def _round(self) -> None:
+        """Bring the target to the source's state as far as it is known."""
+        source, target = self._source, self._target
+        leases = await source.endpoints.leases()
+        changes, revision = source.take_changes(), source.revision
+        if MARKER in source.keys:
+            raise QuorateError("another move has begun to write to the source: let that one end first")
+        # The list of leases may be older or newer than the keys.
+        leases |= {one.lease for one in changes if one.lease}
+        if ended := target.leases.keys() - leases:
+            ended -= {one.lease for one in source.keys.values()}
+        target.check_fit(changes, len(leases))
+        target.check_gap(revision - target.revision)
+        target.expect(await target.endpoints.revision())
+        await for_each(leases - target.leases.keys(), self._copy_lease)
+        await target.write(changes, revision)
+        await for_each(ended, target.revoke)
+
+    async def _copy_lease(self, lease: int) -> None:
+        await self._target.grant(lease, await self._source.endpoints.granted_s(lease) or _PASSING_LEASE_S)
+
+    async def _finish(self, revision: int) -> dict[str, Any] | None:
+        """The last step.  Returns None unless the source stays at this revision."""
+        source, target = self._source, self._target
+        await source.read()
+        await self._round()
+        keys = source.keys.copy()
+        copy, _ = await target.endpoints.keys()
+        copy.pop(MARKER, None)
+        await for_each(list(target.leases), self._verify_lease)
+        if await source.endpoints.revision() != revision:
+            return None
+        if faults := listed(differences(keys, copy, may_fall=target.renumbers)):
+            raise QuorateError(f"the target differs: {faults}. Stop the programs that write to it, and {AGAIN}")
+        await target.finish()
+        return {
+            "keys": len(keys),
+            "leases": len(target.leases),
+            "source_revision": revision,
+            "target_revision": target.revision,
+            "same_revisions": has_same_revisions(keys, copy),
+            "renumbered": target.renumbers,
+        }
+
+    async def _verify_lease(self, lease: int) -> None:
+        if await self._source.endpoints.granted_s(lease) not in (0, self._target.leases[lease]):
+            raise QuorateError(f"lease {lease:x} was granted anew at the source, for another time: {AGAIN}")
+        await self._target.renew(lease)
+
+    async def _show_progress(self) -> None:
+        source, target = self._source, self._target
+        while True:
+            before = source.revision, target.revision
+            await asyncio.sleep(PROGRESS_S)
+            if self.is_in_step and not self.is_following and source.revision != before[0]:
+                self._say(f"the last step waits: the source is still written, last at {shown(source.last_changed)}")
+            elif (source.revision, target.revision) != before:
+                keys = counted(len(source.keys), "key")
+                doing = "following" if self.is_in_step else "copying"
+                self._say(f"{doing} {keys}: the target is at revision {target.revision:,} of {source.revision:,}")

@@ -1,0 +1,117 @@
+"""Which writes bring changed keys to a target with their revisions, what does not fit there, and what differs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import pairwise
+from typing import Final
+
+from msgspec import Struct
+
+from storage.kv.keys import key_text
+from storage.kv.protocol import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
+from transport.util.text import shortened
+
+BATCH_BYTES_MAX: Final = 256 << 10
+"""A larger key is a batch by itself."""
+
+
+class Key(Struct, frozen=True, gc=False):
+    """etcd's KeyValue.  Version 0 stands for a key that was deleted."""
+
+    key: bytes
+    create_revision: int = 0
+    mod_revision: int = 0
+    version: int = 0
+    value: bytes = b""
+    lease: int = 0
+
+
+def batches(keys: Iterable[Key], count_max: int) -> Iterator[list[Key]]:
+    """The keys in their order, in batches that fit a request."""
+    batch: list[Key] = []
+    size = 0
+    for one in keys:
+        cost = len(one.key) + len(one.value)
+        if batch and (len(batch) >= count_max or size + cost > BATCH_BYTES_MAX):
+            yield batch
+            batch, size = [], 0
+        batch.append(one)
+        size += cost
+    if batch:
+        yield batch
+
+
+def replay(copied: Mapping[bytes, Key], changes: Iterable[Key], revision: int) -> Iterator[tuple[int, list[Key]]]:
+    """Transactions that make the changes up to `revision` in an etcd, in order, each with the revision it should get.
+
+    A key that was changed after its creation is put twice: lock queues go by the order of creation.
+    """
+    writes: dict[int, list[Key]] = defaultdict(list)
+    for new in changes:
+        old = copied.get(new.key)
+        if not new.version:
+            if old is not None:
+                writes[revision].append(new)
+            continue
+        if old is None or old.create_revision != new.create_revision:
+            if old is not None:
+                writes[new.create_revision - 1].append(Key(new.key))
+            if new.create_revision < new.mod_revision:
+                writes[new.create_revision].append(Key(new.key, version=1))
+        writes[new.mod_revision].append(new)
+    for at in sorted(writes):
+        # The target's marker takes one operation.
+        for batch in batches(writes[at], TXN_OPS_MAX - 1):
+            yield at, batch
+
+
+def misfits(keys: Iterable[Key]) -> Iterator[str]:
+    """The keys that are too large for Quorate, each with the reason."""
+    for one in keys:
+        if (size := len(key_text(one.key).encode())) > KEY_BYTES_MAX:
+            yield f"key {shown(one.key)} has {size:,} bytes as text, over {KEY_BYTES_MAX:,}"
+        elif len(one.value) > VALUE_BYTES_MAX:
+            yield f"the value of {shown(one.key)} has {len(one.value):,} bytes, over {VALUE_BYTES_MAX:,}"
+
+
+def differences(source: Mapping[bytes, Key], target: Mapping[bytes, Key], *, may_fall: bool = False) -> Iterator[str]:
+    """Where a copy is not true: in keys, values, leases, or revisions that are lower or in another order."""
+    if source == target:
+        return
+    for key in sorted(target.keys() - source.keys()):
+        yield f"{shown(key)} is not in the source"
+    revisions = []
+    for key, one in source.items():
+        copy = target.get(key)
+        if copy is None:
+            yield f"{shown(key)} is missing"
+        elif (copy.value, copy.lease) != (one.value, one.lease):
+            yield f"{shown(key)} has another value or lease"
+        elif not may_fall and (copy.create_revision < one.create_revision or copy.mod_revision < one.mod_revision):
+            yield f"{shown(key)} has a lower revision"
+        else:
+            revisions += [(one.create_revision, copy.create_revision, key), (one.mod_revision, copy.mod_revision, key)]
+    for (first, first_copy, _), (second, second_copy, key) in pairwise(sorted(revisions)):
+        if first < second and first_copy >= second_copy:
+            yield f"{shown(key)} is out of order"
+
+
+def has_same_revisions(source: Mapping[bytes, Key], target: Mapping[bytes, Key]) -> bool:
+    """Whether a true copy has the very revisions of the source, and not only their order."""
+    return all(
+        (one.create_revision, one.mod_revision) == (target[key].create_revision, target[key].mod_revision)
+        for key, one in source.items()
+    )
+
+
+def shown(key: bytes) -> str:
+    """A key for a message."""
+    return shortened(key.decode(errors="backslashreplace"))
+
+
+def listed(faults: Iterable[str], count_max: int = 10) -> str:
+    """The first faults in one line, and how many others there are."""
+    found = list(faults)
+    return "; ".join(found[:count_max]) + (f"; and {len(found) - count_max:,} more" if len(found) > count_max else "")

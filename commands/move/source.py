@@ -1,0 +1,62 @@
+"""The cluster that is copied: its keys in memory, kept up to date by a watch.  Nothing is written to it."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+
+from commands.move.endpoints import RETRY_S, Endpoints, RefusedError
+from commands.move.plan import Key
+
+
+class Source:
+    """All keys as they were at `revision`, and which of them have changed."""
+
+    def __init__(self, endpoints: Endpoints) -> None:
+        self.endpoints = endpoints
+        self.keys: dict[bytes, Key] = {}
+        self.revision = 0
+        self.last_changed = b""
+        self._changed: set[bytes] = set()
+
+    def take_changes(self) -> list[Key]:
+        """The latest state of each key that has changed since the last call.  So a slow target skips versions."""
+        changed, self._changed = self._changed, set()
+        return [self.keys.get(key) or Key(key) for key in changed]
+
+    async def read(self) -> None:
+        """Read all keys anew."""
+        keys, revision = await self.endpoints.keys()
+        if revision >= self.revision:
+            self._changed.update(self.keys.keys() - keys.keys())
+            self._changed.update(key for key, one in keys.items() if self.keys.get(key) != one)
+            self.keys, self.revision = keys, revision
+
+    async def follow(self) -> None:
+        """Take in changes, until cancelled."""
+        while True:
+            if not await self._watch():
+                await self.read()
+            await asyncio.sleep(RETRY_S)
+
+    async def _watch(self) -> bool:
+        """Returns whether another watch can go on where this one ends.  After a compaction it cannot."""
+        try:
+            async with aclosing(self.endpoints.watch(self.revision)) as answers:
+                async for answer in answers:
+                    if answer.canceled:
+                        return False
+                    # `read` may have overtaken the watch.
+                    for one in [event.kv for event in answer.events if event.kv.mod_revision > self.revision]:
+                        self._take(one)
+        except RefusedError:
+            return False
+        return True
+
+    def _take(self, one: Key) -> None:
+        if one.version:
+            self.keys[one.key] = one
+        else:
+            self.keys.pop(one.key, None)
+        self._changed.add(one.key)
+        self.revision, self.last_changed = one.mod_revision, one.key

@@ -1,0 +1,227 @@
+"""The cluster that is written: its leases, and the two ways to give keys their revisions.
+
+Quorate takes keys with their revisions as they are.  etcd can only count, so there the writes are replayed in order,
+and a marker key is put until the store has reached the revision of the next one.
+
+Either store has the marker from the first write until the copy is verified.  A move refuses a source that has it.
+
+Every write names the revision that it is to get.  So a copy of it does nothing, and a write of another program shows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+from commands.move.endpoints import EVERY_KEY, NO_SUCH_METHOD, Endpoints, RefusedError, for_each
+from commands.move.plan import Key, batches, listed, misfits, replay, shown
+from storage.kv.etcd_protocol import COMPACTED, LEASE_EXISTS, LEASE_NOT_FOUND, LOAD_KEYS_MAX, RESOURCE_EXHAUSTED
+from storage.kv.leases import LEASES_MAX
+from transport.errors import QuorateError
+from transport.util.text import counted
+
+MARKER: Final = b"\0quorate-move"
+AGAIN: Final = "run the command again with --replace"
+_COMPACT_EVERY: Final = 50_000
+"""Revisions: the marker's history would fill etcd's quota."""
+_COUNT_MAX: Final = 500_000_000
+"""Revisions: etcd would count for days.  `restore` and `recover` skip more than that."""
+
+
+class Target(ABC):
+    """What has been written, and at which revision the store has to be."""
+
+    def __init__(self, endpoints: Endpoints) -> None:
+        self.endpoints = endpoints
+        self.revision = 0
+        self.renumbers = False
+        """Whether revisions keep only their order, and may fall."""
+        self.leases: dict[int, int] = {}
+        """The time to live of each lease, in seconds."""
+        self._renewed_at: dict[int, float] = {}
+
+    @abstractmethod
+    def check_fit(self, keys: Iterable[Key], lease_count: int) -> None:
+        """Raise QuorateError with all that is known to be too large."""
+
+    @abstractmethod
+    def check_gap(self, revisions: int) -> None:
+        """Raise QuorateError if the store cannot rise by so many revisions."""
+
+    @abstractmethod
+    async def write(self, changes: Sequence[Key], revision: int) -> None:
+        """Make the source's changes up to its revision, and reach at least that revision."""
+
+    async def finish(self) -> None:
+        """Leave nothing but the copy, and no history: a watch from an old revision must learn that it has a gap."""
+        self.revision = (await self.endpoints.call("kv/deleterange", key=MARKER)).header.revision
+
+    async def begin(self, *, replace: bool) -> None:
+        """Make sure that the store is empty."""
+        first = await self.endpoints.call("kv/range", **EVERY_KEY, limit=1, keys_only=True)
+        leases = await self.endpoints.leases()
+        if first.kvs or leases:
+            if not replace:
+                if (await self.endpoints.call("kv/range", key=MARKER)).kvs:
+                    raise QuorateError(f"a move into the target has not ended: unless it still runs, {AGAIN}")
+                has = f"{counted(first.count, 'key')} and {counted(len(leases), 'lease')}"
+                raise QuorateError(f"the target has {has}: move into an empty one, or delete them with --replace")
+            if first.kvs:
+                await self._delete_keys()
+            await for_each(leases, self.revoke)
+        self.revision = await self.endpoints.revision()
+
+    def expect(self, revision: int) -> None:
+        """Raise QuorateError unless the store's revision is that of the last write."""
+        if revision != self.revision:
+            raise QuorateError(f"another program has written to the target, or a lease has run out there: {AGAIN}")
+
+    async def grant(self, lease: int, ttl_s: int) -> None:
+        """Begin a lease, and keep it alive from now on."""
+        began = time.monotonic()
+        await self._call_once("lease/grant", LEASE_EXISTS, ID=lease, TTL=ttl_s)
+        self.leases[lease], self._renewed_at[lease] = ttl_s, began
+
+    async def revoke(self, lease: int) -> None:
+        """End a lease."""
+        self.leases.pop(lease, None)
+        self._renewed_at.pop(lease, None)
+        await self._call_once("lease/revoke", LEASE_NOT_FOUND, ID=lease)
+
+    async def renew(self, lease: int) -> None:
+        """Give a lease its whole time again."""
+        if lease in self.leases:
+            self._renewed_at[lease] = time.monotonic()
+            # The shortest lease has 2 s, and has to outlast a server that stands still.
+            answer = await self.endpoints.call("lease/keepalive", silence_s=0.5, ID=lease)
+            if answer.ttl_s <= 0 and lease in self.leases:
+                raise QuorateError(f"lease {lease:x} has ended at the target before it could be renewed: {AGAIN}")
+
+    async def keep_alive(self) -> None:
+        """Renew each lease after a third of its time, until cancelled."""
+        while True:
+            now = time.monotonic()
+            due = [lease for lease, at in self._renewed_at.items() if now > at + self.leases[lease] / 3]
+            # The most urgent first, and few at a time: thousands of long leases must not hold a short one up.
+            due.sort(key=lambda lease: self._renewed_at[lease] + self.leases[lease])
+            await (for_each(due[:256], self.renew) if due else asyncio.sleep(0.1))
+
+    async def _delete_keys(self) -> None:
+        """Mark the store first: Quorate deletes many keys in steps, and half of them must not pass for a source."""
+        try:
+            await self.endpoints.call("kv/put", key=MARKER)
+        except RefusedError as error:
+            if error.code != RESOURCE_EXHAUSTED:  # a full store takes only deletes
+                raise
+        await self.endpoints.call("kv/deleterange", key=b"\0", range_end=MARKER)
+        await self.endpoints.call("kv/deleterange", key=MARKER + b"\0", range_end=b"\0")
+
+    async def _call_once(self, path: str, done_before: tuple[int, str], **request: Any) -> None:
+        try:
+            await self.endpoints.call(path, **request)
+        except RefusedError as error:
+            if error.why != done_before:
+                raise
+
+
+class _Quorate(Target):
+    def check_fit(self, keys: Iterable[Key], lease_count: int) -> None:
+        too_many = [f"there are {lease_count:,} leases, over {LEASES_MAX:,}"] if lease_count > LEASES_MAX else []
+        if faults := listed([*too_many, *misfits(keys)]):
+            raise QuorateError(f"the source does not fit into Quorate: {faults}. Change that at the source")
+
+    def check_gap(self, revisions: int) -> None:
+        """One load sets any revision, and drops the history."""
+
+    async def write(self, changes: Sequence[Key], revision: int) -> None:
+        for batch in batches(sorted(changes, key=lambda one: one.mod_revision), LOAD_KEYS_MAX - 1):
+            await self._load(
+                [Key(MARKER, create_revision=1, mod_revision=1, version=1), *batch], batch[-1].mod_revision
+            )
+        if self.revision < revision:
+            await self._load([], revision)
+
+    async def _load(self, keys: list[Key], revision: int) -> None:
+        after, self.revision = self.revision, max(self.revision + 1, revision)
+        answer = await self.endpoints.call("quorate/load", kvs=keys, after=after, revision=self.revision)
+        self.expect(answer.header.revision)
+
+
+class _Etcd(Target):
+    def __init__(self, endpoints: Endpoints, *, renumber: bool) -> None:
+        super().__init__(endpoints)
+        self.renumbers = renumber
+        self._copied: dict[bytes, Key] = {}
+        self._compacted = 0
+
+    def check_fit(self, keys: Iterable[Key], lease_count: int) -> None:
+        """The limits of an etcd are its settings, which only a refusal shows."""
+
+    def check_gap(self, revisions: int) -> None:
+        if revisions > _COUNT_MAX and not self.renumbers:
+            raise QuorateError(
+                f"the target is {revisions:,} revisions behind, and etcd needs a write for each: raise it with "
+                f"`etcdutl snapshot restore --bump-revision {revisions} --mark-compacted`, or give --renumber, "
+                "which lets revisions and fencing tokens fall"
+            )
+
+    async def write(self, changes: Sequence[Key], revision: int) -> None:
+        for at, batch in replay(self._copied, changes, revision):
+            await self._count_to(at - 1)
+            self.revision += 1
+            try:
+                self.expect(await self._put_marker(self.revision, batch))
+            except RefusedError as error:
+                largest = max(batch, key=lambda one: len(one.value))
+                raise QuorateError(f"cannot write {shown(largest.key)}: {error}") from None
+        await self._count_to(revision)
+        for one in changes:
+            if one.version:
+                self._copied[one.key] = one
+            else:
+                self._copied.pop(one.key, None)
+
+    async def finish(self) -> None:
+        await super().finish()
+        await self._compact()
+
+    async def _count_to(self, revision: int) -> None:
+        async def count(_: int) -> None:
+            reached = await self._put_marker(goal, [])
+            self.revision = max(self.revision, min(reached, goal))
+
+        while self.revision < revision and not self.renumbers:
+            goal = min(revision, self.revision + _COMPACT_EVERY)
+            await for_each(range(self.revision, goal), count)
+            if self.revision >= self._compacted + _COMPACT_EVERY:
+                await self._compact()
+
+    async def _put_marker(self, until: int, keys: list[Key]) -> int:
+        """Write the marker and these keys, unless the marker has reached a revision.  Returns the store's."""
+        writes = [
+            {"request_put": {"key": one.key, "value": one.value, "lease": one.lease}}
+            if one.version
+            else {"request_delete_range": {"key": one.key}}
+            for one in [Key(MARKER, version=1), *keys]
+        ]
+        is_before = {"key": MARKER, "target": "MOD", "result": "LESS", "mod_revision": until}
+        return (await self.endpoints.call("kv/txn", compare=[is_before], success=writes)).header.revision
+
+    async def _compact(self) -> None:
+        await self._call_once("kv/compaction", COMPACTED, revision=self.revision)
+        self._compacted = self.revision
+
+
+async def target_at(endpoints: Endpoints, *, renumber: bool = False) -> Target:
+    """Find out whether a cluster is Quorate or etcd, by a load that no store carries out."""
+    await endpoints.revision()
+    try:
+        await endpoints.call("quorate/load", after=-1)
+    except RefusedError as error:
+        if error.code != NO_SUCH_METHOD:
+            raise
+        return _Etcd(endpoints, renumber=renumber)
+    return _Quorate(endpoints)

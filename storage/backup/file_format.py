@@ -1,0 +1,241 @@
+"""The file of a backup: every key with its value, as they were at one revision.
+
+It is written and read as a stream. commands/backups/backup.py writes it, and commands/backups/restore.py reads it.
+
+    QUORATE BACKUP 1\n                      the format and its version
+    blocks, each: length, CRC-32, payload   both big-endian, 4 bytes; the payload is MessagePack
+        ["head", revision, cluster id, time made (seconds since the epoch), release]
+        ["pairs", [[key, value], ...], {key: ttl in ms}, [head, ...]]    any number of them, the keys in order
+        ["end", keys, bytes of keys and values]
+
+The map has the keys with a lease. Each pair has the head of its record (storage/kv/keyspace.py), with its revisions,
+version and lease. Release 0.1.0 writes neither, 0.2.0 no heads, and both pass over what they do not know.
+
+The backup of a program's own state machine begins with QUORATE BACKUP 2. Its head has the log's index as revision, and
+ends with the app's name and the log's time. In place of pairs it has ["chunks", [chunk of the snapshot, ...]].
+
+The CRC of a block goes on from that of the block before it, so a block cannot be missing, repeated or moved unnoticed.
+A file without its end, or with anything after it, is refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from struct import Struct
+from typing import BinaryIO, Final, TypeAlias, TypeVar
+from zlib import crc32
+
+import msgspec
+
+from storage.kv.keyspace import is_whole
+from transport.errors import QuorateError
+from transport.util.decoding import Decode, decoder
+
+MAGIC: Final = b"QUORATE BACKUP 1\n"
+STATE_MAGIC: Final = b"QUORATE BACKUP 2\n"
+BLOCK_BYTES_MAX: Final = 8 << 20
+"""A block has a page of the store, which is at most 2 MiB; a longer one is damage."""
+
+_PREFIX: Final = Struct(">II")
+
+Pair = tuple[str, bytes]
+
+
+class BackupError(QuorateError):
+    """A backup cannot be made, read or restored; the text is one line for people."""
+
+
+class NoBackupError(BackupError):
+    """A file does not begin as a backup does."""
+
+
+class Head(msgspec.Struct, tag="head", array_like=True, frozen=True, omit_defaults=True):
+    """The beginning: which cluster's store this is, and at which revision."""
+
+    revision: int
+    cluster_id: str
+    made_at: float
+    release: str
+    app: str = ""
+    """The class whose state this is; "" for keys."""
+    time_ms: int = 0
+
+
+class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
+    """Some keys with their values."""
+
+    pairs: list[Pair]
+    ttls_ms: dict[str, int] = {}
+    heads: list[bytes] = []
+
+    def __post_init__(self) -> None:
+        if self.heads and not (len(self.heads) == len(self.pairs) and all(map(is_whole, self.heads))):
+            raise ValueError("not every key has a head")
+
+
+class BackupPage(msgspec.Struct, frozen=True):
+    """A server's answer with the keys for one block. next: the first key of the next page, "" after the last."""
+
+    revision: int
+    pairs: list[Pair]
+    ttls_ms: dict[str, int]
+    next: str
+    heads: list[bytes] = []
+
+
+class Chunks(msgspec.Struct, tag="chunks", array_like=True, frozen=True):
+    """Some chunks of a program's snapshot."""
+
+    chunks: list[bytes]
+
+
+class StatePage(msgspec.Struct, frozen=True):
+    """A server's answer with the chunks for one block, as of an index and a time of the log. next: "" at the end."""
+
+    index: int
+    time_ms: int
+    chunks: list[bytes] = []
+    next: str = ""
+    is_empty: bool = False
+
+
+class End(msgspec.Struct, tag="end", array_like=True, frozen=True):
+    """The end, with the size of everything before it."""
+
+    keys: int
+    bytes: int
+
+
+Block: TypeAlias = Head | Pairs | Chunks | End
+B = TypeVar("B")
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode: Decode[Block] = decoder(Block)
+
+
+class BackupWriter:
+    """Writes one backup. What it raises is the file's OSError."""
+
+    def __init__(self, file: BinaryIO, head: Head) -> None:
+        self.head = head
+        self.keys = 0
+        self.bytes = 0
+        self._file = file
+        self._crc = 0
+        file.write(STATE_MAGIC if head.app else MAGIC)
+        self._block(head)
+
+    def add(self, pairs: list[Pair], ttls_ms: dict[str, int] | None = None, heads: list[bytes] | None = None) -> None:
+        """Write some keys, in order."""
+        self.keys += len(pairs)
+        self.bytes += sum(len(key.encode()) + len(value) for key, value in pairs)
+        self._block(Pairs(pairs, ttls_ms or {}, heads or []))
+
+    def add_chunks(self, chunks: list[bytes]) -> None:
+        """Write some chunks of a program's state."""
+        self.bytes += sum(map(len, chunks))
+        self._block(Chunks(chunks))
+
+    def end(self) -> None:
+        """Write the end. The file is not synced yet."""
+        self._block(End(self.keys, self.bytes))
+
+    def _block(self, block: Block) -> None:
+        payload = _encode(block)
+        self._crc = crc32(payload, self._crc)
+        self._file.write(_PREFIX.pack(len(payload), self._crc))
+        self._file.write(payload)
+
+
+def _why_none(begin: bytes) -> str:
+    """What became of a backup that begins so, or what else it is."""
+    if not begin:
+        return "it is empty"
+    if begin.startswith(b"\x1f\x8b"):
+        return "it is compressed; unpack it with gunzip first"
+    if begin.startswith((b"\xff\xfe", MAGIC.rstrip() + b"\r", STATE_MAGIC.rstrip() + b"\r")):
+        return "a program that expects text has changed it, such as > in PowerShell; copy it as binary data"
+    return f"it does not begin with {MAGIC.decode().strip()!r}"
+
+
+class BackupReader:
+    """Reads one backup, block by block. Raises BackupError with `name` in it for a file that is none, or damaged."""
+
+    def __init__(self, file: BinaryIO, name: str) -> None:
+        self.keys = 0
+        self.bytes = 0
+        self._file = file
+        self._name = name
+        self.parts = 0
+        """How many blocks of chunks were read."""
+        self.ttls_ms: dict[str, int] = {}
+        """Of the leased keys among the latest pairs."""
+        self.heads: list[bytes] = []
+        """Of the latest pairs; empty in the backup of an earlier release."""
+        self._crc = 0
+        magic = file.read(len(MAGIC))
+        if magic not in (MAGIC, STATE_MAGIC):
+            raise NoBackupError(f"{name} is no backup of this release: {_why_none(magic)}")
+        head = self._block()
+        if not isinstance(head, Head):
+            raise self._damaged("it has no head")
+        if bool(head.app) != (magic == STATE_MAGIC):
+            raise self._damaged("its head is of another format")
+        self.head: Head = head
+
+    def pairs(self) -> Iterator[list[Pair]]:
+        """All pairs, in the order of the keys. If this ends without an error, the backup is whole."""
+        for block in self._blocks(Pairs):
+            self.keys += len(block.pairs)
+            self.bytes += sum(len(key.encode()) + len(value) for key, value in block.pairs)
+            self.ttls_ms, self.heads = block.ttls_ms, block.heads
+            yield block.pairs
+
+    def chunks(self) -> Iterator[list[bytes]]:
+        """The same for the chunks of a program's state."""
+        for block in self._blocks(Chunks):
+            self.parts += 1
+            self.bytes += sum(map(len, block.chunks))
+            yield block.chunks
+
+    def _blocks(self, kind: type[B]) -> Iterator[B]:
+        while not isinstance(block := self._block(), End):
+            if not isinstance(block, kind):
+                raise self._damaged("it has two heads" if isinstance(block, Head) else "it mixes keys and chunks")
+            yield block
+        if (block.keys, block.bytes) != (self.keys, self.bytes):
+            raise self._damaged(f"it has {self.keys} keys, and {block.keys} were written")
+        if self._file.read(1):
+            raise self._damaged("something follows its end")
+
+    def check(self) -> None:
+        """Read it to its end."""
+        for _ in self.chunks() if self.head.app else self.pairs():
+            pass
+
+    def _block(self) -> Block:
+        length, crc = _PREFIX.unpack(self._take(_PREFIX.size))
+        if length > BLOCK_BYTES_MAX:
+            raise self._damaged(f"a block of {length} bytes")
+        payload = self._take(length)
+        self._crc = crc32(payload, self._crc)
+        if crc != self._crc:
+            raise self._damaged("a block does not match its checksum")
+        try:
+            return _decode(payload)
+        except ValueError as error:
+            raise self._damaged(f"a block does not decode: {error}") from None
+
+    def _take(self, length: int) -> bytes:
+        taken = self._file.read(length)
+        while len(taken) < length:
+            # A pipe gives what it has.
+            more = self._file.read(length - len(taken))
+            if not more:
+                read = f"{self.bytes} bytes" if self.parts else f"{self.keys} keys"
+                raise self._damaged(f"it ends in the middle, after {read}: it was cut off")
+            taken += more
+        return taken
+
+    def _damaged(self, why: str) -> BackupError:
+        return BackupError(f"{self._name} is damaged ({why}): use another backup")

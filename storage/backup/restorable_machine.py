@@ -1,0 +1,172 @@
+"""A program's own state machine, which a backup can replace at one entry of the log.
+
+The backup's chunks gather in staging.py. The commit hands them to the `restore` of a new instance, which takes the old
+one's place unless it raises. Sessions stay as they are, so no command from before is applied a second time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import chain, zip_longest
+from typing import Protocol
+
+from storage.backup.staging import STAGING_LEVEL, Begin, Staging, Upload, decode_step
+from storage.envelope import MALFORMED, RAW, RESTORE, SESSION
+from storage.kv.store import KeyValueStore
+from storage.sessions import SessionMachine, sound_chunk
+from storage.state_machine import StateMachine, depends_on_machine, frozen_view, snapshot_of
+from transport.telemetry.logs import logger
+from transport.util.decoding import decoder
+
+_decode_chunks = decoder(list[bytes])
+_log = logger("quorate.storage")
+
+
+class Instances(Protocol):
+    """Where the instances of a program's class come from. is_reused: there is only one, which `empty` empties."""
+
+    is_reused: bool
+
+    def empty(self) -> StateMachine:
+        """An instance that has applied nothing."""
+
+    def empty_snapshot(self) -> Iterable[bytes]:
+        """The snapshot of such an instance."""
+
+
+class StagingMachine(SessionMachine):
+    """Sessions, and a restore in progress that is kept in snapshots. A subclass applies its steps."""
+
+    def __init__(self, inner: StateMachine) -> None:
+        super().__init__(inner)
+        self._staging = Staging()
+
+    @property
+    def staged_bytes(self) -> int:
+        """The size of the parts of a restore in progress."""
+        upload = self._staging.upload
+        return 0 if upload is None else sum(map(len, upload.parts))
+
+    def advance(self, time_ms: int) -> None:
+        """Move the log's time, which also ends an abandoned restore."""
+        super().advance(time_ms)
+        if self._staging.upload is not None:
+            self._staging.advance(time_ms)
+
+    @property
+    def next_end_ms(self) -> int | None:
+        """When something in the state ends next, or an abandoned restore."""
+        end_ms, upload = super().next_end_ms, self._staging.upload
+        return upload.ends_ms if upload is not None and (end_ms is None or upload.ends_ms < end_ms) else end_ms
+
+    @frozen_view
+    def snapshot(self) -> Iterable[bytes]:
+        """A restore in progress, then the sessions and the state."""
+        return chain(self._staging.snapshot(), super().snapshot())
+
+    def restore(self, chunks: Iterable[bytes]) -> None:
+        """Replace everything by a snapshot. Raises BadSnapshotError."""
+        staging, rest = Staging.read(chunks)
+        super().restore(rest)
+        self._staging = staging
+
+
+class RestorableMachine(StagingMachine):
+    """Sessions and restores around a program's own state machine."""
+
+    def __init__(self, instances: Instances) -> None:
+        super().__init__(instances.empty())
+        self._instances = instances
+        self._has_preloaded = False
+        self._preloaded: StateMachine | str | None = None
+
+    @property
+    def app(self) -> str:
+        """The name of the program's class."""
+        return type(self.inner).__name__
+
+    def backup(self) -> Iterable[bytes]:
+        """The program's state as of now, without sessions."""
+        return map(sound_chunk, snapshot_of(self.inner))
+
+    def is_empty(self) -> bool:
+        """Whether the state has the snapshot of a new instance."""
+        return all(one == other for one, other in zip_longest(self.inner.snapshot(), self._instances.empty_snapshot()))
+
+    def apply(self, command: bytes) -> bytes:
+        """Apply a step of a restore, whose result says why it is refused, or any other envelope."""
+        kind, upload = command[:1], self._staging.upload
+        if kind != RESTORE or self._level < STAGING_LEVEL:
+            if upload is not None and kind in (RAW, SESSION):
+                upload.was_written = True
+            return super().apply(command)
+        try:
+            step = decode_step(command[1:])
+        except ValueError:
+            return MALFORMED + b"the step of a restore does not decode"
+        if isinstance(step, Begin) and step.app != self.app:
+            return RESTORE + f"the backup is of another app than {self.app}".encode()
+        why = self._staging.apply(step, self.time_ms, self._install)
+        if self._staging.upload is not upload:
+            self._has_preloaded, self._preloaded = False, None
+        return RESTORE + str(why).encode()
+
+    def advance(self, time_ms: int) -> None:
+        """Move the log's time, and forget what was loaded for an abandoned restore."""
+        super().advance(time_ms)
+        if self._staging.upload is None:
+            self._preloaded = None
+
+    def take_preload(self) -> StateMachine | None:
+        """An instance for `preload`, once for each upload that is whole."""
+        upload = self._staging.upload
+        if upload is None or not upload.is_whole or self._has_preloaded or self._instances.is_reused:
+            return None
+        self._has_preloaded = True
+        return self._instances.empty()
+
+    def preload(self, instance: StateMachine) -> None:
+        """Do the slow part of the commit ahead of it. A thread may call this while nothing is applied."""
+        assert self._staging.upload is not None, "nothing was applied since take_preload"
+        with suppress(Exception):  # a shortage: the commit tries again, and fails as any command does
+            self._preloaded = _load(instance, self._staging.upload)
+
+    def _install(self, upload: Upload) -> str:
+        reached = self.inner.revision if isinstance(self.inner, KeyValueStore) else 0
+        before = list(self.inner.snapshot()) if self._instances.is_reused else None
+        loaded = _load(self._empty(), upload) if self._preloaded is None else self._preloaded
+        if isinstance(loaded, str):
+            if before is not None:
+                self._empty().restore(iter(before))
+                if self._timed is not None:
+                    self._timed.time_ms = self.time_ms
+            return loaded
+        self._use(loaded)
+        self.at_cluster_level(self._level)
+        # Deadlines in the backup are of its cluster's clock, and a new cluster's has only just begun.
+        super().advance(max(self.time_ms, upload.begin.time_ms))
+        if isinstance(loaded, KeyValueStore) and upload.begin.plan is not None:
+            loaded.keyspace.revision = max(loaded.revision, reached)
+            self.recovered(upload.begin.plan.wall_us)
+        _log.info("the state of %s was replaced by a backup", self.app)
+        return ""
+
+    def _empty(self) -> StateMachine:
+        instance = self._instances.empty()
+        self.is_used = False  # so that a reused instance is reported as changed again
+        self._note_use()
+        return instance
+
+
+def _load(instance: StateMachine, upload: Upload) -> StateMachine | str:
+    """The instance with the backup's state, or why it rejects that."""
+    try:
+        instance.restore(chunk for part in upload.parts for chunk in _decode_chunks(part))
+    except (Exception, SystemExit) as error:
+        if depends_on_machine(error):
+            raise
+        _log.exception("the state machine rejects a backup")
+        # Without the error's text, which may differ between servers.
+        return f"{upload.begin.app}.restore rejects the backup with {type(error).__name__}: see the servers' log"
+    return instance

@@ -1,0 +1,73 @@
+"""The key-value store, whose keys a backup can replace at one entry of the log.
+
+The parts gather in staging.py. Each also goes into a draft (store_draft.py), so the commit has little left to do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from storage.backup.restorable_machine import StagingMachine
+from storage.backup.staging import STAGING_LEVEL, Begin, Outcome, Upload, decode_step
+from storage.backup.store_draft import Draft
+from storage.envelope import MALFORMED, RESTORE
+from storage.kv.store import KeyValueStore
+
+CATCH_UP_REVISIONS: Final = 32
+"""How far a draft may fall behind the store while no part comes."""
+
+
+class RestorableStore(StagingMachine):
+    """Sessions and restores around the store."""
+
+    def __init__(self, store: KeyValueStore) -> None:
+        super().__init__(store)
+        self._kv = store
+        self._draft: Draft | None = None
+
+    def advance(self, time_ms: int) -> None:
+        """Move the log's time, and keep the draft up to date."""
+        super().advance(time_ms)
+        if self._staging.upload is None:
+            self._draft = None
+        elif self._draft is not None and self._kv.revision >= self._draft.seen_revision + CATCH_UP_REVISIONS:
+            self._draft.catch_up()
+
+    def restore(self, chunks: Iterable[bytes]) -> None:
+        """Replace everything by a snapshot. Raises BadSnapshotError."""
+        super().restore(chunks)
+        self._begin_draft()
+
+    def _apply_alone(self, command: bytes) -> bytes:
+        if command[:1] != RESTORE or self._level < STAGING_LEVEL:
+            return super()._apply_alone(command)
+        try:
+            step = decode_step(command[1:])
+        except ValueError:
+            return MALFORMED + b"the step of a restore does not decode"
+        if isinstance(step, Begin) and step.plan is None:
+            return RESTORE + b"the backup is of another app than the key-value store"
+        self._note_use()
+        staging, upload = self._staging, self._staging.upload
+        count = len(upload.parts) if upload else 0
+        if self._refuses:
+            outcome = staging.end("the restore meets a bug: see the servers' log")
+        else:
+            outcome = staging.apply(step, self.time_ms, self._install)
+        if upload and self._draft and len(upload.parts) > count and (why := self._draft.add(upload.parts[-1])):
+            outcome = staging.end(why)
+        if staging.upload is not upload:
+            self._begin_draft()
+        return RESTORE + str(outcome).encode()
+
+    def _begin_draft(self) -> None:
+        upload, self._draft = self._staging.upload, None
+        if upload is not None and upload.begin.plan is not None:
+            self._draft = Draft(self._kv.keyspace, upload.begin.plan)
+            for part in upload.parts:
+                self._draft.add(part)
+
+    def _install(self, _upload: Upload) -> Outcome:
+        assert self._draft is not None, "each upload has a draft"
+        return self._draft.install()

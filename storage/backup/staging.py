@@ -1,0 +1,183 @@
+"""A backup on its way through the log: its parts gather beside the state until one entry commits them.
+
+This is replicated state, and is in the snapshot. It does not know what the parts mean, so any state machine can be
+restored by it. Rules:
+
+1. Every step may be sent again: the second time it changes nothing, and gets the same answer.
+2. One upload runs at a time. A new one replaces it, so a killed command blocks nothing.
+3. An upload that gets no part for IDLE_MS of the log's time is dropped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from typing import Annotated, Final, Literal, TypeAlias
+
+import msgspec
+from msgspec import Meta, Struct
+
+from storage.chunk_stream import ChunkStream, chunks_of
+from storage.errors import BadSnapshotError
+from transport.util.decoding import Decode, decoder
+
+STAGING_LEVEL: Final = 3
+IDLE_MS: Final = 600_000
+OUTCOMES_KEPT: Final = 16
+
+_MAGIC: Final = b"QSR1"
+_LENGTH_BYTES: Final = 4
+_GONE: Final = f"another restore has begun, or this one paused for {IDLE_MS // 60_000} minutes: run it again"
+
+Count = Annotated[int, Meta(ge=0, le=1 << 46)]
+Revision = Annotated[int, Meta(ge=0, le=3 << 60)]
+Mode: TypeAlias = Literal["add", "overwrite", "replace"]
+Outcome: TypeAlias = str | int
+"""Why a step is refused, or "". The commit of the store's keys answers how many it has deleted."""
+
+
+class StorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """How keys are restored (store_draft.py). Those that need new revisions have them from the first to the last."""
+
+    mode: Mode
+    wall_us: Revision
+    first_revision: Revision
+    last_revision: Revision
+    quota: int = 0
+    """The leader fills it in (storage/quota.py)."""
+
+    def __post_init__(self) -> None:
+        if self.last_revision < self.first_revision:
+            raise ValueError("the last revision is before the first")
+
+
+class Begin(Struct, tag="begin", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Begin an upload of so many parts. upload: a random number. time_ms: the log's time in the backup."""
+
+    upload: int
+    app: str
+    parts: Count
+    time_ms: Count
+    plan: StorePlan | None = None
+
+
+class Part(Struct, tag="part", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """One part of an upload. They are numbered from 0, and come in order."""
+
+    upload: int
+    number: Count
+    data: bytes
+
+
+class Commit(Struct, tag="commit", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Make the upload the state. replace: also if clients have written since it began."""
+
+    upload: int
+    replace: bool
+
+
+class Abort(Struct, tag="abort", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Drop an upload."""
+
+    upload: int
+
+
+Step: TypeAlias = Begin | Part | Commit | Abort
+decode_step: Decode[Step] = decoder(Step)
+
+
+class Upload(Struct, array_like=True):
+    """A restore in progress. was_written: whether a client's command has been applied since it began."""
+
+    begin: Begin
+    ends_ms: int
+    was_written: bool = False
+    parts: list[bytes] = []
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether all parts are there."""
+        return len(self.parts) == self.begin.parts
+
+
+_decode_head = decoder(tuple[dict[int, Outcome], Upload | None, int])
+
+
+class Staging:
+    """The upload in progress, and how the latest ones ended."""
+
+    def __init__(self) -> None:
+        self.upload: Upload | None = None
+        self._outcomes: dict[int, Outcome] = {}
+
+    def apply(self, step: Step, time_ms: int, install: Callable[[Upload], Outcome]) -> Outcome:
+        """Apply a step. `install` makes a whole upload the state."""
+        if step.upload in self._outcomes:
+            return self._outcomes[step.upload]
+        upload = self.upload
+        if upload is None or upload.begin.upload != step.upload:
+            if not isinstance(step, Begin):
+                return _GONE
+            self.end(_GONE)
+            self.upload = Upload(step, time_ms + IDLE_MS)
+            return ""
+        match step:
+            case Part() if step.number > len(upload.parts) or step.number >= upload.begin.parts:
+                return self.end(f"part {step.number} of the backup came out of order")
+            case Part() if step.number == len(upload.parts):
+                upload.parts.append(step.data)
+                upload.ends_ms = time_ms + IDLE_MS
+            case Commit() if not upload.is_whole:
+                return self.end(f"only {len(upload.parts)} of {upload.begin.parts} parts of the backup have arrived")
+            case Commit() if upload.was_written and not step.replace:
+                return self.end("a client wrote to the cluster meanwhile: add --replace to drop what it wrote")
+            case Commit():
+                return self.end(install(upload))
+            case Abort():
+                return self.end("the restore was given up")
+        return ""
+
+    def advance(self, time_ms: int) -> None:
+        """Drop an upload that was abandoned."""
+        if self.upload is not None and time_ms >= self.upload.ends_ms:
+            self.end(_GONE)
+
+    def end(self, outcome: Outcome) -> Outcome:
+        """End the upload, and remember how."""
+        if self.upload is not None:
+            self._outcomes = dict([*self._outcomes.items(), (self.upload.begin.upload, outcome)][-OUTCOMES_KEPT:])
+            self.upload = None
+        return outcome
+
+    def snapshot(self) -> Iterable[bytes]:
+        """A frozen view: magic, a head and the parts with their lengths, a CRC-32. Empty before the first restore."""
+        upload = self.upload
+        if upload is None and not self._outcomes:
+            return ()
+        parts = upload.parts if upload else []
+        bare = upload and msgspec.structs.replace(upload, parts=[])
+        pieces = [msgspec.msgpack.encode((self._outcomes, bare, len(parts))), *parts]
+        return chunks_of(chain([_MAGIC], (len(piece).to_bytes(_LENGTH_BYTES) + piece for piece in pieces)))
+
+    @classmethod
+    def read(cls, chunks: Iterable[bytes]) -> tuple[Staging, Iterator[bytes]]:
+        """The staging at the beginning of a snapshot, and the chunks after it. Raises BadSnapshotError."""
+        staging, rest = cls(), iter(chunks)
+        first = next(rest, b"")
+        rest = chain([first], rest)
+        if not first.startswith(_MAGIC):
+            return staging, rest
+        stream = ChunkStream(rest)
+        stream.take(len(_MAGIC))
+
+        def piece() -> bytes:
+            return stream.take(int.from_bytes(stream.take(_LENGTH_BYTES)))
+
+        try:
+            staging._outcomes, staging.upload, count = _decode_head(piece())
+        except ValueError as error:
+            raise BadSnapshotError(f"the restore in the snapshot does not decode: {error}") from error
+        if staging.upload is not None:
+            staging.upload.parts = [piece() for _ in range(count)]
+        stream.check("the restore in the snapshot")
+        return staging, stream.untouched()

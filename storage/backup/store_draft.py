@@ -1,0 +1,173 @@
+"""The store as it will be after a restore, built part by part beside the one that clients use.
+
+The draft follows from the parts and from the present store alone, however the work was divided. So it is in no
+snapshot: a server builds it again from the parts. Rules for each key:
+
+1. A key of the backup without a lease overwrites the store's.
+2. A key of the backup with a lease overwrites no key that stays: a running program may hold that one.
+3. Other keys of the store stay. In the mode "replace" only those with a lease do.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from itertools import islice
+from operator import lt
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from storage.backup.staging import StorePlan
+from storage.kv.etcd_protocol import TTL_MAX_S
+from storage.kv.history import History
+from storage.kv.keys import KEY_BYTES_MAX
+from storage.kv.keyspace import Keyspace, is_whole, leases_in, next_record, revision_of, value_of
+from storage.kv.leases import LEASES_MAX
+from storage.kv.protocol import STORE_FULL
+from storage.kv.sorted_map import SortedMap
+from transport.util.decoding import decoder
+
+PART_KEYS_MAX: Final = 4_096
+"""The work of one step: so many keys of the backup, and as many leased keys of the store."""
+
+
+class Records(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The content of a part: keys in order, their records, and the TTL of each lease that these name."""
+
+    keys: Annotated[list[Annotated[bytes, Meta(max_length=KEY_BYTES_MAX)]], Meta(max_length=PART_KEYS_MAX)] = []
+    records: list[bytes] = []
+    ttls_ms: dict[int, Annotated[int, Meta(gt=0, le=TTL_MAX_S * 1000)]] = {}
+
+
+_decode_records = decoder(Records)
+
+
+class Draft:
+    """One restore into one store."""
+
+    def __init__(self, store: Keyspace, plan: StorePlan) -> None:
+        self._store, self._plan = store, plan
+        self._replaces = plan.mode == "replace"
+        self._seen = store.records.copy()
+        self.seen_revision = store.revision
+        """The draft has the store's writes up to here."""
+        self._backup = SortedMap()
+        self._last_key = b""
+        self._records = SortedMap() if self._replaces else store.records.copy()
+        self._size = 0 if self._replaces else store.size
+        self._unvisited = iter([*store.leases.of_key] if self._replaces else ())
+        """Leased keys of the store that are yet to be copied."""
+        self._ttls_ms: dict[int, int] = {}
+        self._lease_ids: dict[bytes, int] = {}
+        """Of the leased keys in the backup."""
+        self._attached: defaultdict[int, dict[bytes, None]] = defaultdict(dict)
+        """Those of them that are restored, by lease."""
+        self._detached: set[bytes] = set()
+        """Leased keys of the store that are overwritten."""
+        self._shared = self._overwritten = 0
+        """How many keys are in both, and how many of these have no lease in the backup."""
+
+    def add(self, data: bytes) -> str:
+        """Take the next part; returns why it is refused, or ""."""
+        try:
+            part = _decode_records(data)
+            leased = self._check(part)
+        except ValueError:
+            return "the backup has impossible keys, revisions or leases: use another one"
+        self.catch_up()
+        for key in islice(self._unvisited, PART_KEYS_MAX):
+            self._settle(key)
+        if not part.keys:
+            return ""
+        keys, self._last_key = part.keys, part.keys[-1]
+        self._ttls_ms |= part.ttls_ms
+        self._lease_ids |= leased
+        self._backup.update(keys, part.records)
+        self._size += self._records.update(keys, part.records)
+        for key in leased:
+            self._settle(key)
+        if self._seen:
+            held, first_revision = self._store.leases.of_key, self._plan.first_revision
+            for key, record in zip(keys, part.records, strict=True):
+                if self._seen.get(key):
+                    self._count(key, 1)
+                    if key in held or revision_of(record) == first_revision:
+                        self._settle(key)
+        return ""
+
+    def catch_up(self) -> None:
+        """Take in what clients have written since the last call."""
+        if self.seen_revision == self._store.revision:
+            return
+        before, self._seen, self.seen_revision = self._seen, self._store.records.copy(), self._store.revision
+        for key in self._seen.changed_since(before):
+            if self._backup.get(key):
+                self._count(key, bool(self._seen.get(key)) - bool(before.get(key)))
+            self._settle(key)
+
+    def install(self) -> str | int:
+        """Make the draft the store; returns why that is refused, or how many keys were deleted."""
+        self.catch_up()
+        for key in self._unvisited:
+            self._settle(key)
+        store, leases = self._store, sorted(lease for lease, keys in self._attached.items() if keys)
+        if why := self._refusal(leases):
+            return why
+        deleted = len(store.records) + len(self._backup) - self._shared - len(self._records)
+        store.leases.detach_all(self._detached)
+        for lease in leases:
+            store.leases.add_retired(lease, self._ttls_ms[lease], store.time_ms, sorted(self._attached[lease]))
+        store.records, store.loaded_bytes, store.history = self._records, self._size, History()
+        store.revision = self._plan.last_revision
+        store.begin_history(self._plan.wall_us)
+        return deleted
+
+    def _refusal(self, leases: list[int]) -> str:
+        store, plan = self._store, self._plan
+        if plan.mode == "add" and self._overwritten:
+            return "another client writes to this store, and a key of the backup exists already: --force overwrites it"
+        if store.sweeps:
+            return "a large delete is still in progress, and would remove restored keys: run the restore again"
+        if 0 < plan.quota < self._size:
+            return STORE_FULL
+        if store.revision >= plan.first_revision or any(map(store.leases.get, leases)):
+            return "the store has meanwhile used a revision or a lease id that the restore needs: run it again"
+        if len(store.leases) + len(leases) > LEASES_MAX:
+            return f"the store and the backup together have more than {LEASES_MAX} leases: restore into a new cluster"
+        return ""
+
+    def _check(self, part: Records) -> dict[bytes, int]:
+        """The lease of each key that has one. Raises ValueError for what no store may hold."""
+        if not (all(map(lt, [self._last_key, *part.keys], part.keys)) and all(map(is_whole, part.records))):
+            raise ValueError("the keys are out of order, or a record is cut off")
+        if max(map(revision_of, part.records), default=0) > self._plan.last_revision:
+            raise ValueError("a revision lies in the future")
+        leased = leases_in(part.keys, part.records)
+        if not part.ttls_ms.keys() >= {*leased.values()}:
+            raise ValueError("a lease has no TTL")
+        return leased
+
+    def _count(self, key: bytes, step: int) -> None:
+        self._shared += step
+        self._overwritten += 0 if key in self._lease_ids else step
+
+    def _settle(self, key: bytes) -> None:
+        """Apply the rules to one key."""
+        now, wanted, is_held = self._seen.get(key), self._backup.get(key), key in self._store.leases.of_key
+        record = now if is_held or not self._replaces else None
+        self._detached.discard(key)
+        if lease := self._lease_ids.get(key):
+            if record:
+                self._attached[lease].pop(key, None)
+            else:
+                record, self._attached[lease][key] = wanted, None
+        elif wanted:
+            record = wanted
+            if is_held:
+                self._detached.add(key)
+            if now and revision_of(wanted) == self._plan.first_revision:
+                # The backup has no revisions, so this is a put, which "replace" spares an equal key.
+                is_spared = self._replaces and not is_held and value_of(now) == value_of(wanted)
+                record = now if is_spared else next_record(now, revision_of(wanted), value_of(wanted), wide=True)
+        before = self._records.put(key, record) if record else self._records.delete(key)
+        self._size += (len(key) + len(record) if record else 0) - (len(key) + len(before) if before else 0)

@@ -1,0 +1,10 @@
+"""The data directory of a server. Commands and snapshots are opaque bytes here.
+
+- data_dir.py: the directory, which one process holds at a time
+- raft_db.py, raft_messages.py: Raft's term, vote, log and snapshots, and the messages that read and write them
+- log_table.py, snapshot_table.py, snapshot_store.py: the parts of raft.db
+- serf_db.py, keyring_file.py: this server's identity and the members it knew; its keys during a rotation
+- sqlite_file.py, wal.py: one SQLite file, and the checks of its write-ahead log
+- data_check.py, recovery.py: finding damage; writing a recovery
+- quarantine.py: the mark and the evidence of a store that differs from the majority's
+"""

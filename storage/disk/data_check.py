@@ -1,0 +1,104 @@
+"""Checks the data directory of a stopped server, and finds everything that is wrong with it.
+
+A server at its start stops at the first fault (data_dir.py). The files are opened as a server opens them: what a crash
+left in a sound write-ahead log is folded into its file. A file with a damaged log is left as it is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TypeVar
+
+from msgspec import Struct, field
+
+from storage.disk.data_dir import close_db, locked, why_not_together
+from storage.disk.keyring_file import FILE_NAME as KEYRING
+from storage.disk.keyring_file import read_keyring
+from storage.disk.raft_db import FILE_NAME as RAFT_DB
+from storage.disk.raft_db import RaftDb
+from storage.disk.serf_db import FILE_NAME as SERF_DB
+from storage.disk.serf_db import SerfDb
+from storage.errors import CorruptFile, DataDirError, StorageError
+
+Db = TypeVar("Db", RaftDb, SerfDb)
+
+
+class Finding(Struct, frozen=True):
+    """Something that is wrong with a file."""
+
+    file: str
+    what: str
+
+
+class DataCheck(Struct, frozen=True):
+    """The result of a check."""
+
+    findings: list[Finding] = field(default_factory=list)
+    server: dict[str, object] = field(default_factory=dict)
+    """The server's identity, and what the files hold, as far as they can be read."""
+
+
+def check_data_dir(path: Path) -> DataCheck:
+    """Check every record in a data directory, and that its files belong together.
+
+    Raises DataDirError when it is in use or no data directory, StorageError when a file cannot be opened for a reason
+    other than damage (another release's, no permission, a full disk).
+    """
+    present = [name for name in (RAFT_DB, SERF_DB) if (path / name).exists()]
+    if not present:
+        raise DataDirError(f"{path} is no data directory of a server: it holds neither {RAFT_DB} nor {SERF_DB}")
+    with locked(path):
+        return check_files(path)
+
+
+def check_files(path: Path) -> DataCheck:
+    """The same for a caller that has locked the directory."""
+    result = DataCheck()
+    try:
+        read_keyring(path)
+    except StorageError as error:
+        result.findings.append(Finding(KEYRING, str(error)))
+    with ExitStack() as opened:
+        raft = _checked(path / RAFT_DB, RaftDb, _check_raft, result, opened)
+        serf = _checked(path / SERF_DB, SerfDb, _check_serf, result, opened)
+        if raft is not None and serf is not None:
+            result.findings.extend(Finding(RAFT_DB, fault) for fault in why_not_together(raft, serf))
+    return result
+
+
+def _checked(
+    path: Path, kind: Callable[[Path], Db], check: Callable[[DataCheck, Db], None], result: DataCheck, opened: ExitStack
+) -> Db | None:
+    db = None
+    try:
+        if not path.exists():
+            raise CorruptFile(path, "it is missing")
+        db = kind(path)
+        opened.callback(close_db, db)
+        check(result, db)
+    except CorruptFile as error:
+        result.findings.append(Finding(error.path.name, error.what))
+    return db
+
+
+def _check_raft(result: DataCheck, raft: RaftDb) -> None:
+    faults = list(raft.faults())
+    result.findings.extend(Finding(RAFT_DB, fault) for fault in faults)
+    result.server.update(id=raft.server_id, cluster_id=raft.cluster_id)
+    if faults:
+        return
+    loaded = raft.load()
+    result.server.update(
+        term=loaded.hard_state.term,
+        log_entries=len(loaded.entries),
+        last_index=loaded.anchor_index + len(loaded.entries),
+        snapshot_index=loaded.snapshot.index if loaded.snapshot else 0,
+        snapshot_bytes=loaded.snapshot.size if loaded.snapshot else 0,
+    )
+
+
+def _check_serf(result: DataCheck, serf: SerfDb) -> None:
+    state = serf.load()
+    result.server.update(name=state.name, members=len(state.members))

@@ -1,0 +1,339 @@
+"""The data directory of a server: one process at a time, two files that belong together.
+
+raft.db is made first and serf.db last, each under its name only when it is whole. Both carry the server's id. So:
+
+- Neither file: a new server.
+- raft.db alone and empty: making them was interrupted, and is finished with the same id.
+- raft.db alone with content: refused. serf.db is lost, and with it the identity under which raft.db's votes were given.
+- serf.db alone: refused once the server belonged to a cluster. A server that forgot its votes and entries can make the
+  cluster lose acknowledged writes. Before that there was nothing to forget.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from errno import EDQUOT, ENOSPC, EROFS
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from storage.disk.quarantine import evidence_in, read_quarantine
+from storage.disk.raft_db import FILE_NAME as RAFT_DB
+from storage.disk.raft_db import RaftDb
+from storage.disk.serf_db import FILE_NAME as SERF_DB
+from storage.disk.serf_db import SerfDb, SerfState
+from storage.disk.sqlite_file import can_give_back, rewrite, sync
+from storage.errors import CorruptFile, DataDirError, OtherAppError, StorageError
+from transport.telemetry.logs import logger
+from transport.util.forks import cover, tell_forks
+
+# --- the lock ---------------------------------------------------------------------------------------------------------
+
+LOCK_FILE: Final = "lock"
+
+_log = logger("quorate.storage")
+
+
+class DirLock:
+    """A lock that this process has on a directory: flock's, on a file with the process id of its owner.
+
+    Such a lock lasts until the last copy of its descriptor is closed, and a forked child has a copy. So a child closes
+    its copy, and the parent unlocks for all copies.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        """Lock a directory for this process. Raises DataDirError or OSError."""
+        self._folder = folder
+        self._descriptor = _lock(folder)
+        self._is_parents = False
+        tell_forks(self)
+
+    def look(self) -> None:
+        """Take the lock again when its file was removed or replaced: another server could be started here."""
+        path = self._folder / LOCK_FILE
+        with suppress(OSError):
+            if os.path.samestat(os.fstat(self._descriptor), path.stat()):
+                return
+        try:
+            descriptor = _lock(self._folder)
+        except (OSError, DataDirError) as error:
+            # Another process has the lock now. It cannot open the databases, and will give the lock back.
+            _log.warning("%s was removed or replaced, and cannot be locked again yet: %s", path, error)
+            return
+        os.close(self._descriptor)
+        self._descriptor = descriptor
+        _log.warning("%s was removed or replaced while the server used it, and is there again", path)
+
+    def give_back(self) -> None:
+        """Let others have the directory, even while there are copies of the lock."""
+        descriptor, self._descriptor = self._descriptor, -1
+        if not self._is_parents:
+            fcntl.flock(descriptor, fcntl.LOCK_UN)
+        os.close(descriptor)
+
+    def forked(self) -> None:
+        """In a child: the lock is the parent's alone."""
+        if self._descriptor >= 0:
+            self._is_parents = True
+            cover([self._descriptor])
+
+
+def _lock(folder: Path) -> int:
+    descriptor = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    if not _has_locked(descriptor):
+        holder = _holder_and_advice(descriptor)
+        if not _has_locked(descriptor):  # the process that had it may have ended meanwhile
+            os.close(descriptor)
+            raise DataDirError(f"data directory {folder} is in use by {holder}, or name another directory")
+    os.ftruncate(descriptor, 0)
+    os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
+    return descriptor
+
+
+def _has_locked(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _holder_and_advice(lock: int) -> str:
+    """Who has the lock, and what to do."""
+    taker = os.pread(lock, 20, 0).decode(errors="replace").strip()  # it may have ended since
+    holders = _holders(os.fstat(lock))
+    if holders and taker not in holders:
+        named = ", ".join(f"pid {pid}, {name}" for pid, name in holders.items())
+        return f"what an earlier server has left running ({named}): end that first"
+    if holders or _is_another_users(taker):
+        return f"another server (pid {taker}): stop it first"
+    return "a server that cannot be seen from here (in another container, on another machine?): stop it first"
+
+
+def _holders(wanted: os.stat_result) -> dict[str, str]:
+    """The processes that have the lock, with their names, as far as this user may see them."""
+    found = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        try:
+            if any(_is_lock(process, entry, wanted) for entry in (process / "fd").iterdir()):
+                found[process.name] = (process / "comm").read_text().strip()
+        except OSError:
+            continue  # it has ended, or is another user's
+    return found
+
+
+def _is_lock(process: Path, entry: Path, wanted: os.stat_result) -> bool:
+    try:
+        return os.path.samestat(entry.stat(), wanted) and "FLOCK" in (process / "fdinfo" / entry.name).read_text()
+    except OSError:
+        return False  # closed meanwhile
+
+
+def _is_another_users(pid: str) -> bool:
+    """Whether there is such a process, and this user may not see its open files."""
+    try:
+        os.listdir(f"/proc/{pid if pid.isdigit() else 0}/fd")
+    except PermissionError:
+        return True
+    except OSError:
+        return False
+    return False
+
+
+# --- the directory ----------------------------------------------------------------------------------------------------
+
+ID_BYTES = 8
+"""The length of a server's id, which is random. It is short because most messages of gossip have several."""
+
+_WRITABLE_BY_NOBODY = frozenset({EROFS, ENOSPC, EDQUOT})
+"""The disk takes no write from any user."""
+
+
+class DataDir:
+    """A data directory that belongs to this process. Opening its files again closes what was open of them."""
+
+    def __init__(self, path: Path, lock: DirLock) -> None:
+        """Not called directly: see `open`."""
+        self.path = path
+        self._lock = lock
+        self._raft: RaftDb | None = None
+        self._serf: SerfDb | None = None
+
+    @staticmethod
+    def open(path: Path) -> DataDir:
+        """Make the directory if needed, lock it, and check everything in it.
+
+        Raises DataDirError (in use, not a directory, not writable) or StorageError (corrupt, disk full).
+        """
+        path = path.absolute()
+        try:
+            _make(path)
+            lock = DirLock(path)
+        except OSError as error:
+            reason = error.strerror or str(error)
+            raise DataDirError(f"cannot use data directory {path}: {reason}; choose another with --data-dir") from error
+        data_dir = DataDir(path, lock)
+        try:
+            data_dir._make_files()
+            data_dir._check_content()
+            data_dir._renew_files()
+        except OSError as error:
+            data_dir.close()
+            raise DataDirError(f"cannot write to data directory {path}: {error.strerror or error}") from error
+        except BaseException:
+            data_dir.close()
+            raise
+        return data_dir
+
+    def identify(self, name: str, app: str = "") -> SerfState:
+        """Count a start of the server under this name; returns who it is and whom it knew.
+
+        Raises OtherAppError when what is here was made by the state machine of another app.
+        """
+        serf = self._serf or self.open_serf()
+        if serf.me.app not in ("", app) and self.cluster_id:
+            raise OtherAppError(
+                f"data directory {self.path} holds what the app {serf.me.app} has made, and this server runs {app}: "
+                "give the same --app as before, or another --data-dir"
+            )
+        serf.begin(name, app)
+        return replace(serf.load(), cluster_id=self.cluster_id)
+
+    @property
+    def cluster_id(self) -> str:
+        """The cluster that this server looks for, and founds no other; "" if it never belonged to one."""
+        # The two files are written one after the other, and a crash may have come between.
+        raft, serf = self._raft or self.open_raft(), self._serf or self.open_serf()
+        return serf.me.cluster_id or raft.cluster_id
+
+    def quarantine(self) -> str:
+        """Why the store must not be served; "" if it may."""
+        return read_quarantine(self.path)
+
+    def evidence(self) -> list[str]:
+        """The folders with the files of stores that differed."""
+        return [*map(str, evidence_in(self.path))]
+
+    def sizes(self) -> dict[str, int]:
+        """The bytes that each file takes with its write-ahead log."""
+        found = dict.fromkeys((RAFT_DB, SERF_DB), 0)
+        for file in found:
+            for part in (self.path / file, self.path / f"{file}-wal"):
+                with suppress(OSError):
+                    found[file] += part.stat().st_size
+        return found
+
+    def open_raft(self) -> RaftDb:
+        """raft.db, freshly opened: what it says was read from the disk."""
+        raft, self._raft = self._raft, None
+        close_db(raft)
+        self._raft = RaftDb(self.path / RAFT_DB)
+        return self._raft
+
+    def open_serf(self) -> SerfDb:
+        """serf.db, freshly opened."""
+        serf, self._serf = self._serf, None
+        close_db(serf)
+        self._serf = SerfDb(self.path / SERF_DB)
+        return self._serf
+
+    def look(self) -> None:
+        """Make sure that the files are as this server left them, and that no other one can be started here.
+
+        Raises as `RaftDb.look`.
+        """
+        for db in (self._raft, self._serf):
+            if db is not None:
+                db.look()
+        self._lock.look()
+
+    def close_files(self) -> None:
+        """Close both files."""
+        dbs = self._raft, self._serf
+        self._raft = self._serf = None
+        for db in dbs:
+            close_db(db)
+
+    def close(self) -> None:
+        """Close the files and let go of the directory."""
+        self.close_files()
+        self._lock.give_back()
+
+    def _make_files(self) -> None:
+        raft, serf = self.path / RAFT_DB, self.path / SERF_DB
+        if not serf.exists():
+            if not raft.exists():
+                RaftDb.create(raft, secrets.token_hex(ID_BYTES))
+            opened = self.open_raft()
+            if not opened.is_fresh:
+                raise CorruptFile(serf, "it is missing, and raft.db shows that this server has been part of a cluster")
+            SerfDb.create(serf, opened.server_id)
+        elif not raft.exists():
+            me = self.open_serf().me
+            if me.cluster_id:
+                raise CorruptFile(
+                    raft, f"it is missing, and serf.db says this server belongs to cluster {me.cluster_id}"
+                )
+            RaftDb.create(raft, me.id)
+
+    def _check_content(self) -> None:
+        for fault in self.open_raft().faults():
+            raise CorruptFile(self.path / RAFT_DB, fault)
+        self.open_serf().load()
+        for fault in why_not_together(self._raft or self.open_raft(), self._serf or self.open_serf()):
+            raise CorruptFile(self.path / RAFT_DB, fault)
+
+    def _renew_files(self) -> None:
+        """Make the files of an earlier release anew: they could not shrink."""
+        for path in (self.path / RAFT_DB, self.path / SERF_DB):
+            if not can_give_back(path):
+                self.close_files()
+                rewrite(path)
+
+
+def close_db(db: RaftDb | SerfDb | None) -> None:
+    """Close a file. A failure is no loss: what was acknowledged is on the disk already."""
+    if db is not None:
+        with suppress(StorageError):
+            db.close()
+
+
+def why_not_together(raft: RaftDb, serf: SerfDb) -> Iterator[str]:
+    """Why the two files cannot be one server's, as faults of raft.db."""
+    me = serf.me
+    if raft.server_id != me.id:
+        yield f"it belongs to server {raft.server_id} and serf.db to server {me.id}"
+    if raft.cluster_id and me.cluster_id and raft.cluster_id != me.cluster_id:
+        yield (
+            f"it belongs to cluster {raft.cluster_id} and serf.db to {me.cluster_id} (where a recovery was "
+            "interrupted, `recover --undo` puts back what was there)"
+        )
+
+
+def _make(path: Path) -> None:
+    missing = [folder for folder in (path, *path.parents) if not folder.exists()]
+    for folder in reversed(missing):
+        folder.mkdir(mode=0o700, exist_ok=True)
+        sync(folder.parent)
+    if not path.is_dir():
+        raise DataDirError(f"cannot use data directory {path}: it is a file; choose another with --data-dir")
+
+
+@contextmanager
+def locked(path: Path) -> Iterator[None]:
+    """Hold the directory of a server that does not run. Raises DataDirError when it runs, or cannot be written to."""
+    try:
+        lock = DirLock(path)
+    except OSError as error:
+        elsewhere = "copy it to where there is room to write, and do this to the copy"
+        advice = elsewhere if error.errno in _WRITABLE_BY_NOBODY else "do this as the server's user"
+        raise DataDirError(f"cannot lock {path}: {error.strerror}; {advice}") from error
+    try:
+        yield
+    finally:
+        lock.give_back()

@@ -1,0 +1,131 @@
+"""The log's table in raft.db: one row an entry, each with its checksum.
+
+Rows up to the anchor are garbage. The anchor moves in one step when a snapshot is saved, and the rows are deleted a few
+at a time with later writes: to delete a long log at once would stop the server for as long.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+
+from storage.disk.sqlite_file import data_checksum
+from storage.errors import CorruptFile
+
+Entry = tuple[bytes, int, int]
+"""(data, index, term): the engine's own order, so that nothing is converted on the hot path."""
+
+SCHEMA = (
+    # data is last: the other columns can then be read without walking the overflow pages of a large entry.
+    "CREATE TABLE entries (idx INTEGER PRIMARY KEY, term INTEGER NOT NULL, crc INTEGER NOT NULL, data BLOB NOT NULL)",
+)
+
+_GARBAGE_ROWS_MIN = 32
+_GARBAGE_BYTES = 1 << 20
+"""How many bytes are deleted at once, but for larger writes: to delete a large row, SQLite walks all of its pages."""
+
+
+class LogTable:
+    """The rows of the log. Every method but `load` works inside the caller's transaction."""
+
+    def __init__(self, connection: sqlite3.Connection, path: Path) -> None:
+        self._connection = connection
+        self._path = path
+
+    def append(self, entries: Sequence[Entry]) -> None:
+        """Add rows; the caller has checked that they follow the last one."""
+        self._connection.executemany(
+            "INSERT INTO entries (idx, term, crc, data) VALUES (?, ?, ?, ?)",
+            [(index, term, data_checksum(index, term, data), data) for data, index, term in entries],
+        )
+
+    def delete_from(self, index: int) -> None:
+        """Delete this entry and all after it."""
+        self._connection.execute("DELETE FROM entries WHERE idx >= ?", (index,))
+
+    def term_of(self, index: int) -> int | None:
+        """The term of an entry, None when there is no such row."""
+        row = self._connection.execute("SELECT term FROM entries WHERE idx = ?", (index,)).fetchone()
+        return None if row is None else int(row[0])
+
+    def first_row(self, default: int) -> int:
+        """The lowest index in the table, garbage included; `default` when it is empty."""
+        row = self._connection.execute("SELECT min(idx) FROM entries").fetchone()
+        return default if row[0] is None else int(row[0])
+
+    def collect_garbage(
+        self, first_row: int, anchor_index: int, appended: Sequence[Entry], rows_min: int = _GARBAGE_ROWS_MIN
+    ) -> int:
+        """Delete some rows up to the anchor, faster than the log grows; returns the lowest index that is left."""
+        count = len(appended)
+        end = min(first_row + max(rows_min, count + count // 4), anchor_index + 1)
+        size_max = max(_GARBAGE_BYTES, sum(len(data) for data, _, _ in appended) * 5 // 4)
+        # The length of a blob stands in its row's head: the blob itself is not read for it.
+        rows = self._connection.execute("SELECT idx, length(data) FROM entries WHERE idx < ? ORDER BY idx", (end,))
+        size = 0
+        for index, length in rows.fetchall():
+            size += length
+            if size > size_max and index > first_row:
+                end = index
+                break
+        self._connection.execute("DELETE FROM entries WHERE idx < ?", (end,))
+        return end
+
+    def load(self, anchor: tuple[int, int], last: tuple[int, int]) -> list[Entry]:
+        """The entries between the anchor and the last one (both as index, term). Raises CorruptFile at a fault."""
+        entries: list[Entry] = []
+        # This is quick on purpose: a server that starts may have hundreds of thousands of entries to read.
+        add = entries.append
+        index, term = anchor
+        with closing(self._rows_after(index)) as rows:
+            for row in rows:
+                data, number, new_term, crc = row
+                if (
+                    number != index + 1
+                    or type(data) is not bytes
+                    or type(new_term) is not int
+                    or new_term < term
+                    or data_checksum(number, new_term, data) != crc
+                ):
+                    raise CorruptFile(self._path, _fault(row, index, term))
+                index, term = number, new_term
+                add((data, number, new_term))
+        if (index, term) != last:
+            raise CorruptFile(self._path, _early_end(index, term, last))
+        return entries
+
+    def scan(self, anchor: tuple[int, int], last: tuple[int, int]) -> Iterator[tuple[Entry | None, str]]:
+        """Every row after the anchor with its fault ("" for none); then None with a fault, if the log ends early."""
+        index, term = anchor
+        with closing(self._rows_after(index)) as rows:
+            for row in rows:
+                fault = _fault(row, index, term)
+                index = row[1]
+                term = term if fault else row[2]
+                yield row[:3], fault
+        if (index, term) != last:
+            yield None, _early_end(index, term, last)
+
+    def _rows_after(self, index: int) -> sqlite3.Cursor:
+        """The rows after an index. Close the cursor even if a check fails, or the connection keeps the file open."""
+        return self._connection.execute("SELECT data, idx, term, crc FROM entries WHERE idx > ? ORDER BY idx", (index,))
+
+
+def _early_end(index: int, term: int, last: tuple[int, int]) -> str:
+    return f"the log ends at entry {index} (term {term}) instead of {last[0]}"
+
+
+def _fault(row: tuple[object, int, object, int], before: int, term_before: int) -> str:
+    """What is wrong with a row behind this index and term."""
+    data, index, term, crc = row
+    if index != before + 1:
+        return f"log entry {before + 1} is missing (the next one is {index})"
+    if not isinstance(data, bytes) or not isinstance(term, int):
+        return f"log entry {index} does not have the type it was written with"
+    if data_checksum(index, term, data) != crc:
+        return f"log entry {index} does not match its checksum"
+    if term < term_before:
+        return f"log entry {index} has term {term}, the one before it {term_before}"
+    return ""

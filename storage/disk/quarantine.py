@@ -1,0 +1,103 @@
+"""The files of a server whose store differs from the majority's.
+
+The file `quarantine` says why the store is not served. It is there until a leader's snapshot has replaced the store, so
+it holds over restarts. Before that, the databases are copied into a folder `evidence-TIME`.
+"""
+
+import os
+import shutil
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+from storage.disk.sqlite_file import sync
+from storage.errors import WriteError
+from transport.telemetry.logs import logger
+
+QUARANTINE_FILE: Final = "quarantine"
+EVIDENCE_MAX: Final = 3
+"""The first copy and the latest ones are kept: a machine with bad memory must not fill its disk."""
+
+COPY_MAX_S: Final = 45.0
+"""The server is away during the copy, and its supervisor waits a minute for it."""
+
+_PREFIX: Final = "evidence-"
+
+_log = logger("quorate.storage")
+
+
+def begin_quarantine(data_dir: Path, why: str) -> None:
+    """Mark the store; that is on the disk when this returns. Raises WriteError."""
+    path = data_dir / QUARANTINE_FILE
+    try:
+        path.write_text(f"{why}\n", encoding="utf-8")
+        sync(path)
+        sync(data_dir)
+    except OSError as error:
+        raise WriteError(f"{path} cannot be written ({error.strerror or error})") from error
+
+
+def read_quarantine(data_dir: Path) -> str:
+    """Why the store must not be served; "" if it may."""
+    try:
+        why = (data_dir / QUARANTINE_FILE).read_text(encoding="utf-8", errors="replace").strip()
+    except FileNotFoundError:
+        return ""
+    # A crash or a full disk may have left the file empty.
+    return why or "this server's store differs from the majority's"
+
+
+def end_quarantine(data_dir: Path) -> None:
+    """Remove the mark. If that fails, the store is only refilled once more."""
+    try:
+        (data_dir / QUARANTINE_FILE).unlink(missing_ok=True)
+        sync(data_dir)
+    except OSError as error:
+        _log.error("%s cannot be removed (%s)", data_dir / QUARANTINE_FILE, error.strerror or error)
+
+
+def evidence_in(data_dir: Path) -> list[Path]:
+    """The folders of evidence, the latest one last."""
+    return sorted(data_dir.glob(f"{_PREFIX}*Z"))
+
+
+def keep_evidence(data_dir: Path) -> None:
+    """Copy the closed databases, once for each quarantine. A failure is logged: the refill matters more."""
+    mark = data_dir / QUARANTINE_FILE
+    try:
+        folder = data_dir / f"{_PREFIX}{datetime.fromtimestamp(mark.stat().st_mtime, UTC):%Y%m%dT%H%M%S.%fZ}"
+        if folder.exists():
+            return
+        for old in (*data_dir.glob(f"{_PREFIX}*Z.new"), *evidence_in(data_dir)[1 : 2 - EVIDENCE_MAX]):
+            shutil.rmtree(old)
+        # The leader's snapshot needs as much room again.
+        files = [*data_dir.glob("*.db*")]
+        if shutil.disk_usage(data_dir).free < 2 * sum(file.stat().st_size for file in files):
+            _log.error("no evidence is kept: %s has no room for both a copy and the refill", data_dir)
+            return
+        _copy([mark, *files], folder)
+    except OSError as error:
+        _log.error("no evidence is kept: %s", error)
+    else:
+        _log.warning("the files of the store that differed are kept in %s", folder)
+
+
+def _copy(files: list[Path], folder: Path) -> None:
+    """Make a folder with all of these files, or none."""
+    draft, deadline = folder.with_name(f"{folder.name}.new"), time.monotonic() + COPY_MAX_S
+    draft.mkdir(mode=0o700)
+    try:
+        for file in files:
+            with file.open("rb") as source, (draft / file.name).open("wb") as copy:
+                while block := source.read(16 << 20):
+                    if time.monotonic() > deadline:
+                        raise TimeoutError(f"the copy takes more than {COPY_MAX_S:g} s")
+                    copy.write(block)
+                    copy.flush()
+                    os.fsync(copy.fileno())
+        sync(draft)
+        draft.rename(folder)
+        sync(folder.parent)
+    finally:
+        shutil.rmtree(draft, ignore_errors=True)

@@ -1,0 +1,378 @@
+"""raft.db: the term, vote, log and snapshot that a server must never forget to keep Raft's promises.
+
+Each write is one transaction, and on the disk when `RaftDb.write` returns. Each is checked against the invariants that
+a journal can check alone (Raft, figures 2 and 3): the term never goes back, a term has one vote, entries are continuous
+and their terms do not fall, a committed entry is never deleted, and the cluster id never changes. A write that would
+break one raises InvalidWriteError: the program is wrong, and to stop is better than to keep a broken promise on disk.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import astuple, replace
+
+from storage.disk.log_table import SCHEMA as LOG_SCHEMA
+from storage.disk.log_table import Entry, LogTable
+from storage.disk.raft_messages import HardState, RaftLoaded, RaftWrite, SnapshotSave
+from storage.disk.snapshot_store import SnapshotStore
+from storage.disk.snapshot_table import SCHEMA as SNAPSHOT_SCHEMA
+from storage.disk.snapshot_table import SnapshotRow, Staging
+from storage.disk.sqlite_file import FreeSpace, SqliteFile, errors_of, record_checksum
+from storage.errors import CorruptFile, InvalidWriteError, WriteError
+from storage.levels import LEVEL
+
+# --- the journal's state ----------------------------------------------------------------------------------------------
+
+SCHEMA = (
+    (
+        "CREATE TABLE state (one INTEGER PRIMARY KEY CHECK (one = 1), server_id TEXT NOT NULL, cluster_id TEXT NOT NULL"
+        ", term INTEGER NOT NULL, voted_for TEXT, commit_index INTEGER NOT NULL, anchor_index INTEGER NOT NULL,"
+        " anchor_term INTEGER NOT NULL, last_index INTEGER NOT NULL, last_term INTEGER NOT NULL, crc INTEGER NOT NULL)"
+    ),
+)
+
+
+class JournalState(Struct, frozen=True):
+    """Hard state, cluster id, commit index and both ends of the log: the one row of the table, field by field."""
+
+    server_id: str
+    cluster_id: str
+    term: int
+    voted_for: str | None
+    commit_index: int
+    """The true one may be higher, never lower."""
+    anchor_index: int
+    """The index before the first entry that is kept."""
+    anchor_term: int
+    last_index: int
+    """The log's rows say it too. This copy reveals a log whose end has vanished."""
+    last_term: int
+
+    def voted(self, term: int, voted_for: str | None) -> JournalState:
+        """With this hard state."""
+        if term < self.term:
+            raise InvalidWriteError(f"term {term} after term {self.term}")
+        if term == self.term and self.voted_for is not None and voted_for != self.voted_for:
+            raise InvalidWriteError(f"a second vote in term {term}: {voted_for} after {self.voted_for}")
+        return replace(self, term=term, voted_for=voted_for)
+
+    def joined(self, cluster_id: str) -> JournalState:
+        """As part of this cluster."""
+        if self.cluster_id not in ("", cluster_id):
+            raise InvalidWriteError(f"cluster {cluster_id} after cluster {self.cluster_id}")
+        return replace(self, cluster_id=cluster_id)
+
+    def recovered(self, cluster_id: str, term: int) -> JournalState:
+        """As part of another cluster, in a new term without a vote; only an operator may ask for that."""
+        if term <= self.term:
+            raise InvalidWriteError(f"a recovery in term {term} after term {self.term}")
+        return replace(self, cluster_id=cluster_id, term=term, voted_for=None)
+
+    def truncated(self, index: int, term_before: int | None) -> JournalState:
+        """Without the entries from `index` on; `term_before` is the term of the entry before it, None if none is."""
+        if index <= self.commit_index:
+            raise InvalidWriteError(f"deleting from entry {index} on, but {self.commit_index} is committed")
+        if index > self.last_index or term_before is None:
+            return self
+        return replace(self, last_index=index - 1, last_term=term_before)
+
+    def appended(self, entries: Sequence[Entry]) -> JournalState:
+        """With these entries at the end."""
+        expected, last_term = self.last_index, self.last_term
+        for _, index, term in entries:
+            expected += 1
+            if index != expected:
+                raise InvalidWriteError(f"entry {index} where {expected} is due")
+            if term < last_term:
+                raise InvalidWriteError(f"entry {index} of term {term} behind term {last_term}")
+            last_term = term
+        if last_term > self.term:
+            raise InvalidWriteError(f"an entry of term {last_term} in term {self.term}")
+        return replace(self, last_index=expected, last_term=last_term)
+
+    def committed(self, index: int) -> JournalState:
+        """With a commit index of at least this, but not above the last entry."""
+        commit_index = max(self.commit_index, min(index, self.last_index))
+        return self if commit_index == self.commit_index else replace(self, commit_index=commit_index)
+
+    def emptied(self, index: int, term: int) -> JournalState:
+        """With an empty log that goes on after this entry, which a leader's snapshot covers."""
+        if index < self.commit_index:
+            raise InvalidWriteError(f"a snapshot at {index} would replace entries up to {self.commit_index}")
+        return replace(self, last_index=index, last_term=term)._with_anchor(index, term)
+
+    def anchored(self, index: int, term: int) -> JournalState:
+        """Without the entries up to and with this one, which a snapshot covers."""
+        if index < self.anchor_index:
+            raise InvalidWriteError(f"an anchor at {index} after one at {self.anchor_index}")
+        return self._with_anchor(index, term)
+
+    def _with_anchor(self, index: int, term: int) -> JournalState:
+        if not 0 <= term <= self.term:
+            raise InvalidWriteError(f"an anchor of term {term} in term {self.term}")
+        return replace(self, anchor_index=index, anchor_term=term)
+
+
+def fresh_state(server_id: str) -> JournalState:
+    """The state of an empty journal. The engine's log begins with an entry of its own: index 1, term 0."""
+    return JournalState(server_id, "", 0, None, 1, 1, 0, 1, 0)
+
+
+def put_state(connection: sqlite3.Connection, state: JournalState) -> None:
+    """Write the row."""
+    row = astuple(state)
+    connection.execute(
+        "INSERT OR REPLACE INTO state VALUES (1, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        (*row, record_checksum(*row)),
+    )
+
+
+def read_state(connection: sqlite3.Connection, path: Path) -> JournalState:
+    """Read and check the row. Raises CorruptFile."""
+    rows = connection.execute(
+        "SELECT server_id, cluster_id, term, voted_for, commit_index, anchor_index, anchor_term, last_index, last_term,"
+        " crc FROM state"
+    ).fetchall()
+    if len(rows) != 1:
+        raise CorruptFile(path, "the row with the hard state (term and vote) is missing")
+    (row,) = rows
+    if record_checksum(*row[:-1]) != row[-1]:
+        raise CorruptFile(path, "the row with the hard state (term and vote) does not match its checksum")
+    return JournalState(*row[:-1])
+
+
+# --- the file ---------------------------------------------------------------------------------------------------------
+
+FILE_NAME = "raft.db"
+
+_SCHEMA = (*SCHEMA, *LOG_SCHEMA, *SNAPSHOT_SCHEMA)
+_GARBAGE_ROWS = 1024
+"""How many rows of the log are deleted at once when no write waits."""
+
+
+class RaftDb:
+    """An open raft.db. Every method blocks until the disk has answered."""
+
+    def __init__(self, path: Path) -> None:
+        """Open an existing file and check its state. Raises CorruptFile or StorageError."""
+        self._path = path
+        self._file = SqliteFile(path, _SCHEMA, LEVEL)
+        self._log = LogTable(self._file.connection, path)
+        self._space = FreeSpace(self._file)
+        try:
+            with errors_of(path):
+                self._state = read_state(self._file.connection, path)
+                self._snapshots = SnapshotStore(self._file.connection, path)
+                self._first_row = self._log.first_row(self._state.anchor_index + 1)
+        except BaseException:
+            self._file.abandon()
+            raise
+
+    @staticmethod
+    def create(path: Path, server_id: str) -> None:
+        """Make an empty raft.db that belongs to this server."""
+        SqliteFile.create(path, _SCHEMA, lambda connection: put_state(connection, fresh_state(server_id)))
+
+    @property
+    def server_id(self) -> str:
+        """The server the file was made for."""
+        return self._state.server_id
+
+    @property
+    def cluster_id(self) -> str:
+        """The cluster whose log the file holds, "" for none yet."""
+        return self._state.cluster_id
+
+    @property
+    def is_fresh(self) -> bool:
+        """Whether nothing was ever written."""
+        return self._state == fresh_state(self.server_id)
+
+    def load(self) -> RaftLoaded:
+        """Everything in the file but the snapshot's chunks. Raises CorruptFile when a record is damaged."""
+        state = self._state
+        with errors_of(self._path):
+            anchor, last = (state.anchor_index, state.anchor_term), (state.last_index, state.last_term)
+            entries = self._log.load(anchor, last)
+        self._check_log(entries)
+        snapshot = self._snapshots.present.in_force
+        return RaftLoaded(
+            hard_state=HardState(state.term, state.voted_for),
+            cluster_id=state.cluster_id,
+            anchor_index=state.anchor_index,
+            anchor_term=state.anchor_term,
+            entries=entries,
+            commit=state.commit_index,
+            snapshot=self._saved(snapshot) if snapshot else None,
+            arriving=self._snapshots.present.received,
+        )
+
+    def faults(self) -> Iterator[str]:
+        """All damage in the file; reads everything, the snapshot's chunks too."""
+        state = self._state
+        anchor, last = (state.anchor_index, state.anchor_term), (state.last_index, state.last_term)
+        with errors_of(self._path):
+            try:
+                self._check_log(self._log.load(anchor, last))
+            except CorruptFile as error:
+                yield from [fault for _, fault in self._log.scan(anchor, last) if fault] or [error.what]
+            yield from filter(None, self._snapshots.scan())
+
+    def chunk(self, index: int, number: int) -> bytes | None:
+        """One chunk of the snapshot at `index`, None when there is none any more. Raises CorruptFile."""
+        with errors_of(self._path):
+            return self._snapshots.read(index, number)
+
+    def hold(self, indexes: Iterable[int]) -> None:
+        """Keep the snapshots at these indexes, and no others, readable when a newer one is put in force."""
+        self._snapshots.hold(indexes)
+
+    def _check_log(self, entries: list[Entry]) -> None:
+        """Check that the log fits the hard state and the snapshot."""
+        state, snapshot = self._state, self._snapshots.present.in_force
+        if state.last_term > state.term:
+            raise CorruptFile(self._path, f"the log has an entry of term {state.last_term} in term {state.term}")
+        if snapshot is None:
+            if state.anchor_index != fresh_state("").anchor_index:
+                raise CorruptFile(self._path, f"the snapshot before log entry {state.anchor_index + 1} is missing")
+            return
+        position = snapshot.index - state.anchor_index - 1
+        term = entries[position][2] if 0 <= position < len(entries) else state.anchor_term
+        if position >= len(entries) or position < -1 or term != snapshot.term:
+            raise CorruptFile(self._path, f"the snapshot at {snapshot.index} does not belong to the log")
+
+    def _saved(self, row: SnapshotRow) -> SnapshotSave:
+        return SnapshotSave(
+            index=row.index,
+            term=row.term,
+            configuration=row.configuration,
+            chunks=[],
+            keep_from=self._state.anchor_index,
+            keep_from_term=self._state.anchor_term,
+            discard_log=False,
+            staged=row.chunks,
+            size=row.size,
+        )
+
+    def stage(self, number: int, chunk: bytes) -> None:
+        """Keep a chunk of a snapshot that this server makes.
+
+        Raises WriteError when it cannot be kept, or does not follow the chunk before it; the staging is off then.
+        """
+        snapshots = self._snapshots.present
+        self._snapshots.adopt(replace(snapshots, made=Staging()), has_garbage=True)
+        with self._file.transaction():
+            snapshots = replace(snapshots, made=self._snapshots.stage(snapshots.made, number, chunk))
+            has_garbage = self._snapshots.collect_garbage(snapshots)
+        self._snapshots.adopt(snapshots, has_garbage=has_garbage)
+
+    def write(self, write: RaftWrite) -> None:
+        """One transaction, on the disk when this returns.
+
+        Raises WriteError (nothing kept, the file can be used), SyncError (unknown what was kept: close and reopen) or
+        InvalidWriteError (a program error, nothing kept).
+        """
+        save = write.snapshot
+        with self._file.transaction():
+            state = self._state
+            if write.hard_state is not None:
+                state = state.voted(write.hard_state.term, write.hard_state.voted_for)
+            if write.cluster_id is not None:
+                state = state.joined(write.cluster_id)
+            if write.truncate_from is not None:
+                state = self._truncate(state, write.truncate_from)
+            if save is not None:
+                state = self._move_anchor(state, save)
+            snapshots = self._snapshots.present
+            if save is not None or write.stage:
+                snapshots = self._snapshots.write(save, write.stage, write.source)
+            if write.append:
+                state = state.appended(write.append)
+                self._log.append(write.append)
+            if save is not None and self._term_of(state, save.index) != save.term:
+                raise InvalidWriteError(f"the snapshot at {save.index} does not belong to the log")
+            in_force = snapshots.in_force
+            state = state.committed(max(write.commit or 0, in_force.index if in_force else 0))
+            put_state(self._file.connection, state)
+            if write.level is not None:
+                self._file.mark(write.level)
+            first_row = self._first_row
+            if first_row <= state.anchor_index:
+                first_row = self._log.collect_garbage(first_row, state.anchor_index, write.append)
+            has_garbage = self._snapshots.has_garbage and self._snapshots.collect_garbage(snapshots)
+        self._state, self._first_row = state, first_row
+        if snapshots is not self._snapshots.present or has_garbage != self._snapshots.has_garbage:
+            self._snapshots.adopt(snapshots, has_garbage=has_garbage)
+
+    def recover(self, cluster_id: str, term: int, data: bytes) -> None:
+        """Join another cluster with this log and one more entry, of a new term; raises as ``write``."""
+        with self._file.transaction():
+            state = self._state.recovered(cluster_id, term)
+            entries = [(data, state.last_index + 1, term)]
+            state = state.appended(entries)
+            self._log.append(entries)
+            put_state(self._file.connection, state)
+        self._state = state
+
+    def look(self) -> None:
+        """Make sure that what was written is still on the disk, and delete a little garbage.
+
+        Raises FileGone, or as ``write``.
+        """
+        self._file.look()
+        with suppress(WriteError):
+            self._collect_garbage()
+        snapshot = self._snapshots.present.in_force
+        self._space.look(reserved_bytes=snapshot.size if snapshot else 0)
+
+    @property
+    def can_shrink(self) -> bool:
+        """Whether there is garbage to delete, or room to give back."""
+        return self._snapshots.has_garbage or self._first_row <= self._state.anchor_index or self._space.has_surplus
+
+    def shrink(self) -> None:
+        """Take one short step of that work; raises as ``write``."""
+        self._collect_garbage()
+        self._space.give_back()
+
+    def _collect_garbage(self) -> None:
+        """Delete some garbage without a write: a server may get none for long."""
+        first_row, anchor_index = self._first_row, self._state.anchor_index
+        if self._snapshots.has_garbage or first_row <= anchor_index:
+            with self._file.transaction():
+                if first_row <= anchor_index:
+                    first_row = self._log.collect_garbage(first_row, anchor_index, [], _GARBAGE_ROWS)
+                has_garbage = self._snapshots.collect_garbage(self._snapshots.present)
+            self._first_row = first_row
+            self._snapshots.adopt(self._snapshots.present, has_garbage=has_garbage)
+
+    def close(self) -> None:
+        """Fold the WAL into the file and close. Raises StorageError when that fails, with the file closed."""
+        self._file.close()
+
+    def _truncate(self, state: JournalState, index: int) -> JournalState:
+        state = state.truncated(index, self._term_of(state, index - 1))
+        self._log.delete_from(index)
+        return state
+
+    def _move_anchor(self, state: JournalState, save: SnapshotSave) -> JournalState:
+        if save.keep_from > save.index or (save.discard_log and save.keep_from != save.index):
+            raise InvalidWriteError(f"a log kept from {save.keep_from} beside a snapshot at {save.index}")
+        before = self._snapshots.present.in_force
+        if before is not None and save.index < before.index:
+            raise InvalidWriteError(f"a snapshot at {save.index} after one at {before.index}")
+        if save.discard_log:
+            self._log.delete_from(save.index + 1)
+        if save.discard_log or save.keep_from > state.last_index:
+            return state.emptied(save.keep_from, save.keep_from_term)
+        if self._term_of(state, save.keep_from) != save.keep_from_term:
+            raise InvalidWriteError(f"entry {save.keep_from} does not have term {save.keep_from_term}")
+        return state.anchored(save.keep_from, save.keep_from_term)
+
+    def _term_of(self, state: JournalState, index: int) -> int | None:
+        return state.anchor_term if index == state.anchor_index else self._log.term_of(index)

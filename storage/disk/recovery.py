@@ -1,0 +1,168 @@
+"""Writes a recovery (actors/raft/recovery.py) into the data directory of a stopped server, and undoes one.
+
+Both files are copied first. raft.db is written first, in one transaction. A crash before serf.db leaves two files of
+two clusters, which no server starts with: the copy is whole then, and the recovery can be undone and done again.
+Undoing replaces one file after the other and removes the copy last, so that it can be repeated too.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from errno import EEXIST
+from pathlib import Path
+
+from attrs import frozen
+from msgspec.structs import replace
+
+from storage.disk.data_check import check_files
+from storage.disk.data_dir import locked
+from storage.disk.quarantine import QUARANTINE_FILE, read_quarantine
+from storage.disk.raft_db import FILE_NAME as RAFT_DB
+from storage.disk.raft_db import RaftDb
+from storage.disk.raft_messages import RaftLoaded
+from storage.disk.serf_db import FILE_NAME as SERF_DB
+from storage.disk.serf_db import KnownMember, SerfDb, SerfState, SerfWrite
+from storage.disk.sqlite_file import companions, sync
+from storage.errors import DataDirError, StorageError
+
+BACKUP_PREFIX = "before-recovery-"
+UNDO_PREFIX = "before-undo-"
+_FILES = (RAFT_DB, SERF_DB)
+
+
+class UnsoundError(StorageError):
+    """The data to recover is damaged."""
+
+
+@frozen
+class Stopped:
+    """The data directory of a stopped server, locked, and what it holds."""
+
+    path: Path
+    raft: RaftLoaded
+    serf: SerfState
+
+    def back_up(self, stamp: str) -> Path:
+        """Copy both files into a folder beside them; returns it. Raises StorageError."""
+        return _copy_files(self.path, self.path / f"{BACKUP_PREFIX}{stamp}")
+
+    def write(self, cluster_id: str, term: int, entry: bytes, others: list[KnownMember]) -> None:
+        """Write the recovery. others: the servers that stay, beside this one; all further members are forgotten."""
+        known = {member.id: member for member in self.serf.members}
+        kept = [replace(known[one.id], address=one.address) if one.id in known else one for one in others]
+        gone = known.keys() - {one.id for one in others}
+        with closing(RaftDb(self.path / RAFT_DB)) as raft:
+            raft.recover(cluster_id, term, entry)
+        with closing(SerfDb(self.path / SERF_DB)) as serf:
+            serf.write(SerfWrite(cluster_id=cluster_id, left=False, upsert=kept, remove=sorted(gone)))
+
+
+@frozen
+class Recovered:
+    """The data directory of a stopped server that was recovered, locked."""
+
+    path: Path
+    copy: Path
+    before: RaftLoaded
+
+    def undo(self, stamp: str) -> Path:
+        """Put the copy back; returns a folder with the files that it replaces. Raises StorageError."""
+        kept = _copy_files(self.path, self.path / f"{UNDO_PREFIX}{stamp}")
+        try:
+            for name in _FILES:
+                draft = self.path / "copy.new"
+                shutil.copy2(self.copy / name, draft)
+                sync(draft)
+                draft.replace(self.path / name)
+                # Only now. After a crash in between, the file is refused beside the other one's log.
+                for companion in companions(self.path / name):
+                    companion.unlink()
+            sync(self.path)
+            shutil.rmtree(self.copy)
+        except OSError as error:
+            raise StorageError(
+                f"cannot put back what is in {self.copy}: {error.strerror or error}; do it again when that is mended"
+            ) from error
+        return kept
+
+
+@contextmanager
+def recovered_server(path: Path) -> Iterator[Recovered]:
+    """Lock the data directory of a server that does not run, and find what was there before its last recovery.
+
+    Raises DataDirError when it is in use or was not recovered, UnsoundError when the copy is damaged, StorageError.
+    """
+    copies = _copies(path)
+    if not copies:
+        raise DataDirError(f"there is no recovery to undo in {path}: it holds no folder {BACKUP_PREFIX}TIME")
+    copy = copies[-1]
+    if not any((copy / name).exists() for name in _FILES):
+        raise DataDirError(
+            f"{copy} is empty. If you have moved its files back into {path} yourself, remove all -wal and -generation "
+            "files there: they belong to what you have replaced"
+        )
+    with locked(path):
+        findings = check_files(copy).findings
+        if findings:
+            raise UnsoundError(
+                f"{copy} is damaged ({findings[0].file}: {findings[0].what}), and nothing was changed. To undo the "
+                "recovery before that one, move it away"
+            )
+        yield Recovered(path, copy, _read(copy).raft)
+
+
+def _copy_files(path: Path, folder: Path) -> Path:
+    """Copy both databases, as far as they exist, and the files beside them into a new folder."""
+    draft = path / f"{folder.name}.new"
+    try:
+        if folder.exists():
+            raise FileExistsError(EEXIST, "it is there already")
+        draft.mkdir(mode=0o700)
+        for file in filter(Path.exists, (path / name for name in _FILES)):
+            for part in (file, *companions(file)):
+                sync(Path(shutil.copy2(part, draft)))
+        sync(draft)
+        draft.rename(folder)
+        sync(path)
+    except OSError as error:
+        shutil.rmtree(draft, ignore_errors=True)
+        raise StorageError(f"cannot make a copy in {folder}: {error.strerror or error}; nothing was changed") from error
+    return folder
+
+
+def _copies(path: Path) -> list[Path]:
+    """The copies from before each recovery, the latest one last."""
+    return sorted(copy for copy in path.glob(f"{BACKUP_PREFIX}*") if copy.suffix != ".new")
+
+
+@contextmanager
+def stopped_server(path: Path) -> Iterator[Stopped]:
+    """Lock the data directory of a server that does not run, and read it.
+
+    Raises DataDirError when it is in use or none, UnsoundError when it is damaged, StorageError.
+    """
+    missing = [name for name in _FILES if not (path / name).exists()]
+    if missing:
+        raise DataDirError(f"{path} is no data directory of a server: it holds no {' and no '.join(missing)}")
+    with locked(path):
+        findings = check_files(path).findings
+        if findings:
+            undo = "; if a recovery was interrupted here, undo it first, with --undo" if _copies(path) else ""
+            raise UnsoundError(
+                f"{path} is damaged ({findings[0].file}: {findings[0].what}): a cluster made of it would be too. "
+                f"Recover another server{undo}"
+            )
+        if read_quarantine(path):
+            raise UnsoundError(
+                f"the store in {path} differed from the majority's. Recover another server; if there is none, remove "
+                f"{path / QUARANTINE_FILE} to accept this store"
+            )
+        yield _read(path)
+
+
+def _read(path: Path) -> Stopped:
+    # Closing folds the write-ahead logs into the files, so that copies of these are whole.
+    with closing(RaftDb(path / RAFT_DB)) as raft, closing(SerfDb(path / SERF_DB)) as serf:
+        return Stopped(path, raft.load(), serf.load())

@@ -1,0 +1,235 @@
+"""serf.db: the identity of this server, and the members that it knew.
+
+Failed members are kept too: a server that was alone when it stopped must still find the others.
+"""
+
+import sqlite3
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from storage.disk.sqlite_file import FreeSpace, SqliteFile, errors_of, record_checksum
+from storage.errors import CorruptFile
+from transport.util.decoding import decoder
+from transport.wire import message
+
+FILE_NAME = "serf.db"
+
+_SCHEMA = (
+    (
+        "CREATE TABLE self (one INTEGER PRIMARY KEY CHECK (one = 1), id TEXT NOT NULL, name TEXT NOT NULL,"
+        " boot INTEGER NOT NULL, incarnation INTEGER NOT NULL, clock INTEGER NOT NULL, cluster_id TEXT NOT NULL,"
+        " has_left INTEGER NOT NULL, tags BLOB NOT NULL, given_tags BLOB NOT NULL, event_clock INTEGER NOT NULL,"
+        " query_clock INTEGER NOT NULL, app TEXT NOT NULL, crc INTEGER NOT NULL)"
+    ),
+    (
+        "CREATE TABLE members (id TEXT PRIMARY KEY, name TEXT NOT NULL, address TEXT NOT NULL, status TEXT NOT NULL,"
+        " incarnation INTEGER NOT NULL, tags BLOB NOT NULL, crc INTEGER NOT NULL) WITHOUT ROWID"
+    ),
+)
+
+_encode = msgspec.msgpack.Encoder(order="deterministic").encode
+_decode_tags = decoder(dict[str, str])
+
+
+class KnownMember(Struct, frozen=True):
+    """A member as it was last seen."""
+
+    id: str
+    name: str
+    address: str
+    status: str
+    incarnation: int
+    tags: dict[str, str] = field(default_factory=dict)
+
+
+class SerfState(Struct, frozen=True):
+    """Everything serf.db holds: the row about this server, and the members."""
+
+    id: str
+    """Random, and never changes, whatever the server's name and address."""
+    name: str = ""
+    boot: int = 0
+    incarnation: int = 0
+    """Gossip's. It must never go back, so it is written before it is used."""
+    clock: int = 0
+    """Gossip's Lamport clock: no time above this one was ever used."""
+    cluster_id: str = ""
+    left: bool = False
+    """The server has left its cluster on purpose."""
+    tags: dict[str, str] = field(default_factory=dict)
+    """This server's own, as others know them."""
+    given_tags: dict[str, str] = field(default_factory=dict)
+    """The tags that it was given at its last start."""
+    event_clock: int = 0
+    """The highest Lamport time of a user event that was heard."""
+    query_clock: int = 0
+    """The highest Lamport time of a query that was heard."""
+    app: str = ""
+    """The name of the state machine whose commands are in raft.db, "" before the first start."""
+    members: list[KnownMember] = field(default_factory=list)
+
+
+@message("serf.write", retry=False)
+class SerfWrite(Struct, frozen=True):
+    """What to change; None leaves a part as it is. An ask is answered by `SerfWritten` once it is on the disk."""
+
+    incarnation: int | None = None
+    clock: int | None = None
+    event_clock: int | None = None
+    query_clock: int | None = None
+    cluster_id: str | None = None
+    left: bool | None = None
+    name: str | None = None
+    tags: dict[str, str] | None = None
+    given_tags: dict[str, str] | None = None
+    upsert: list[KnownMember] = field(default_factory=list)
+    """Members to add or replace, by id; done before `remove`."""
+    remove: list[str] = field(default_factory=list)
+
+
+_RISING = ("incarnation", "clock", "event_clock", "query_clock")
+"""These never go back."""
+_REPLACED = ("cluster_id", "left", "name", "tags", "given_tags")
+
+
+def merged(*writes: SerfWrite) -> SerfWrite:
+    """One write that does what these do, one after the other."""
+    members: dict[str, KnownMember | None] = {}
+    for write in writes:
+        members |= {member.id: member for member in write.upsert}
+        members |= dict.fromkeys(write.remove)
+    return SerfWrite(
+        **_outcome(*writes),
+        upsert=[member for member in members.values() if member is not None],
+        remove=[member_id for member_id, member in members.items() if member is None],
+    )
+
+
+def _outcome(*writes: SerfState | SerfWrite) -> dict[str, Any]:
+    """What these leave in the row about this server, by field."""
+    outcome: dict[str, Any] = {}
+    for write in writes:
+        for name in (*_RISING, *_REPLACED):
+            value = getattr(write, name)
+            if value is not None:
+                outcome[name] = max(value, outcome.get(name, value)) if name in _RISING else value
+    return outcome
+
+
+@message("serf.written")
+class SerfWritten(Struct, frozen=True):
+    """The answer to an asked write: on the disk, or not yet for the reason in `error` (it goes with the next one)."""
+
+    error: str = ""
+
+
+@message("serf.load")
+class SerfLoad(Struct, frozen=True):
+    """Asks for everything serf.db holds (answer: `SerfLoaded`)."""
+
+
+@message("serf.loaded")
+class SerfLoaded(Struct, frozen=True):
+    """Everything serf.db holds, each record checked."""
+
+    state: SerfState
+
+
+class SerfDb:
+    """An open serf.db. Every method blocks until the disk has answered."""
+
+    def __init__(self, path: Path) -> None:
+        """Open an existing file. Raises CorruptFile or StorageError."""
+        self._path = path
+        self._file = SqliteFile(path, _SCHEMA)
+        self._space = FreeSpace(self._file)
+        try:
+            with errors_of(path):
+                self.me = self._read_self()
+                """What is known of this server itself, without the members."""
+        except BaseException:
+            self._file.abandon()
+            raise
+
+    @staticmethod
+    def create(path: Path, server_id: str) -> None:
+        """Make a serf.db that knows nobody."""
+        SqliteFile.create(path, _SCHEMA, lambda connection: _put_self(connection, SerfState(server_id)))
+
+    def begin(self, name: str, app: str) -> None:
+        """Count a start of the server, under this name and with this state machine."""
+        self._commit(replace(self.me, boot=self.me.boot + 1, name=name, app=app), [], [])
+
+    def load(self) -> SerfState:
+        """Everything in the file. Raises CorruptFile when a record is damaged."""
+        with errors_of(self._path):
+            return replace(self.me, members=self._read_members())
+
+    def write(self, write: SerfWrite) -> None:
+        """One transaction, on the disk when this returns.
+
+        Raises WriteError (nothing kept) or SyncError (close and reopen).
+        """
+        self._commit(replace(self.me, **_outcome(self.me, write)), write.upsert, write.remove)
+
+    def look(self) -> None:
+        """As `RaftDb.look`."""
+        self._file.look()
+        self._space.look()
+
+    def close(self) -> None:
+        """Fold the WAL into the file and close. Raises StorageError when that fails, with the file closed."""
+        self._file.close()
+
+    def _commit(self, me: SerfState, upsert: list[KnownMember], remove: list[str]) -> None:
+        with self._file.transaction():
+            if me != self.me:
+                _put_self(self._file.connection, me)
+            self._file.connection.executemany(
+                "INSERT OR REPLACE INTO members VALUES (?, ?, ?, ?, ?, ?, ?)", map(_member_row, upsert)
+            )
+            self._file.connection.executemany("DELETE FROM members WHERE id = ?", [(gone,) for gone in remove])
+        self.me = me
+
+    def _read_self(self) -> SerfState:
+        rows = self._file.connection.execute("SELECT * FROM self").fetchall()
+        if len(rows) != 1:
+            raise CorruptFile(self._path, "the row with the identity of the server is missing")
+        _, *fields, crc = rows[0]
+        if record_checksum(*fields) != crc:
+            raise CorruptFile(self._path, "the row with the identity of the server does not match its checksum")
+        fields[6:9] = bool(fields[6]), self._tags(fields[7]), self._tags(fields[8])
+        return SerfState(*fields)
+
+    def _read_members(self) -> list[KnownMember]:
+        members = []
+        for *fields, crc in self._file.connection.execute("SELECT * FROM members ORDER BY id").fetchall():
+            if record_checksum(*fields) != crc:
+                raise CorruptFile(self._path, f"the row of member {fields[1]!r} does not match its checksum")
+            fields[-1] = self._tags(fields[-1])
+            members.append(KnownMember(*fields))
+        return members
+
+    def _tags(self, encoded: bytes) -> dict[str, str]:
+        try:
+            return _decode_tags(encoded)
+        except ValueError as error:
+            raise CorruptFile(self._path, f"the tags of a member do not decode: {error}") from None
+
+
+def _put_self(connection: sqlite3.Connection, me: SerfState) -> None:
+    first = (me.id, me.name, me.boot, me.incarnation, me.clock, me.cluster_id, int(me.left))
+    fields = (*first, _encode(me.tags), _encode(me.given_tags), me.event_clock, me.query_clock, me.app)
+    connection.execute(
+        "INSERT OR REPLACE INTO self VALUES (1, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        (*fields, record_checksum(*fields)),
+    )
+
+
+def _member_row(member: KnownMember) -> tuple[str | int | bytes, ...]:
+    fields = (member.id, member.name, member.address, member.status, member.incarnation, _encode(member.tags))
+    return (*fields, record_checksum(*fields))

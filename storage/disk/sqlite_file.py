@@ -1,0 +1,471 @@
+"""One SQLite file of a server: made whole or not at all, checked on opening, written in durable transactions.
+
+Before each transaction it is made sure that the files are still those that were opened (wal.py). Otherwise a write
+could go to a file that somebody has removed, and be lost with the process. If only the write-ahead log was removed, it
+is folded into the file, and a new one begun. Any other loss is final.
+
+Opening ends with a full checkpoint. A process that is killed between writing a commit and syncing it leaves a
+transaction that can be read back but is not on the disk. A server may only speak of what is on the disk.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import sqlite3
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from errno import EBADF, EDQUOT, EINVAL, ENOSPC, ENOSYS, ENOTSUP
+from pathlib import Path
+from struct import Struct
+from tempfile import TemporaryFile
+from typing import Self
+from urllib.parse import quote
+from zlib import crc32
+
+import msgspec
+
+from storage.disk.wal import FilePair, check_wal
+from storage.errors import CorruptFile, FileGone, FullAtSync, StorageError, SyncError, WriteError
+from transport.telemetry.logs import logger
+from transport.util.forks import cover_files, keep_for_ever, tell_forks
+
+# --- checksums --------------------------------------------------------------------------------------------------------
+#
+# SQLite's own checks do not cover the bytes of the main file, so every record has a CRC-32 over all its fields and its
+# place (index, number): a record in another's place is as wrong as a flipped bit.
+
+_place = Struct(">qq").pack
+_encode = msgspec.msgpack.Encoder().encode
+
+
+def data_checksum(number: int, attribute: int, data: bytes) -> int:
+    """Checksum of a blob at its place: (index, term) of an entry, (id, 0) of a chunk. Quick, as each entry needs it."""
+    return crc32(data, crc32(_place(number, attribute)))
+
+
+def record_checksum(*fields: int | str | bytes | None) -> int:
+    """Checksum of a row by its values and their types."""
+    return crc32(_encode(fields))
+
+
+# --- the file ---------------------------------------------------------------------------------------------------------
+
+FORMAT = 5
+"""Kept as SQLite's user_version; a file of a higher level (storage/levels.py) has a higher one."""
+
+_APPLICATION_ID = 0x51524154
+_CHECKPOINT_PAGES = 500
+"""A checkpoint stops the event loop: for 1.5 ms where it was measured, with 1000 pages for 2.4 (3.5 and 5 ms with large
+entries). The throughput is the same."""
+_WAL_BYTES_KEPT = 8 << 20
+"""A log grown by one large transaction is cut back to this after its checkpoint."""
+_BUSY_TIMEOUT_S = 0.5
+_PRIMARY = 0xFF
+_MISUSE = (sqlite3.ProgrammingError, sqlite3.InterfaceError)
+_CORRUPT = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}
+_CLOSED = sqlite3.connect(":memory:")
+_CLOSED.close()
+_SYNCS = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC}
+_ROOM_BYTES = 4 << 20
+"""There is room when so much can be put on the disk: more than most transactions need."""
+_COMPANIONS = ("-wal", "-journal", "-generation")
+_FIRST_GENERATION_MAX = 1 << 30
+
+_log = logger("quorate.storage")
+
+
+class SqliteFile:
+    """An open database file. Not for use by several threads."""
+
+    def __init__(self, path: Path, schema: Sequence[str], known_level: int = 1) -> None:
+        """Open an existing file, of a level up to this one. Raises CorruptFile or StorageError."""
+        self.path = path
+        check_wal(path)
+        self._pair = FilePair(path)
+        self._has_written = False
+        self._generation: int | None = None
+        """That the present transaction writes, if it is the first in its log."""
+        try:
+            with errors_of(path):
+                name = f"file:{quote(str(path))}?mode=rw"
+                self.connection = sqlite3.connect(name, uri=True, isolation_level=None, timeout=_BUSY_TIMEOUT_S)
+        except BaseException:
+            self._pair.close()
+            raise
+        tell_forks(self)
+        try:
+            with errors_of(path):
+                self._configure()
+                self._check(schema, FORMAT + known_level - 1)
+                self._pair.opened(*self.connection.execute("PRAGMA schema_version").fetchone())
+                self._checkpoint()
+        except BaseException:
+            self.abandon()
+            raise
+
+    @staticmethod
+    def create(path: Path, schema: Sequence[str], fill: Callable[[sqlite3.Connection], None]) -> None:
+        """Make a file with these tables and the rows `fill` adds: under its name once it is whole and on the disk."""
+        draft = fresh_draft(path)
+        # SQLite would take the log of an earlier file for this one's.
+        for left_over in companions(path):
+            left_over.unlink(missing_ok=True)
+        with errors_of(path):
+            connection = sqlite3.connect(draft, isolation_level=None)
+            try:
+                connection.execute("PRAGMA synchronous = FULL")
+                # For `FreeSpace`. It writes 4 % more for a lone put.
+                connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+                connection.execute("BEGIN")
+                connection.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
+                connection.execute(f"PRAGMA user_version = {FORMAT}")
+                # Random, so that two files hardly ever have the same generation (wal.py).
+                generation = secrets.randbelow(_FIRST_GENERATION_MAX)
+                for statement in schema:
+                    connection.execute(statement)
+                fill(connection)
+                connection.execute(f"PRAGMA schema_version = {generation}")
+                connection.execute("COMMIT")
+            finally:
+                connection.close()
+        put_in_place(draft, path)
+
+    def transaction(self) -> Self:
+        """For a `with` block: all its statements or none; on the disk when it ends.
+
+        Raises WriteError when nothing was kept and the file can be used, SyncError when what was kept is unknown, and
+        FileGone when somebody else has removed or changed the file.
+        """
+        return self
+
+    def __enter__(self) -> None:
+        if not self._pair.has_log(is_sure=False):
+            self._begin_log()
+        self._generation = self._pair.due
+        try:
+            self.connection.execute("BEGIN IMMEDIATE")
+            if self._generation is not None:
+                self.connection.execute(f"PRAGMA schema_version = {self._generation}")
+        except BaseException as error:
+            self._roll_back(error)
+            raise
+
+    def __exit__(self, _kind: type[BaseException] | None, error: BaseException | None, _trace: object) -> None:
+        if error is not None:
+            self._roll_back(error)
+            return
+        try:
+            self.connection.execute("COMMIT")
+        except BaseException as failure:
+            self._roll_back(failure)
+            raise
+        if self._generation is not None:
+            self._pair.began(self._generation)
+            if not self._has_written:
+                self._has_written = True
+                # A release that knows no generations may have written since the file was copied: until now the copy has
+                # the same one. If this checkpoint fails, a later one will do.
+                with suppress(sqlite3.Error):
+                    self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+
+    def mark(self, level: int) -> None:
+        """Within a transaction: let only releases that know this level open the file."""
+        self.connection.execute(f"PRAGMA user_version = {FORMAT + level - 1}")
+
+    def look(self) -> None:
+        """Make sure that what was written is still on the disk. Raises FileGone, or as `transaction`."""
+        if not self._pair.has_log(is_sure=True):
+            self._begin_log()
+
+    def close(self) -> None:
+        """Fold the WAL into the file and close. Raises StorageError when that fails, with the file closed."""
+        try:
+            # Also if the file was moved: it then has everything acknowledged, and can be put back.
+            with suppress(FileGone):
+                self._pair.has_log(is_sure=True)
+            if self._pair.is_sound:
+                with errors_of(self.path):
+                    self._checkpoint()
+                self._pair.folded()
+        finally:
+            self.abandon()
+
+    def abandon(self) -> None:
+        """Close without a checkpoint and without errors; for use while another error is raised."""
+        self._pair.before_close()
+        with suppress(sqlite3.Error):
+            self.connection.close()
+        self._pair.close()
+
+    def forked(self) -> None:
+        """In a child: close the files without telling SQLite.
+
+        Python closes the connection at the end of the child. SQLite would then believe that it has the file to itself,
+        fold in the WAL as it was at the fork, and remove the one that the parent writes to.
+        """
+        keep_for_ever(self.connection)
+        self.connection = _CLOSED
+        self._pair.close()
+        cover_files(self.path)
+
+    def _configure(self) -> None:
+        run = self.connection.execute
+        # No other process can hold the log back by a long read or write, and no shared memory file is needed.
+        run("PRAGMA locking_mode = EXCLUSIVE")
+        run("PRAGMA cell_size_check = ON")
+        # Some builds (Debian's) write zeros over what is deleted. Raft's log is deleted behind its snapshot as fast as
+        # it grows: each entry would be written twice more.
+        run("PRAGMA secure_delete = OFF")
+        if run("PRAGMA journal_mode = WAL").fetchone() != ("wal",):
+            raise StorageError(f"{self.path} cannot be opened for writing: check its owner and permissions")
+        # In WAL mode a commit is one write and one fdatasync of the log, and is on the disk when it returns.
+        run("PRAGMA synchronous = FULL")
+        run(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
+        run(f"PRAGMA journal_size_limit = {_WAL_BYTES_KEPT}")
+
+    def _check(self, schema: Sequence[str], known: int) -> None:
+        run = self.connection.execute
+        if run("PRAGMA application_id").fetchone() != (_APPLICATION_ID,):
+            raise CorruptFile(self.path, "it is not a database of Quorate")
+        (version,) = run("PRAGMA user_version").fetchone()
+        if not FORMAT <= version <= known:
+            raise StorageError(
+                f"{self.path} has format {version}, and this release knows format {known}: use the release it is of"
+            )
+        tables = run("SELECT sql FROM sqlite_master ORDER BY rowid").fetchall()
+        if tables != [(statement,) for statement in schema]:
+            raise CorruptFile(self.path, "its tables are not those it was made with")
+        (verdict,) = run("PRAGMA quick_check(1)").fetchone()
+        if verdict != "ok":
+            raise CorruptFile(self.path, " ".join(str(verdict).split()))
+
+    def _begin_log(self) -> None:
+        """Begin another log: the present one has lost its name."""
+        with errors_of(self.path):
+            self._checkpoint()
+            # Only a change of mode makes SQLite begin another log, and only reading makes its file.
+            for statement in ("journal_mode = DELETE", "journal_mode = WAL", "schema_version"):
+                self.connection.execute(f"PRAGMA {statement}").fetchone()
+        self._pair.has_new_log()
+        _log.warning(
+            "%s-wal was removed or replaced while the server used it: what it held is in %s now, and nothing is lost",
+            self.path,
+            self.path.name,
+        )
+
+    def _checkpoint(self) -> None:
+        busy, _, _ = self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
+        if busy:
+            raise StorageError(f"{self.path} is in use by another program: close it there")
+
+    def _roll_back(self, error: BaseException) -> None:
+        """End the transaction after an error. If it is SQLite's, raises what it means."""
+        if self.connection.in_transaction:
+            with errors_of(self.path):
+                self.connection.execute("ROLLBACK")
+        if isinstance(error, sqlite3.Error):
+            raise explained(self.path, error) from error
+
+
+@contextmanager
+def errors_of(path: Path) -> Iterator[None]:
+    """Turn SQLite's errors about a file into ours."""
+    try:
+        yield
+    except sqlite3.Error as error:
+        raise explained(path, error) from error
+    except UnicodeDecodeError as error:
+        # Python's module decodes SQLite's message, which quotes the damaged schema.
+        raise CorruptFile(path, "malformed database schema") from error
+
+
+def explained(path: Path, error: sqlite3.Error) -> StorageError:
+    """The error to raise for one of SQLite's: its class says what became of a write, its text what to do."""
+    code: int | None = getattr(error, "sqlite_errorcode", None)
+    if code is None:
+        # Not SQLite but Python's module: misuse, or a column of text that is no UTF-8.
+        return StorageError(f"{path}: {error}") if isinstance(error, _MISUSE) else CorruptFile(path, "garbled text")
+    # Older SQLites have only a text for some damaged headers.
+    if code & _PRIMARY in _CORRUPT or str(error) == "unsupported file format":
+        return CorruptFile(path, str(error))
+    if code == sqlite3.SQLITE_FULL:
+        return WriteError(f"cannot write {path}: the disk is full; free some space")
+    if code == sqlite3.SQLITE_IOERR_WRITE:
+        return WriteError(f"cannot write {path}: the disk refused ({error}); check its quota and the kernel's log")
+    if code in _SYNCS and (reason := why_no_room(path.parent)):
+        return FullAtSync(f"cannot write {path}: the disk is full ({reason}); free some space")
+    if code & _PRIMARY == sqlite3.SQLITE_IOERR:
+        return SyncError(f"cannot use {path} safely: I/O error ({error}); check the disk and the kernel's log")
+    if code & _PRIMARY in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
+        return StorageError(f"{path} is in use by another program: close it there")
+    return StorageError(f"cannot use {path}: {error}; check its owner and permissions")
+
+
+def why_no_room(folder: Path) -> str:
+    """Why the disk takes no more, found by writing a few megabytes; "" if there is room.
+
+    For use after a failed sync: btrfs, NFS and thin volumes may find out only then that they are full, and SQLite does
+    not say which error it was.
+    """
+    try:
+        with TemporaryFile(dir=folder, buffering=0) as file:
+            # Random, as a disk that compresses takes zeros without end.
+            for _ in range(_ROOM_BYTES >> 16):
+                file.write(os.urandom(1 << 16))
+            os.fsync(file.fileno())
+    except OSError as error:
+        return os.strerror(error.errno) if error.errno in (ENOSPC, EDQUOT) else ""
+    return ""
+
+
+def companions(path: Path) -> list[Path]:
+    """The files beside a database that belong to it."""
+    return [part for name in _COMPANIONS if (part := path.with_name(path.name + name)).exists()]
+
+
+def fresh_draft(path: Path) -> Path:
+    """The path at which a file is made before it takes its name. Removes what a killed process has left there."""
+    draft = path.with_name(path.name + ".new")
+    for left_over in (draft, *companions(draft)):
+        left_over.unlink(missing_ok=True)
+    return draft
+
+
+def put_in_place(draft: Path, path: Path) -> None:
+    """Sync a finished draft, and give it its name. Raises StorageError or OSError."""
+    with errors_of(path), closing(sqlite3.connect(draft, isolation_level=None)) as connection:
+        connection.execute("PRAGMA journal_mode = WAL")
+    draft.chmod(0o600)
+    sync(draft)
+    draft.replace(path)
+    sync(path.parent)
+
+
+def sync(path: Path) -> None:
+    """Put a file, or the names in a directory, on the disk.
+
+    Some file systems, such as network shares, have no sync for directories. That is no error: nothing more can be done.
+    """
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in (EINVAL, ENOTSUP, ENOSYS, EBADF) or not path.is_dir():
+            raise
+    finally:
+        os.close(descriptor)
+
+
+# --- free space -------------------------------------------------------------------------------------------------------
+
+PERIOD_LOOKS = 60
+_STEP_PAGES = 128
+"""Half a mebibyte. A write may have to wait for one step."""
+_KEPT_PAGES = 1024
+_INCREMENTAL_AT = 64
+"""Where SQLite's header says in four bytes whether a file can give pages back in steps."""
+
+
+class FreeSpace:
+    """Gives the free pages of an open file back to the disk, a little at a time.
+
+    SQLite keeps the pages of deleted rows, to use them again. A log grows and is cut off behind a snapshot, and the
+    next snapshot takes as much room as the last. So only pages that were free for a whole period are given back, less
+    those that the caller reserves.
+    """
+
+    def __init__(self, file: SqliteFile) -> None:
+        self._file = file
+        self._looks = 0
+        self._least_free = sys.maxsize
+        """The smallest number of free pages in this period."""
+        self._surplus = 0
+        """How many pages to give back."""
+
+    def look(self, reserved_bytes: int = 0) -> None:
+        """Count the free pages, and give back a few that are not needed. To be called once a second.
+
+        Raises as `SqliteFile.transaction`, except when the disk refuses the write: the next call tries again.
+        """
+        self._looks += 1
+        self._least_free = min(self._least_free, self._number("freelist_count"))
+        if self._looks == PERIOD_LOOKS:
+            reserved = max(reserved_bytes // self._number("page_size"), _KEPT_PAGES)
+            self._surplus = max(0, self._least_free - reserved)
+            self._looks, self._least_free = 0, sys.maxsize
+        with suppress(WriteError):
+            self.give_back()
+
+    @property
+    def has_surplus(self) -> bool:
+        """Whether pages wait to be given back."""
+        return self._surplus > 0
+
+    def give_back(self) -> None:
+        """Give back a few of those pages. Raises as `SqliteFile.transaction`."""
+        pages = min(self._surplus, _STEP_PAGES)
+        if not pages:
+            return
+        with self._file.transaction():
+            for _ in range(pages):
+                # One by one: Python's module takes only the first step of a statement without rows.
+                self._file.connection.execute("PRAGMA incremental_vacuum(1)")
+        self._surplus -= pages
+        if not self._surplus:
+            # The file gets shorter with a checkpoint, and without further writes there would be none.
+            self._number("wal_checkpoint(PASSIVE)")
+
+    def _number(self, pragma: str) -> int:
+        with errors_of(self._file.path):
+            return int(self._file.connection.execute(f"PRAGMA {pragma}").fetchone()[0])
+
+
+def can_give_back(path: Path) -> bool:
+    """Whether a file was made so that it can shrink: those of d1b26c3 were not."""
+    with path.open("rb") as file:
+        file.seek(_INCREMENTAL_AT)
+        return any(file.read(4))
+
+
+def rewrite(path: Path) -> None:
+    """Make a closed file anew, so that it can shrink. Without room for both, the file stays as it is, and is usable."""
+    draft = fresh_draft(path)
+    try:
+        with errors_of(path), closing(sqlite3.connect(path, isolation_level=None)) as connection:
+            connection.execute("PRAGMA locking_mode = EXCLUSIVE")
+            pages, free, page_bytes = (
+                connection.execute(f"PRAGMA {name}").fetchone()[0]
+                for name in ("page_count", "freelist_count", "page_size")
+            )
+            needed = (pages - free) * page_bytes
+            if shutil.disk_usage(path.parent).free < 2 * needed:
+                _log.warning(
+                    "%s cannot shrink when data is deleted: there is no room to write its %d MiB anew. Free some, and "
+                    "start the server again",
+                    path,
+                    needed >> 20,
+                )
+                return
+            _log.info("writing the %d MiB of %s anew, once, so that the file can shrink", needed >> 20, path)
+            _vacuum_into(connection, draft)
+        put_in_place(draft, path)
+    except (StorageError, OSError) as error:
+        draft.unlink(missing_ok=True)
+        _log.warning("%s cannot shrink when data is deleted, because it cannot be written anew: %s", path, error)
+
+
+def _vacuum_into(connection: sqlite3.Connection, draft: Path) -> None:
+    if sqlite3.sqlite_version_info >= (3, 27):
+        connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
+        connection.execute("VACUUM INTO ?", (str(draft),))
+        return
+    # A backup does not copy the generation (wal.py).
+    (generation,) = connection.execute("PRAGMA schema_version").fetchone()
+    with closing(sqlite3.connect(draft, isolation_level=None)) as copy:
+        connection.backup(copy)
+        for pragma in ("journal_mode = OFF", f"schema_version = {generation}", "auto_vacuum = INCREMENTAL"):
+            copy.execute(f"PRAGMA {pragma}").fetchone()
+        copy.execute("VACUUM")

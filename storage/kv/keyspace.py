@@ -1,0 +1,343 @@
+"""The state of the key-value store, on which Quorate's own commands (store.py) and etcd's (etcd_commands.py) work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from heapq import merge
+from itertools import chain
+from operator import itemgetter
+from struct import Struct, error
+from typing import Final, NamedTuple
+
+from attrs import define, field
+
+from storage.kv.etcd_protocol import KeyValue
+from storage.kv.history import History
+from storage.kv.keys import Span, is_one_key, is_text
+from storage.kv.leases import Lease, Leases
+from storage.kv.protocol import Found
+from storage.kv.sorted_map import SortedMap
+
+# --- records ----------------------------------------------------------------------------------------------------------
+#
+# The store keeps one bytes object for a key, which the garbage collector never looks at.
+# This record is a head and the value. The head has one of four forms, told apart by its first byte:
+#
+#     first    8 bytes   revision: the key has version 1, so it was created at this revision
+#     short   13 bytes   0x80, revision, create_revision, version: without a lease, and while each fits into 32 bits
+#     wide    21 bytes   0x82, the same with revisions of 64 bits, as after a restore; from level 3 on
+#     full    33 bytes   0x81, revision, create_revision, version, lease
+#
+# Level 1 (storage/levels.py) writes only the first form. So its data needs no rewrite, and all servers agree on the
+# versions.
+
+REVISION_MAX: Final = (1 << 62) - 1
+
+_FIRST: Final = Struct(">Q")
+_SHORT: Final = Struct("<BIII")
+_FULL: Final = Struct("<BQQQq")
+_WIDE: Final = Struct("<BQQI")
+_IS_SHORT: Final = 0x80
+_IS_FULL: Final = 0x81
+_IS_WIDE: Final = 0x82
+_SHORT_MAX: Final = (1 << 32) - 1
+_HEAD_BYTES: Final = (_FIRST.size,) * _IS_SHORT + (_SHORT.size, _FULL.size, _WIDE.size)
+"""By a record's first byte, as the next."""
+_READ_REVISION: Final = tuple(Struct(form).unpack_from for form in (">Q",) * _IS_SHORT + ("<xI", "<xQ", "<xQ"))
+
+first_head = _FIRST.pack
+"""The head of a new key without a lease, made of its revision."""
+
+
+def next_record(before: bytes | None, revision: int, value: bytes, lease: int = 0, *, wide: bool = False) -> bytes:
+    """A key's record after a put. wide: whether that form may be used."""
+    if before is None:
+        if not lease:
+            return first_head(revision) + value
+        created, version = revision, 0
+    elif before[0] == _IS_SHORT:
+        _, _, created, version = _SHORT.unpack_from(before)
+    elif before[0] == _IS_WIDE:
+        _, _, created, version = _WIDE.unpack_from(before)
+    elif before[0] == _IS_FULL:
+        _, _, created, version, _ = _FULL.unpack_from(before)
+    else:
+        created, version = _FIRST.unpack_from(before)[0], 1
+    if not lease:
+        try:
+            if wide and revision > _SHORT_MAX:
+                return _WIDE.pack(_IS_WIDE, revision, created, version + 1) + value
+            return _SHORT.pack(_IS_SHORT, revision, created, version + 1) + value
+        except error:
+            pass  # a number has more than 32 bits
+    return _FULL.pack(_IS_FULL, revision, created, version + 1, lease) + value
+
+
+def put_records(
+    records: SortedMap, revisions: Sequence[int], keys: Sequence[bytes], values: Sequence[bytes], *, wide: bool = False
+) -> tuple[list[bytes | None], list[bytes]]:
+    """Give each key its `next_record`, without a call in the usual cases. Returns the records before and after."""
+    mark, form = (_IS_WIDE, _WIDE) if wide and revisions[0] > _SHORT_MAX else (_IS_SHORT, _SHORT)
+    pack, unpack, block_for = form.pack, form.unpack_from, records.block_for
+    olds, news = [], []
+    block: dict[bytes, bytes] = {}
+    for revision, key, value in zip(revisions, keys, values, strict=True):
+        # Keys that are written together are often neighbours: one that is in the last block needs no search.
+        before = block.get(key) or (block := block_for(key)).get(key)
+        if before is None:
+            record = first_head(revision) + value
+        elif before[0] == mark:
+            _, _, created, version = unpack(before)
+            try:
+                record = pack(mark, revision, created, version + 1) + value
+            except error:
+                record = next_record(before, revision, value, wide=wide)
+        else:
+            record = next_record(before, revision, value, wide=wide)
+        block[key] = record
+        olds.append(before)
+        news.append(record)
+    return olds, news
+
+
+def record_of(kv: KeyValue) -> bytes:
+    """The record of a key from another store."""
+    numbers = kv.mod_revision, kv.create_revision, kv.version
+    if kv.lease or max(numbers) >> 32:
+        return _FULL.pack(_IS_FULL, *numbers, kv.lease) + kv.value
+    return _SHORT.pack(_IS_SHORT, *numbers) + kv.value
+
+
+def leases_in(keys: Sequence[bytes], records: Sequence[bytes]) -> dict[bytes, int]:
+    """The lease of each key whose record names one. Raises ValueError unless each key has a record."""
+    pairs = zip(keys, records, strict=True)
+    return {key: lease for key, record in pairs if record[0] == _IS_FULL and (lease := _FULL.unpack_from(record)[-1])}
+
+
+def is_lock(key: bytes, lease: int) -> bool:
+    """The locks and elections of both APIs name a key after its lease."""
+    return key.endswith((b"/%x" % lease, b"/%016x" % lease))
+
+
+def is_whole(record: bytes) -> bool:
+    """Whether these bytes have a whole head."""
+    return bool(record) and record[0] <= _IS_WIDE and len(record) >= _HEAD_BYTES[record[0]]
+
+
+def value_of(record: bytes) -> bytes:
+    """The value in a record."""
+    return record[_HEAD_BYTES[record[0]] :]
+
+
+def revision_of(record: bytes | None) -> int:
+    """The revision of a key's last change, 0 for no record."""
+    return 0 if record is None else _READ_REVISION[record[0]](record)[0]
+
+
+def found(key: str, record: bytes) -> Found:
+    """A key and its record as Quorate's own API shows them."""
+    return Found(key, record[_HEAD_BYTES[record[0]] :], _READ_REVISION[record[0]](record)[0])
+
+
+def key_value(key: bytes, record: bytes, *, with_value: bool = True) -> KeyValue:
+    """A key and its record as etcd shows them."""
+    size, lease = _HEAD_BYTES[record[0]], 0
+    if size == _FIRST.size:
+        revision = created = _FIRST.unpack_from(record)[0]
+        version = 1
+    elif size == _SHORT.size:
+        _, revision, created, version = _SHORT.unpack_from(record)
+    elif size == _WIDE.size:
+        _, revision, created, version = _WIDE.unpack_from(record)
+    else:
+        _, revision, created, version, lease = _FULL.unpack_from(record)
+    return KeyValue(key, created, revision, version, record[size:] if with_value else b"", lease)
+
+
+# --- the keys ---------------------------------------------------------------------------------------------------------
+
+CHECKED_KEYS_MAX = 262_144
+"""How many keys are looked at to tell that a watch has missed nothing."""
+PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
+"""The years 2026 to 2199, in microseconds since 1970. All are well below 2**53, and so exact in JavaScript."""
+LOST_REVISIONS_MAX: Final = 1 << 32
+"""How far a lost history is taken to have gone on, if the clock cannot tell."""
+
+
+class Sweep(NamedTuple):
+    """What is left of a large delete: the keys of a span that have not changed after a revision."""
+
+    start: bytes
+    end: bytes
+    revision: int
+
+
+@define
+class Keyspace:
+    """The keys with their records, their latest changes, and the leases."""
+
+    revision: int = 0
+    records: SortedMap = field(factory=SortedMap)
+    history: History = field(factory=History)
+    leases: Leases = field(factory=Leases)
+    compacted: int = -1
+    """The revision of the last compaction. Unlike the floor of the history, it is the same on every server."""
+    time_ms: int = 0
+    has_versions: bool = False
+    """Whether the cluster is at level 2 or above."""
+    has_wide_records: bool = False
+    """Whether it is at level 3 or above."""
+    finishes_steps: bool = False
+    """Whether it is at level 3 or above, where a large delete goes on by itself and a lease's locks go last."""
+    sweeps: list[Sweep] = field(factory=list)
+    """The large deletes in progress, the oldest first."""
+    has_spelled_keys: bool = False
+    """Whether a key of level 1 is not its text (keys.py). Snapshots of that level are in the order of the texts."""
+    loaded_bytes: int = 0
+    """The size before the first change that was added to the history."""
+
+    @property
+    def size(self) -> int:
+        """The bytes of all keys and their records."""
+        return self.loaded_bytes + self.history.grown
+
+    def put(self, revision: int, key: bytes, value: bytes, lease: int = 0) -> None:
+        """Set a key, at the store's revision or the next."""
+        block = self.records.block_for(key)
+        before = block.get(key)
+        if not self.has_versions:
+            record = first_head(revision) + value
+            self.has_spelled_keys |= not (key.isascii() or is_text(key))
+        elif before is None and not lease:
+            record = first_head(revision) + value
+        else:
+            record = next_record(before, revision, value, lease, wide=self.has_wide_records)
+        block[key] = record
+        self.revision = revision
+        self.history.add(revision, key, before, record)
+        if lease or key in self.leases.of_key:
+            self.leases.attach(key, lease)
+
+    def put_all(self, revisions: list[int], keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Set each key to the value at its place, without a lease. The revisions begin with the next one."""
+        self.revision = revisions[-1]
+        if self.has_versions:
+            olds, news = put_records(self.records, revisions, keys, values, wide=self.has_wide_records)
+        else:
+            news = [first_head(revision) + value for revision, value in zip(revisions, values, strict=True)]
+            olds = [*map(self.records.put, keys, news)]
+            self.has_spelled_keys |= not all(key.isascii() or is_text(key) for key in keys)
+        self.history.add_all(revisions, keys, olds, news)
+        self.leases.detach_all(keys)
+
+    def remove(self, revision: int, key: bytes) -> bool:
+        """Remove a key, at the store's revision or the next; False if it is not there."""
+        before = self.records.delete(key)
+        if before is None:
+            return False
+        self.revision = revision
+        self.history.add(revision, key, before, None)
+        self.leases.detach(key)
+        return True
+
+    def load(self, revision: int, kvs: Sequence[KeyValue]) -> None:
+        """Take over keys of another store as they are. How they came about is unknown, so the history begins anew."""
+        for kv in kvs:
+            if kv.version:
+                record = record_of(kv)
+                self.history.add(revision, kv.key, self.records.put(kv.key, record), record)
+                self.leases.attach(kv.key, kv.lease)
+            else:
+                self.remove(revision, kv.key)
+        self.revision = self.compacted = revision
+        self.loaded_bytes, self.history = self.size, History(revision)
+
+    def begin_history(self, wall_us: int, reached: int = 0) -> None:
+        """Go on above every revision of a lost history, with the past compacted and with other lease ids.
+
+        The new revision is the wall time in microseconds. No store makes a million revisions a second, so no history
+        that began earlier has got there. reached: the last revision that is known of the lost history.
+        """
+        revision = wall_us if wall_us in PLAUSIBLE_US else PLAUSIBLE_US.start
+        if revision <= reached:
+            revision = reached + LOST_REVISIONS_MAX
+        # One revision is left out, so that a watch from the next one is compacted too.
+        self.load(max(revision, self.revision + 2), ())
+        self.leases.seed_ids(str(wall_us))
+
+    def renumber_locks(self) -> None:
+        """Give the keys of locks new revisions, in their old order.
+
+        A lost history may have passed a lock on. The guards of all its holders would hold again with the old revisions.
+        """
+        keys = (key for key, lease in self.leases.of_key.items() if is_lock(key, lease.id))
+        locks = [key_value(key, record) for key in keys if (record := self.records.get(key))]
+        locks.sort(key=lambda kv: (kv.create_revision, kv.key))
+        for revision, kv in enumerate(locks, self.revision + 1):
+            kv.create_revision = kv.mod_revision = revision
+            kv.lease = self.leases.of_key[kv.key].id  # a record of level 1 does not name it
+        self.load(self.revision + len(locks), locks)
+
+    def lease(self, lease_id: int) -> Lease | None:
+        """A lease that has not ended. `leases` also has ended ones whose keys are not all removed yet."""
+        lease = self.leases.get(lease_id)
+        return None if lease is None or lease.ends_ms <= self.time_ms else lease
+
+    def record(self, key: bytes, revision: int = 0) -> bytes | None:
+        """A key's record at a revision that the history knows; 0: now."""
+        record = self.records.get(key)
+        return self.history.then(key, revision, record) if 0 < revision < self.revision else record
+
+    def pairs(self, span: Span, revision: int = 0, *, falls: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """The keys of a span in order, with their records at a revision that the history knows; 0: now."""
+        if is_one_key(span):
+            record = self.record(span[0], revision)
+            return iter(() if record is None else ((span[0], record),))
+        pairs = self.records.pairs(*span, falls=falls)
+        if not 0 < revision < self.revision:
+            return pairs
+        removed = ((key, None) for key, _ in self.history.removed.pairs(*span, falls=falls))
+        both = merge(pairs, removed, key=itemgetter(0), reverse=falls)
+        then = ((key, self.history.then(key, revision, record)) for key, record in both)
+        return ((key, record) for key, record in then if record is not None)
+
+    def page_pairs(self, span: Span, revision: int, *, falls: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """As `pairs`, but from the frozen view of the revision if there is one."""
+        if revision in self.history.views:
+            return self.history.views.read(revision, self.time_ms).pairs(*span, falls=falls)
+        return self.pairs(span, revision, falls=falls)
+
+    def note_page(self, revision: int, *, is_first: bool, has_next: bool) -> None:
+        """Keep a frozen view from the first page of a read of the present until its last page."""
+        if is_first and has_next and (revision <= 0 or revision == self.revision or revision in self.history.views):
+            self.history.views.open(max(revision, 0) or self.revision, self.records, self.time_ms)
+        elif not is_first and not has_next:
+            self.history.views.close(revision)
+
+    def is_untouched(self, span: Span, revision: int) -> bool:
+        """Whether it is certain that no key of a span changed after a revision and up to the floor of the history."""
+        history, floor = self.history, self.history.floor
+        if revision < history.tombstones.since:
+            return False
+        if is_one_key(span) and (record := self.record(span[0], floor)):
+            return revision_of(record) <= revision
+        if history.tombstones.any_after(span, revision) or self.records.count(*span) > CHECKED_KEYS_MAX:
+            return False
+        # A key's record as of the floor is still in the store, or a known change has replaced it.
+        replaced = (change.before for change in history.within(span, floor))
+        records = chain(replaced, map(itemgetter(1), self.records.pairs(*span)))
+        return not any(revision < changed <= floor for changed in map(revision_of, records))
+
+    def count(self, span: Span, revision: int = 0) -> int:
+        """How many keys `pairs` has, without a look at each."""
+        if is_one_key(span):
+            return int(self.record(span[0], revision) is not None)
+        return self.records.count(*span) - (self.history.growth(span, revision) if revision > 0 else 0)
+
+    def key_value(self, key: bytes, record: bytes, *, with_value: bool = True) -> KeyValue:
+        """A key as etcd shows it, also with a lease of level 1, which is not in its record."""
+        shown = key_value(key, record, with_value=with_value)
+        if not shown.lease and key in self.leases.of_key:
+            is_present = shown.mod_revision <= self.revision and record == self.records.get(key)
+            shown.lease = self.leases.of_key[key].id if is_present else 0
+        return shown

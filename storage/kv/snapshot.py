@@ -1,0 +1,174 @@
+"""The snapshot of the key-value store: written in bounded chunks as they are taken, read with every byte checked.
+
+Layout:
+
+- magic, the store's revision, the number of keys, the number of past changes
+- for each key, in order: the lengths of key and record, the key, the record (keyspace.py)
+- for each change, in order: its revision, the lengths of its key and of the records before and after it (one more than
+  the length, 0 for none), the three
+- the length of the rest, and in MessagePack: the log's time, the last id of a lease, the leases, the last compaction
+- a CRC-32 of all before it
+
+That is QKV4. Level 3 writes QKV5, whose rest has that of QKV4, the deletes in progress, the tombstones, and the
+owners of leases.
+Level 1 (storage/levels.py) writes QKV3, which has each key as its text (keys.py), and no compaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from struct import Struct
+
+import msgspec
+
+from storage.chunk_stream import ChunkStream, chunks_of
+from storage.errors import BadSnapshotError
+from storage.kv.history import History, KeyChange
+from storage.kv.keys import all_key_bytes, key_bytes, key_text
+from storage.kv.keyspace import Keyspace, Sweep, is_whole
+from storage.kv.leases import LeaseRow, Leases, OwnerRow
+from storage.kv.sorted_map import SortedMap
+from storage.kv.tombstones import Tombstones
+from transport.util.decoding import Decode, decoder
+
+_MAGIC = b"QKV4"
+_THIRD_MAGIC = b"QKV5"
+_FIRST_MAGIC = b"QKV3"
+_HEADER = Struct(">4sQQI")
+_LENGTHS = Struct(">II")
+_CHANGE = Struct(">QIII")
+_REST = Struct(">I")
+
+_Rest = tuple[int, int, list[LeaseRow], int]
+_ThirdRest = tuple[_Rest, list[Sweep], Tombstones | None, list[OwnerRow]]
+_FirstRest = tuple[int, int, list[tuple[int, int, int, list[str]]]]
+
+_decode_rest: Decode[_Rest] = decoder(_Rest)
+_decode_third_rest: Decode[_ThirdRest] = decoder(_ThirdRest)
+_decode_first_rest: Decode[_FirstRest] = decoder(_FirstRest)
+
+
+def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[bytes]:
+    """The chunks of a snapshot as of now, each made when it is taken.
+
+    Replicas compare these bytes without the history, so all else in them must follow from the log alone.
+    """
+    records: Iterable[tuple[bytes, bytes]] = keys.records.freeze()
+    changes = keys.history.tail() if with_history else []
+    rest = keys.time_ms, keys.leases.last_id, keys.leases.rows(), keys.compacted
+    sizes = keys.revision, len(keys.records), len(changes)
+    if keys.finishes_steps:
+        header, sweeps, owners = _HEADER.pack(_THIRD_MAGIC, *sizes), [*keys.sweeps], keys.leases.owner_rows()
+        tombstones = keys.history.tombstones_before_tail() if with_history else lambda: None
+        return chunks_of(_pieces(header, records, changes, lambda: (rest, sweeps, tombstones(), owners)))
+    if keys.has_versions:
+        return chunks_of(_pieces(_HEADER.pack(_MAGIC, *sizes), records, changes, lambda: rest))
+    if keys.has_spelled_keys:
+        records = sorted((key_text(key).encode(), record) for key, record in records)
+    changes = [KeyChange(one.revision, key_text(one.key).encode(), one.before, one.after) for one in changes]
+    return chunks_of(_pieces(_HEADER.pack(_FIRST_MAGIC, *sizes), records, changes, lambda: _first_rest(rest)))
+
+
+def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
+    """The state in a snapshot of any format. Raises BadSnapshotError when the chunks are not a whole snapshot."""
+    stream = ChunkStream(chunks)
+    magic, revision, count, past = _HEADER.unpack(stream.take(_HEADER.size))
+    if magic not in (_MAGIC, _FIRST_MAGIC, _THIRD_MAGIC):
+        raise BadSnapshotError("a snapshot of the key-value store does not begin like this")
+    is_first = magic == _FIRST_MAGIC
+    keys = Keyspace(revision, has_versions=not is_first, finishes_steps=magic == _THIRD_MAGIC)
+    try:
+        if is_first:
+            keys.records, keys.has_spelled_keys = _first_records(_records(stream, count))
+        else:
+            keys.records = SortedMap.of_sorted(_records(stream, count))
+        changes = [_change(stream, is_first=is_first) for _ in range(past)]
+    except UnicodeDecodeError as error:
+        raise BadSnapshotError(f"a key of the snapshot is not text: {error}") from error
+    rest = stream.take(*_REST.unpack(stream.take(_REST.size)))
+    stream.check("the snapshot")
+    if not stream.is_at_end():
+        raise BadSnapshotError("there is more behind the end of the snapshot")
+    keys.history = History(changes[0].revision - 1 if changes else revision, changes)
+    (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, tombstones, owners = _rest(rest, magic)
+    keys.history.tombstones = tombstones or keys.history.tombstones
+    keys.loaded_bytes = keys.records.size()
+    keys.leases = Leases(last_id, rows, owners)
+    return keys
+
+
+def _pieces(
+    header: bytes, records: Iterable[tuple[bytes, bytes]], changes: Sequence[KeyChange], rest: Callable[[], object]
+) -> Iterator[bytes]:
+    yield header
+    for key, record in records:
+        yield _LENGTHS.pack(len(key), len(record)) + key + record
+    for one in changes:
+        head = _CHANGE.pack(one.revision, len(one.key), _size(one.before), _size(one.after))
+        yield head + one.key + (one.before or b"") + (one.after or b"")
+    # Encoded only now: with a million keys on leases this takes long, and the server can work between two chunks.
+    encoded = msgspec.msgpack.encode(rest())
+    yield _REST.pack(len(encoded)) + encoded
+
+
+def _first_rest(rest: _Rest) -> _FirstRest:
+    time_ms, last_id, rows, _ = rest
+    return time_ms, last_id, [(lease, ttl, ends, [*map(key_text, keys)]) for lease, ttl, ends, keys in rows]
+
+
+def _records(stream: ChunkStream, count: int) -> Iterator[tuple[bytes, bytes]]:
+    previous = b""
+    for key, record in stream.take_pairs(_LENGTHS, count):
+        if key <= previous:
+            raise BadSnapshotError("the keys of the snapshot are not in order")
+        if not is_whole(record):
+            raise BadSnapshotError("a record of the snapshot is too short")
+        previous = key
+        yield key, record
+
+
+def _first_records(pairs: Iterator[tuple[bytes, bytes]]) -> tuple[SortedMap, bool]:
+    """The records of QKV3, and whether a text among them spells another key, which has another place."""
+    spelled = []
+
+    def in_place() -> Iterator[tuple[bytes, bytes]]:
+        for text, record in pairs:
+            if text.isascii() or (key := key_bytes(text.decode())) == text:
+                yield text, record
+            else:
+                spelled.append((key, record))
+
+    records = SortedMap.of_sorted(in_place())
+    for pair in spelled:
+        records.put(*pair)
+    return records, bool(spelled)
+
+
+def _rest(encoded: bytes, magic: bytes) -> _ThirdRest:
+    try:
+        if magic == _THIRD_MAGIC:
+            return _decode_third_rest(encoded)
+        if magic == _MAGIC:
+            return _decode_rest(encoded), [], None, []
+        time_ms, last_id, rows = _decode_first_rest(encoded)
+    except ValueError as error:
+        raise BadSnapshotError(f"the leases of the snapshot do not decode: {error}") from error
+    leases = [(lease, ttl, ends, all_key_bytes(texts)) for lease, ttl, ends, texts in rows]
+    return (time_ms, last_id, leases, -1), [], None, []
+
+
+def _size(record: bytes | None) -> int:
+    return 0 if record is None else len(record) + 1
+
+
+def _change(stream: ChunkStream, *, is_first: bool) -> KeyChange:
+    revision, size, before, after = _CHANGE.unpack(stream.take(_CHANGE.size))
+    key = key_bytes(stream.take(size).decode()) if is_first else stream.take(size)
+    return KeyChange(revision, key, _record(stream, before), _record(stream, after))
+
+
+def _record(stream: ChunkStream, size: int) -> bytes | None:
+    record = stream.take(size - 1) if size else None
+    if record is not None and not is_whole(record):
+        raise BadSnapshotError("a past record of the snapshot is too short")
+    return record

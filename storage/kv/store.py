@@ -1,0 +1,484 @@
+"""The key-value store: a state machine that applies commands and answers queries (protocol.py).
+
+Nothing here raises for what is in a command: malformed bytes, an oversized value or a lost race are `Failed` results,
+the same ones on every server. Those of etcd's API are passed on to etcd_commands.py, which works on the same keys.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from operator import eq, gt, lt, ne
+from sys import maxsize
+from typing import Any, Final
+
+import msgspec
+
+from storage.kv import etcd_protocol as etcd
+from storage.kv.etcd_commands import EtcdKv
+from storage.kv.history import CHANGE_BYTES, KeyChange, KeyChanges
+from storage.kv.keys import all_key_bytes, key_bytes, key_text, prefix_span
+from storage.kv.keyspace import Keyspace, found, revision_of, value_of
+from storage.kv.lease_rights import refusal
+from storage.kv.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
+from storage.kv.nesting import DEPTH_MAX, may_be_too_deep
+from storage.kv.protocol import (
+    LIST_BYTES_MAX,
+    LIST_LIMIT_MAX,
+    LIST_PASSED_MAX,
+    NUMBER_MAX,
+    OVER_QUOTA,
+    STORE_FULL,
+    TXN_ANSWER_BYTES_MAX,
+    TXN_OPS_MAX,
+    VALUE_BYTES_MAX,
+    Answered,
+    Cas,
+    Change,
+    Changed,
+    Changes,
+    ChangesIn,
+    Compare,
+    Delete,
+    DeleteIf,
+    Failed,
+    Found,
+    Get,
+    Grant,
+    KvResult,
+    Leased,
+    LeaseOf,
+    Limited,
+    LimitedQuery,
+    List,
+    ListDown,
+    Op,
+    Page,
+    Put,
+    PutIf,
+    PutMany,
+    Renew,
+    Revoke,
+    Txn,
+    Watch,
+    commands_at,
+    conflict,
+    decode_query,
+    encode,
+    no_lease,
+    not_found,
+    put_fault,
+    puts_fault,
+    shown,
+    surely_fit,
+    txn_fault,
+)
+from storage.kv.read_views import LIST_VIEWS_MAX
+from storage.kv.snapshot import read_snapshot, write_snapshot
+from storage.state_machine import StateMachine, frozen_view
+from transport.util.decoding import UNDECODABLE
+
+PUT_RESULT_BYTES: Final = len(encode(Changed(NUMBER_MAX)))
+
+_FEW_KEYS: Final = 32
+_STORE_IS_FULL: Final = f"Invalid value {STORE_FULL!r} - at `$[2][0][0]`"
+"""What earlier releases say of OVER_QUOTA. Sessions keep it, so it must not change with the words of msgspec."""
+_decode_put = msgspec.msgpack.Decoder(Put | PutMany).decode
+_TESTS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
+
+
+class KeyValueStore(StateMachine):
+    """The keys with their records, the latest changes, and the leases."""
+
+    def __init__(self) -> None:
+        self._keys = Keyspace()
+        self._etcd = EtcdKv(self._keys, self._end_now)
+        self.time_ms = 0
+        self.at_cluster_level(1)
+        self._handlers: dict[type, Callable[[Any], KvResult | KeyChanges | etcd.Result]] = {
+            Put: self._put,
+            PutMany: self._put_many,
+            Delete: self._delete,
+            Cas: self._cas,
+            PutIf: self._put_if,
+            DeleteIf: self._delete_if,
+            Txn: self._txn,
+            Grant: self._grant,
+            Renew: self._renew,
+            Revoke: self._revoke,
+            LeaseOf: self._lease_of,
+            Limited: self._limited,
+            LimitedQuery: self._limited_query,
+            Get: self._get,
+            List: self._list,
+            ListDown: self._list,
+            Watch: self._watch,
+            ChangesIn: self._changes_in,
+        }
+
+    def __len__(self) -> int:
+        return len(self._keys.records)
+
+    @property
+    def revision(self) -> int:
+        """How many changes there were."""
+        return self._keys.revision
+
+    @property
+    def keyspace(self) -> Keyspace:
+        """The state, to be read only."""
+        return self._keys
+
+    def apply(self, command: bytes) -> bytes:
+        """The result of a command, encoded."""
+        if len(command) > self._shallow_bytes and may_be_too_deep(command):
+            return _undecodable(f"it is malformed, or nested more than {DEPTH_MAX} levels deep")
+        try:
+            decoded = self._decode_command(command)
+        except UNDECODABLE as error:
+            return _undecodable(_STORE_IS_FULL if command == OVER_QUOTA else error)
+        return encode((self._handlers.get(type(decoded)) or self._etcd.apply)(decoded))
+
+    def apply_puts(self, commands: Sequence[bytes]) -> list[bytes] | None:
+        """What `apply` makes of each of these puts, at half the cost. Each result has at most PUT_RESULT_BYTES.
+
+        Returns None, and applies none, if one is another command, has a lease, or might be refused.
+        """
+        if max(map(len, commands), default=0) > self._shallow_bytes and any(map(may_be_too_deep, commands)):
+            return None
+        try:
+            puts = [*map(_decode_put, commands)]
+        except UNDECODABLE:
+            return None
+        first = self._keys.revision + 1
+        revisions, keys, values = [], [], []
+        for revision, put in enumerate(puts, first):
+            if type(put) is Put and not put.lease:
+                revisions.append(revision)
+                keys.append(put.key)
+                values.append(put.value)
+            elif type(put) is PutMany and 0 < len(put.keys) == len({*put.keys}) == len(put.values) <= TXN_OPS_MAX:
+                revisions += [revision] * len(put.keys)
+                keys += put.keys
+                values += put.values
+            else:
+                return None
+        if not surely_fit(keys, values):
+            return None
+        self._keys.put_all(revisions, all_key_bytes(keys), values)
+        return [*map(encode, map(Changed, range(first, first + len(puts))))]
+
+    def at_cluster_level(self, level: int) -> None:
+        """Refuse commands of later levels, as servers do that do not know them."""
+        self._decode_command = msgspec.msgpack.Decoder(commands_at(level)).decode
+        self._keys.has_versions = level >= 2
+        self._keys.has_wide_records = self._keys.finishes_steps = level >= 3
+        self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
+        self._ended_keys_max = ENDED_KEYS_MAX if level >= 2 else maxsize
+        self._answer_bytes_max = TXN_ANSWER_BYTES_MAX if level >= 2 else maxsize
+
+    def advance(self, time_ms: int) -> None:
+        """Take this for the log's time, and remove the keys of ended leases and of large deletes."""
+        self.time_ms = self._keys.time_ms = time_ms
+        self._keys.history.advance(time_ms)
+        if self._keys.sweeps:
+            self._etcd.sweep()
+        left = self._ended_keys_max
+        # If too many keys are left, the next entry removes more: other commands wait for this one.
+        while left > 0 and (lease := self._keys.leases.next) is not None and lease.ends_ms <= time_ms:
+            left -= self._end(lease, left)
+
+    @property
+    def next_end_ms(self) -> int | None:
+        """When the next lease ends, by the log's time; now if a large delete has steps left."""
+        if self._keys.sweeps:
+            return self.time_ms
+        lease = self._keys.leases.next
+        return None if lease is None else lease.ends_ms
+
+    def read(self, query: bytes) -> bytes:
+        """The result of a query, encoded."""
+        try:
+            decoded = decode_query(query)
+        except UNDECODABLE as error:
+            return _undecodable(error)
+        return encode((self._handlers.get(type(decoded)) or self._etcd.read)(decoded))
+
+    def answer_bytes(self, query: bytes) -> int:
+        """The size of the value that a get asks for, as it is now; 0 for other queries."""
+        try:
+            asked = decode_query(query)
+        except UNDECODABLE:
+            return 0
+        if type(asked) is etcd.RangeRequest:
+            return len(self._keys.record(asked.key) or b"")
+        return len(self._record(asked.key) or b"") if type(asked) is Get else 0
+
+    @frozen_view
+    def snapshot(self) -> Iterable[bytes]:
+        """The keys, the last changes and the leases as of now."""
+        return write_snapshot(self._keys)
+
+    @frozen_view
+    def compared_state(self) -> Iterable[bytes]:
+        """The snapshot without the last changes, of which a restored server knows fewer."""
+        return write_snapshot(self._keys, with_history=False)
+
+    def restore(self, chunks: Iterable[bytes]) -> None:
+        """Replace everything. Raises BadSnapshotError."""
+        keys = read_snapshot(chunks)
+        keys.has_versions |= self._keys.has_versions
+        keys.has_wide_records = self._keys.has_wide_records
+        keys.finishes_steps |= self._keys.finishes_steps
+        self._keys = self._etcd.keys = keys
+        self.time_ms = keys.time_ms
+
+    # --- commands -----------------------------------------------------------------------------------------------------
+
+    def _put(self, command: Put) -> KvResult:
+        key, lease, keys = command.key, command.lease, self._keys
+        fault = put_fault(key, command.value) or (self._lease_fault(command) if lease else None)
+        if fault:
+            return fault
+        keys.put(keys.revision + 1, key.encode() if key.isascii() else key_bytes(key), command.value, lease)
+        return Changed(keys.revision)
+
+    def _put_many(self, command: PutMany) -> KvResult:
+        fault = puts_fault(command.keys, command.values)
+        if fault:
+            return fault
+        self._keys.put_all([self._keys.revision + 1] * len(command.keys), all_key_bytes(command.keys), command.values)
+        return Changed(self._keys.revision)
+
+    def _delete(self, command: Delete | DeleteIf) -> KvResult:
+        is_removed = self._keys.remove(self._keys.revision + 1, key_bytes(command.key))
+        return Changed(self._keys.revision) if is_removed else not_found(command.key)
+
+    def _cas(self, command: Cas) -> KvResult:
+        fault = put_fault(command.key, command.new)
+        if fault:
+            return fault
+        record = self._record(command.key)
+        if (None if record is None else value_of(record)) != command.old:
+            wanted = "it exists already" if command.old is None else "its value is another one"
+            return self._conflict(command.key, wanted if record else "it does not exist")
+        return self._set(command.key, command.new)
+
+    def _put_if(self, command: PutIf) -> KvResult:
+        fault = put_fault(command.key, command.value)
+        if fault:
+            return fault
+        revision = revision_of(self._record(command.key))
+        if revision != command.revision:
+            return conflict(command.key, revision, command.revision)
+        return self._set(command.key, command.value)
+
+    def _delete_if(self, command: DeleteIf) -> KvResult:
+        revision = revision_of(self._record(command.key))
+        if revision and revision != command.revision:
+            return conflict(command.key, revision, command.revision)
+        return self._delete(command)
+
+    def _txn(self, command: Txn) -> KvResult:
+        fault = txn_fault(command) or next(filter(None, map(self._lease_fault, command.then + command.otherwise)), None)
+        if fault:
+            return fault
+        succeeded = all(map(self._holds, command.when))
+        ops = command.then if succeeded else command.otherwise
+        fault = self._answer_fault(ops)
+        if fault:
+            return fault
+        results = self._carry_out(ops)
+        return Answered(succeeded, self._keys.revision, results)
+
+    def _holds(self, compare: Compare) -> bool:
+        record = self._record(compare.key)
+        if compare.of == "revision":
+            return _TESTS[compare.test](revision_of(record), compare.operand)
+        if record is None:
+            return compare.test == "!="
+        return _TESTS[compare.test](value_of(record), compare.operand)
+
+    def _carry_out(self, ops: Sequence[Op]) -> list[Found | bool | None]:
+        results: list[Found | bool | None] = []
+        revision = self._keys.revision + 1
+        for op in ops:
+            key = key_bytes(op.key)
+            if type(op) is Put:
+                self._keys.put(revision, key, op.value, op.lease)
+                results.append(None)
+            elif type(op) is Get:
+                present = self._keys.record(key)
+                results.append(None if present is None else found(op.key, present))
+            else:
+                results.append(self._keys.remove(revision, key))
+        return results
+
+    def _answer_fault(self, ops: Sequence[Op]) -> Failed | None:
+        """Refuse a too large answer: every server keeps it for a retry, in the room for other clients' answers."""
+        gets = [op.key for op in ops if type(op) is Get]
+        if len(gets) * VALUE_BYTES_MAX <= self._answer_bytes_max:
+            return None
+        written = {op.key: len(op.value) for op in ops if type(op) is Put}
+        size = sum(max(len(self._record(key) or b""), written.get(key, 0)) for key in gets)
+        if size <= self._answer_bytes_max:
+            return None
+        return Failed(
+            "too_large", f"its gets have {size} bytes; the limit is {self._answer_bytes_max}: get fewer at once"
+        )
+
+    def _set(self, key: str, value: bytes) -> KvResult:
+        self._keys.put(self._keys.revision + 1, key_bytes(key), value)
+        return Changed(self._keys.revision)
+
+    def _record(self, key: str) -> bytes | None:
+        return self._keys.records.get(key_bytes(key))
+
+    def _conflict(self, key: str, why: str) -> KvResult:
+        revision = revision_of(self._record(key))
+        return Failed("conflict", f"key {shown(key)} was not changed: {why}", revision)
+
+    # --- leases -------------------------------------------------------------------------------------------------------
+
+    def _limited(self, limited: Limited) -> KvResult | KeyChanges | etcd.Result:
+        command: Any = limited.request
+        result = refusal(self._keys, limited) or (self._handlers.get(type(command)) or self._etcd.apply)(command)
+        match command, result:
+            case (Grant(), Leased(lease=lease)) | (_, etcd.LeaseGrantResponse(ID=lease)):
+                self._keys.leases.set_owner(lease, limited.rights)
+        return result
+
+    def _limited_query(self, limited: LimitedQuery) -> KvResult | etcd.Result:
+        if refused := refusal(self._keys, limited):
+            return refused
+        query = limited.request
+        return self._lease_of(query) if isinstance(query, LeaseOf) else self._etcd.read(query)
+
+    def _grant(self, command: Grant) -> KvResult:
+        if not TTL_MIN_MS <= command.ttl_ms <= TTL_MAX_MS:
+            return Failed("bad_request", f"a lease of {command.ttl_ms} ms; {TTL_MIN_MS} to {TTL_MAX_MS} can be had")
+        if len(self._keys.leases) >= LEASES_MAX:
+            return Failed("too_large", f"there are {LEASES_MAX} leases, which is the limit")
+        return self._leased(self._keys.leases.grant(command.ttl_ms, self.time_ms))
+
+    def _renew(self, command: Renew) -> KvResult:
+        lease = self._keys.lease(command.lease)
+        if lease is None:
+            return no_lease(command.lease)
+        if lease.is_retired:
+            return Failed("not_found", f"lease {lease.id} is from before a restore or a recovery: get a new one")
+        self._keys.leases.renew(lease, self.time_ms)
+        return self._leased(lease)
+
+    def _revoke(self, command: Revoke) -> KvResult:
+        lease = self._keys.lease(command.lease)
+        if lease is None:
+            return no_lease(command.lease)
+        self._end_now(lease)
+        return Changed(self._keys.revision)
+
+    def _lease_of(self, query: LeaseOf) -> KvResult:
+        lease = self._keys.lease(query.lease)
+        return no_lease(query.lease) if lease is None else self._leased(lease)
+
+    def _leased(self, lease: Lease) -> KvResult:
+        return Leased(lease.id, lease.ttl_ms, max(0, lease.ends_ms - self.time_ms), len(lease.keys))
+
+    def _lease_fault(self, op: Op) -> Failed | None:
+        if type(op) is Put and op.lease and self._keys.lease(op.lease) is None:
+            return no_lease(op.lease)
+        return None
+
+    def _end_now(self, lease: Lease) -> None:
+        self._keys.leases.end(lease, self.time_ms)
+        self._end(lease, self._ended_keys_max)
+
+    def _end(self, lease: Lease, most: int) -> int:
+        """Remove some keys of a lease at one revision; returns the cost, which is one more than their number."""
+        revision = self._keys.revision + 1
+        keys = self._keys.leases.take_keys(lease, most, locks_last=self._keys.finishes_steps)
+        # In order from level 2 on, as watchers of etcd see them.
+        for key in sorted(keys) if self._keys.has_versions else keys:
+            self._keys.remove(revision, key)
+        return len(keys) + 1
+
+    # --- queries ------------------------------------------------------------------------------------------------------
+
+    def _get(self, query: Get) -> KvResult:
+        key = query.key.encode() if query.key.isascii() else key_bytes(query.key)
+        record = self._keys.records.get(key)
+        if query.revision:
+            fault = self._time_fault(query.revision)
+            if fault:
+                return fault
+            record = self._keys.history.then(key, query.revision, record)
+        return not_found(query.key) if record is None else found(query.key, record)
+
+    def _list(self, query: List | ListDown) -> KvResult:
+        if query.limit < 1:
+            return Failed("bad_request", f"a page of {query.limit} keys; ask for 1 to {LIST_LIMIT_MAX}")
+        is_later_page = bool(query.start and query.revision)
+        fault = self._time_fault(query.revision, has_begun=is_later_page) if query.revision else None
+        if fault:
+            return fault
+        start, end = prefix_span(key_bytes(query.prefix))
+        falls, until = (True, query.until) if type(query) is ListDown else (False, 0)
+        if query.start and falls:
+            end = min(end, key_bytes(query.start) + b"\0")
+        elif query.start:
+            start = max(start, key_bytes(query.start))
+        items: list[Found] = []
+        size, passed, following = 0, 0, ""
+        for key, record in self._keys.page_pairs((start, end), query.revision, falls=falls):
+            if len(items) >= min(query.limit, LIST_LIMIT_MAX) or size >= LIST_BYTES_MAX or passed >= LIST_PASSED_MAX:
+                following = key_text(key)
+                break
+            if until and revision_of(record) > until:
+                passed += 1
+                continue
+            items.append(found(key_text(key), record))
+            size += len(key) + len(record)
+        # A view makes later writes copy blocks, so a look at the first few keys gets none.
+        if is_later_page or (query.limit > _FEW_KEYS and len(self._keys.history.views) < LIST_VIEWS_MAX):
+            self._keys.note_page(query.revision, is_first=not is_later_page, has_next=bool(following))
+        return Page(items, following, query.revision or self._keys.revision)
+
+    def _watch(self, query: Watch) -> KvResult:
+        answer = self._changes_in(ChangesIn(query.span, query.after))
+        return answer if isinstance(answer, Failed) else Changes([*map(change_of, answer.changes)], answer.revision)
+
+    def _changes_in(self, query: ChangesIn) -> KeyChanges | Failed:
+        fault = self._past_fault(query.after)
+        if fault and not self._keys.is_untouched(query.span, query.after):
+            return fault
+        changes: list[KeyChange] = []
+        size = replaced = 0
+        for one in self._keys.history.within(query.span, query.after):
+            if (size >= LIST_BYTES_MAX or replaced >= LIST_BYTES_MAX) and one.revision != changes[-1].revision:
+                return KeyChanges(changes, changes[-1].revision)
+            size += CHANGE_BYTES + len(one.key) + len(one.after or b"")
+            replaced += len(one.key) + len(one.before or b"")
+            # One revision can remove gigabytes. Its changes all come, but not all with the record before.
+            is_whole = size + replaced <= TXN_ANSWER_BYTES_MAX
+            changes.append(one if is_whole else KeyChange(one.revision, one.key, None, one.after))
+        # This server may be behind the one that was asked before: then the watch goes on from where it was.
+        return KeyChanges(changes, max(self._keys.revision, query.after))
+
+    def _time_fault(self, revision: int, *, has_begun: bool = False) -> Failed | None:
+        if revision > self._keys.revision:
+            return Failed("bad_request", f"revision {revision} is not reached yet; the last is {self._keys.revision}")
+        if has_begun and revision in self._keys.history.views:
+            return None
+        return self._past_fault(revision, 0 if has_begun else self._keys.compacted)
+
+    def _past_fault(self, revision: int, compacted: int = 0) -> Failed | None:
+        floor = max(self._keys.history.floor, compacted)
+        if revision >= floor:
+            return None
+        return Failed("compacted", f"what was before revision {floor} is not known any more; start again there", floor)
+
+
+def change_of(one: KeyChange) -> Change:
+    """A change as Quorate's own watchers see it."""
+    return Change(key_text(one.key), None if one.after is None else value_of(one.after), one.revision)
+
+
+def _undecodable(error: Exception | str) -> bytes:
+    return encode(Failed("bad_request", f"not a command of the key-value store: {error}"))

@@ -1,0 +1,263 @@
+"""A blocking client for the command line: one server, one request at a time, and the quickest clear answer.
+
+It does not try again, and imports no event loop: a command has 0.3 s from start to end.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection
+from math import inf
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Final, Self
+
+import zmq
+
+from transport.address import Address, parse_address
+from transport.client.dealer import (
+    CONNECTED,
+    DISCONNECTED,
+    FAILED_HANDSHAKES_MAX,
+    HANDSHAKE_FAILED,
+    HANDSHAKE_REFUSED,
+    MONITORED,
+    handshake_trouble,
+    make_client_socket,
+    make_context,
+    read_event,
+)
+from transport.client.errors import (
+    ClientError,
+    OutcomeUnknown,
+    TurnedAway,
+    Unreachable,
+    check_command,
+    check_size,
+    error_of,
+)
+from transport.host_names import Answer, probe
+from transport.operations import operation
+from transport.protocol import (
+    IN_DOUBT,
+    Code,
+    Request,
+    Stale,
+    age_s,
+    decode_answer,
+    decode_payload,
+    encode_payload,
+    encode_request,
+)
+from transport.util.text import escaped
+from transport.wire import WireError
+
+if TYPE_CHECKING:
+    from transport.keys import ClusterKey
+
+TRY_TCP_AFTER_S: Final = 0.5
+"""How long ZeroMQ may try before a plain TCP connect finds out why it cannot."""
+
+ANSWER_MARGIN_S: Final = 0.5
+"""The server answers at the request's deadline; this is the time for that answer to arrive."""
+
+
+def login_name() -> str:
+    """The user of this process, as its environment has it."""
+    return escaped(os.getenv("SUDO_USER") or os.getenv("LOGNAME") or os.getenv("USER") or f"uid:{os.getuid()}")
+
+
+class SyncClient:
+    """A connection to one server. Use it in a `with`.
+
+    Raises AddressError for an address that is none, Unreachable when too few file descriptors are free.
+    `timeout_s` is for connecting, and for each request.
+    """
+
+    def __init__(self, address: str, *, key: ClusterKey | None = None, timeout_s: float = 5.0) -> None:
+        self._address = parse_address(address)
+        self._key = key
+        self._timeout_s = timeout_s
+        self._context = make_context()
+        self._open()
+        self._last_id = 0
+        self._user = login_name()
+        self.has_connected = False
+        """Whether it ever had a connection."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the connection.  `with` does it."""
+        self._shut()
+        self._context.term()
+
+    def _open(self) -> None:
+        self._socket, self._monitor = make_client_socket(self._context, self._address, self._key, MONITORED)
+        self._dialled = False
+        self._connected = False
+
+    def _shut(self) -> None:
+        if not self._socket.closed:
+            self._socket.disable_monitor()
+            self._monitor.close(0)
+            self._socket.close(0)
+
+    def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
+        """Ask the server for an operation by its name, such as "raft.peers"; returns its answer, as from JSON.
+
+        Without an answer OutcomeUnknown is raised if the operation changes something, else Unreachable.
+        """
+        wait_s = self._timeout_s if timeout_s is None else timeout_s
+        payload = encode_payload({} if arguments is None else arguments)
+        check_size(payload)
+        if not self._connected or self._was_lost():
+            self._connect(time.monotonic() + self._timeout_s)
+        self._last_id += 1
+        request = Request(self._last_id, op, payload, max(1, round(wait_s * 1000)), user=self._user)
+        grant = self._key.grant if self._key is not None else None
+        try:
+            self._socket.send(encode_request(request, grant=grant), zmq.NOBLOCK)
+        except zmq.Again:
+            self._connected = False
+            raise Unreachable(f"{self._address} closed the connection") from None
+        return self._await_answer(request, time.monotonic() + wait_s + ANSWER_MARGIN_S)
+
+    def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
+        """Have one command applied, and return its result. Raises as `call` does."""
+        check_command(command)
+        (result,) = self.call("propose", [command], timeout_s=timeout_s)
+        return bytes(result)
+
+    def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
+        """The linearizable answer to a query. Raises as `call` does."""
+        check_command(query)
+        result, _, _ = self.call("read", [query, "linearizable"], timeout_s=timeout_s)
+        return bytes(result)
+
+    def read_stale(self, query: bytes, *, timeout_s: float | None = None) -> Stale[bytes]:
+        """What this server has, with its age. Raises as `call` does."""
+        check_command(query)
+        result, _, age_ms = self.call("read", [query, "stale"], timeout_s=timeout_s)
+        return Stale(bytes(result), age_s(age_ms))
+
+    def _was_lost(self) -> bool:
+        """Whether the connection has ended since the last answer, even if there is a new one."""
+        while int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN:
+            if read_event(self._monitor) & DISCONNECTED:
+                return True
+        return False
+
+    def _connect(self, deadline: float) -> None:
+        """Connect to the first address of the host that answers, and to the next one if no handshake follows."""
+        if not self._address.is_name:
+            self._connect_to(self._address, deadline)
+            return
+        tried: set[Address] = set()
+        answer = self._try_tcp(deadline)
+        while not self._connected:
+            tried.add(answer.at)
+            wait_s = inf if len(tried) == answer.addresses else answer.handshake_s
+            try:
+                self._connect_to(answer.at, min(deadline, time.monotonic() + wait_s))
+            except Unreachable:
+                answer = self._try_tcp(deadline, tried)
+                if answer.at in tried:
+                    raise
+
+    def _connect_to(self, address: Address, deadline: float) -> None:
+        if self._dialled:
+            # With a new socket: ZeroMQ may have given up for good, and the old monitor has old events.
+            self._shut()
+            self._open()
+        self._dialled = True
+        self._socket.setsockopt(zmq.IPV6, int(address.is_ipv6))
+        self._socket.connect(address.endpoint)
+        has_tried_tcp = False
+        has_reason = False
+        failures = 0
+        while failures < FAILED_HANDSHAKES_MAX:
+            event = self._next_event(deadline if has_tried_tcp else min(deadline, time.monotonic() + TRY_TCP_AFTER_S))
+            if event is not None and event & CONNECTED:
+                self._connected = self.has_connected = True
+                return
+            if event is not None and event & HANDSHAKE_REFUSED:
+                break
+            if event is not None and event & DISCONNECTED and not has_reason:
+                break  # what is there speaks another protocol
+            has_reason = event is not None and bool(event & HANDSHAKE_FAILED)
+            if has_reason:
+                failures += 1
+            elif not has_tried_tcp:
+                has_tried_tcp = True
+                self._try_tcp(deadline)
+            elif event is None:
+                raise Unreachable(
+                    f"{self._address} accepts connections, but says nothing within {self._timeout_s:g} s: "
+                    "the server is paused or very busy, or it is not a Quorate server"
+                )
+        raise TurnedAway(handshake_trouble(self._address, self._key))
+
+    def _try_tcp(self, deadline: float, tried: Collection[Address] = ()) -> Answer:
+        """Connect by plain TCP, which says why a server cannot be reached; ZeroMQ only says that it cannot."""
+        found = probe(self._address, max(0.001, deadline - time.monotonic()), tried)
+        if isinstance(found, Answer):
+            return found
+        if found.is_refused:
+            raise Unreachable(
+                f"no server at {self._address} (connection refused): start one, or give the address of another server"
+            )
+        raise Unreachable(f"cannot reach {self._address}: {found.why}")
+
+    def _next_event(self, deadline: float) -> int | None:
+        """The next event of the monitor, or None at the deadline."""
+        while True:
+            remaining_ms = max(0, round((deadline - time.monotonic()) * 1000))
+            if not self._monitor.poll(remaining_ms):
+                return None
+            try:
+                return read_event(self._monitor)
+            except zmq.Again:
+                continue
+
+    def _await_answer(self, request: Request, deadline: float) -> Any:
+        poller = zmq.Poller()
+        poller.register(self._socket, zmq.POLLIN)
+        poller.register(self._monitor, zmq.POLLIN)
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            ready = dict(poller.poll(round(remaining_s * 1000) + 1))
+            # The answer first: it may have arrived just before the connection went.
+            if self._socket in ready:
+                answered, value = self._take_answer(request)
+                if answered:
+                    return value
+            elif self._monitor in ready and read_event(self._monitor) & DISCONNECTED:
+                self._connected = False
+                raise self._unanswered(request, "the connection broke before the answer came")
+        raise self._unanswered(request, f"no answer within {request.timeout_ms / 1000:g} s")
+
+    def _take_answer(self, request: Request) -> tuple[bool, Any]:
+        try:
+            response = decode_answer(self._socket.recv(zmq.NOBLOCK))
+        except (zmq.Again, WireError):
+            return False, None
+        if response.id != request.id:
+            return False, None
+        if response.code == Code.OUTCOME_UNKNOWN and operation(request.op).is_repeatable:
+            # The gateway died over it: there is no outcome of a question to be in doubt about.
+            why = response.message.removesuffix(IN_DOUBT) or "no answer"
+            raise Unreachable(f"{self._address}: {why}; ask again, or another server")
+        if response.code != Code.OK:
+            raise error_of(response)
+        return True, decode_payload(response.payload)
+
+    def _unanswered(self, request: Request, why: str) -> ClientError:
+        if operation(request.op).is_repeatable:
+            return Unreachable(f"{self._address}: {why}")
+        return OutcomeUnknown(f"{self._address}: {why}{IN_DOUBT}")

@@ -1,0 +1,123 @@
+"""Host names: one stands for all its addresses, of IPv4 and IPv6, and the first that answers is taken.
+
+Everything here waits, and is for threads of their own; event loops use address_choice.py.
+A command needs no event loop.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import socket as net
+import time
+from collections.abc import Collection, Iterator
+from contextlib import ExitStack
+from typing import Any, Final
+
+from msgspec import Struct
+
+from transport.address import Address
+from transport.util.greenlets import original
+
+Targets = dict[Address, tuple[int, Any]]
+"""Addresses, each with its family and what `connect` takes."""
+
+_OTHERS_S: Final = 0.25
+"""How long the others have once one has answered."""
+_HANDSHAKE_S: Final = 1.0
+_HANDSHAKE_TRIPS: Final = 12
+"""A handshake takes six round trips, and a connect one."""
+
+
+class Answer(Struct, frozen=True):
+    """An address has accepted a connection.
+
+    took_s: how long that took.
+    addresses: how many its host has.
+    """
+
+    at: Address
+    took_s: float
+    addresses: int
+
+    @property
+    def handshake_s(self) -> float:
+        """How long a handshake there may take, of a server that is busy or far away."""
+        return max(_HANDSHAKE_S, _HANDSHAKE_TRIPS * self.took_s)
+
+
+class NoAnswer(Struct, frozen=True):
+    """No address has.
+
+    why: for people.
+    is_refused: every address refuses connections. That alone says something about the process: the rest may be a bad
+        network.
+    """
+
+    why: str
+    is_refused: bool = False
+
+
+def addresses_of(address: Address) -> Targets:
+    """All addresses of a host. Waits. Raises OSError when the name is not known."""
+    found: Targets = {}
+    for family, _, _, _, target in original("socket", "getaddrinfo")(address.host, address.port, type=net.SOCK_STREAM):
+        zone = f"%{target[3]}" if family == net.AF_INET6 and target[3] else ""
+        found[Address(f"{target[0]}{zone}", address.port)] = family, target
+    return found
+
+
+def probe(address: Address, timeout_s: float, tried: Collection[Address] = ()) -> Answer | NoAnswer:
+    """Connect to all addresses of a host at once, and close at once. Waits. Never raises OSError.
+
+    tried: addresses to choose only if no other one answers.
+    """
+    started = time.monotonic()
+    second: Answer | None = None
+    refused = 0
+    why = f"no answer within {timeout_s:.2g} s"
+    try:
+        targets = addresses_of(address)
+        for one, error in _connect_all(targets, started + timeout_s):
+            if not error:
+                answer = Answer(one, time.monotonic() - started, len(targets))
+                if one not in tried:
+                    return answer
+                second = second or answer
+            elif error == errno.ECONNREFUSED:  # the kernel says so at once for a port without a listener
+                refused += 1
+            else:
+                why = os.strerror(error)
+    except OSError as trouble:
+        return NoAnswer(trouble.strerror or str(trouble))
+    if refused == len(targets):
+        return NoAnswer("connection refused", is_refused=True)
+    return second or NoAnswer(why)
+
+
+def _connect_all(targets: Targets, deadline: float) -> Iterator[tuple[Address, int]]:
+    """How each connect ended, 0 or an error number, as soon as it has, but for the slowest."""
+    poll = original("select", "poll")()
+    under_way: dict[int, tuple[Address, net.socket]] = {}
+    with ExitStack() as stack:
+        for one, (family, target) in targets.items():
+            sock = stack.enter_context(original("socket", "socket")(family, net.SOCK_STREAM))
+            sock.setblocking(False)
+            error = sock.connect_ex(target)
+            if error == errno.EINPROGRESS:
+                poll.register(sock, select.POLLOUT)
+                under_way[sock.fileno()] = one, sock
+            else:
+                yield one, error
+        while under_way:
+            ended = poll.poll(1000 * max(0.0, deadline - time.monotonic()))
+            if not ended:
+                return
+            for descriptor, _ in ended:
+                one, sock = under_way.pop(descriptor)
+                poll.unregister(descriptor)
+                error = sock.getsockopt(net.SOL_SOCKET, net.SO_ERROR)
+                yield one, error
+                if not error:
+                    deadline = min(deadline, time.monotonic() + _OTHERS_S)

@@ -1,0 +1,128 @@
+"""Notices that the other end of a connection is gone without a word: its host is down, or its process stands still.
+
+ZeroMQ's heartbeats wait for whole frames. On a slow link a frame of a megabyte takes longer than any useful time-out:
+the connection would be cut in the middle of it, and so would the next one, and nothing large would ever arrive. So
+where frames may be large, heartbeats get the time of the largest one. The kernel watches over hosts, and `Progress`
+over processes, by bytes.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import socket as net
+import struct
+import termios
+from typing import Final
+
+import zmq
+from attrs import define
+
+from transport.util.forks import MARK_PROBES
+
+CALLER_SILENCE_MS: Final = 60_000
+"""How long a server keeps the connection of a host that is silent."""
+
+STALL_S: Final = 45.0
+"""How long a client may read nothing of an answer.  It is less than the time above, so the log can name the client."""
+CROWDED_STALL_S: Final = 10.0
+"""The same while other answers wait for memory."""
+STALL_CHECK_S: Final = 1.0
+
+_PROBES: Final = 3
+_COUNTS: Final = struct.Struct("=QQ")
+_COUNTS_AT: Final = 120
+"""Where Linux says, in `struct tcp_info`, how many bytes the other end has acknowledged, and how many came from it."""
+
+_PAUSE_S: Final = 1.0
+
+_HEARTBEATS_BYTES: Final = 1_024
+"""The size of a few heartbeats at most. A kernel acknowledges them although its process stands still."""
+
+
+def notice_silence(socket: zmq.SyncSocket, silence_ms: int) -> None:
+    """Have the kernel end a connection to a host that is silent for so long, whatever is under way.
+
+    Every ZeroMQ socket with connections of TCP needs it: it also marks them for forks (util/forks.py).
+    """
+    probe_s = _between_probes_s(silence_ms)
+    socket.setsockopt(zmq.TCP_KEEPALIVE, 1)
+    socket.setsockopt(zmq.TCP_KEEPALIVE_IDLE, probe_s)
+    socket.setsockopt(zmq.TCP_KEEPALIVE_INTVL, probe_s)
+    socket.setsockopt(zmq.TCP_KEEPALIVE_CNT, MARK_PROBES)
+    socket.setsockopt(zmq.TCP_MAXRT, silence_ms)
+
+
+def notice_silent_callers(listening: net.socket) -> None:
+    """The same for every connection that a listening socket accepts from now on."""
+    probe_s = _between_probes_s(CALLER_SILENCE_MS)
+    listening.setsockopt(net.SOL_SOCKET, net.SO_KEEPALIVE, 1)
+    listening.setsockopt(net.IPPROTO_TCP, net.TCP_KEEPIDLE, probe_s)
+    listening.setsockopt(net.IPPROTO_TCP, net.TCP_KEEPINTVL, probe_s)
+    listening.setsockopt(net.IPPROTO_TCP, net.TCP_USER_TIMEOUT, CALLER_SILENCE_MS)
+
+
+def _between_probes_s(silence_ms: int) -> int:
+    return max(1, silence_ms // 1_000 // (_PROBES + 1))
+
+
+class Progress:
+    """Whether bytes still move on a connection, by its file descriptor, which is ZeroMQ's."""
+
+    def __init__(self, fd: int, now: float) -> None:
+        self._fd = fd
+        self._asked_at = self._moved_at = now
+        self._acknowledged = 0
+        self._received = 0
+
+    def silent_s(self, now: float) -> float:
+        """For how long nothing has arrived, and nothing but heartbeats has left; 0 where the kernel does not tell.
+
+        To be called often: after a long pause between two calls the count begins anew, since this process may have
+        stood still itself.
+        """
+        acknowledged, received = bytes_moved(self._fd)
+        is_moving = received != self._received or acknowledged > self._acknowledged + _HEARTBEATS_BYTES
+        if is_moving or not received or now - self._asked_at > _PAUSE_S:
+            self._moved_at, self._acknowledged, self._received = now, acknowledged, received
+        self._asked_at = now
+        return now - self._moved_at
+
+
+@define
+class Stall:
+    """Notices that a reader takes nothing."""
+
+    taken: object = None
+    since: float = 0.0
+
+    def is_over_limit(self, now: float, taken: object, *, is_crowded: bool) -> bool:
+        """taken: any value that changes when the reader takes bytes."""
+        if taken != self.taken:
+            self.taken, self.since = taken, now
+        return now - self.since >= (CROWDED_STALL_S if is_crowded else STALL_S)
+
+
+def bytes_queued(fd: int) -> int:
+    """How many bytes the kernel holds that the other end has not acknowledged; 0 if unknown."""
+    try:
+        return int(struct.unpack("i", fcntl.ioctl(fd, termios.TIOCOUTQ, bytes(4)))[0])
+    except (OSError, ValueError):
+        return 0
+
+
+def bytes_moved(fd: int) -> tuple[int, int]:
+    """How many bytes the other end of a connection has acknowledged, and how many came from it; zeros if unknown."""
+    # The descriptor may be closed by now, or another connection's. That does no harm: the end of this one is known
+    # soon.
+    try:
+        connection = net.socket(net.AF_INET, net.SOCK_STREAM, 0, fileno=fd)
+    except OSError:
+        return 0, 0
+    try:
+        info = connection.getsockopt(net.IPPROTO_TCP, net.TCP_INFO, _COUNTS_AT + _COUNTS.size)
+        acknowledged, received = _COUNTS.unpack_from(info, _COUNTS_AT)
+    except (OSError, struct.error):
+        return 0, 0
+    finally:
+        connection.detach()
+    return acknowledged, received

@@ -1,0 +1,366 @@
+"""The protocol between a client and a server: requests, responses, sessions and attested reads.
+
+A request gets one response. Both travel in ordinary frames (transport/wire.py); the `id` is the client's own and comes
+back unchanged. Payloads are MessagePack, so that a server can hand a request on to the leader without knowing what it
+asks for. operations.py lists the operations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import StrEnum
+from typing import Annotated, Any, Final, Generic, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from transport.keys import Grant
+from transport.util.decoding import UNDECODABLE, Decode, array_length, decoder
+from transport.wire import (
+    CLIENT,
+    NO_ACTOR,
+    OTHER_CLUSTER_ERROR,
+    PROTOCOL_VERSION,
+    ErrorReply,
+    Header,
+    Origin,
+    WireError,
+    decode_body,
+    encode_body,
+    message,
+    pack,
+    unpack,
+)
+
+# --- requests and responses -------------------------------------------------------------------------------------------
+
+GATEWAY = "gateway"
+REQUEST = "client.request"
+LIMITED_REQUEST = "client.limited"
+RESPONSE = "client.response"
+
+LINEARIZABLE = "linearizable"
+"""A read that is no older than the moment it was asked for."""
+STALE = "stale"
+"""A read of what one server has, with its age."""
+ATTESTED = "attested"
+"""A read of what the leader has; the client itself makes sure that it leads (below)."""
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder().decode
+
+
+class Code(StrEnum):
+    """How a request ended."""
+
+    OK = "ok"
+    BAD_REQUEST = "bad_request"
+    """The request makes no sense to the server; trying again cannot help."""
+    NO_LEADER = "no_leader"
+    """No leader could be reached in time. The request was certainly not carried out."""
+    DIVERGED = "diverged"
+    """The server has committed what its cluster has not, and answers no read from that: another server can be asked."""
+    OUTCOME_UNKNOWN = "outcome_unknown"
+    """The request may or may not have been carried out."""
+    SESSION_EXPIRED = "session_expired"
+    """There is no such session any more. The request was certainly not carried out, this time."""
+    TOO_LARGE = "too_large"
+    OVERLOADED = "overloaded"
+    """Too many requests are in progress. The request was certainly not carried out."""
+    NOT_FOUND = "not_found"
+    REFUSED = "refused"
+    """The server understood and will not do it; the message says why."""
+    FAILED = "failed"
+    TIMEOUT = "timeout"
+    """The server had no answer in the time the client gave it."""
+
+
+NO_GATEWAY = "no_gateway"
+"""The server has no gateway, or one that is stopping. The request was certainly not carried out: ask another server."""
+
+OF_OTHER_CLUSTER: Final = b"\xc2"
+"""The payload that a client gives the refusal by a server of another cluster."""
+
+OVER_RATE: Final = b"\xc3"
+"""The payload of "overloaded" if this client is over its rate limit, while the server has room."""
+LEASE_UPKEEP: Final = b"\x92\xa5renew", b"\x92\xa6revoke"
+"""How the commands begin that renew and end a lease. No rate limit holds them up."""
+
+_Name = Annotated[str, msgspec.Meta(max_length=1_024)]
+"""Names are escaped for the log, which would take seconds for megabytes."""
+
+
+@message(REQUEST, retry=False)
+class Request(Struct, frozen=True, array_like=True):
+    """A client's request. `payload` is MessagePack; its shape depends on `op`.
+
+    traces: the W3C traceparent of each traced call in it.  user: who typed the command, by its own word.
+    for_store: whether its commands or queries are the key-value store's; None if the client does not say.
+    """
+
+    id: int
+    op: _Name
+    payload: bytes
+    timeout_ms: int
+    traces: Annotated[tuple[str, ...], msgspec.Meta(max_length=1_024)] = ()
+    user: _Name = ""
+    for_store: bool | None = None
+
+
+class ForStore(bytes):
+    """A command or query for the key-value store. Servers refuse it if their state machine has no store."""
+
+    __slots__ = ()
+
+
+@message(LIMITED_REQUEST, retry=False)
+class LimitedRequest(Struct, frozen=True, array_like=True):
+    """A request of a client with a limited key file, with the proof of what it may do."""
+
+    request: Request
+    grant: Grant
+
+
+@message(RESPONSE)
+class Response(Struct, frozen=True, array_like=True):
+    """The answer to request `id`. If `code` is not "ok", `message` says why in one line."""
+
+    id: int
+    code: str
+    payload: bytes
+    message: str = ""
+
+
+def encode_payload(value: Any) -> bytes:
+    """A request's or a response's payload. Raises TypeError for a value MessagePack cannot hold."""
+    return _encode(value)
+
+
+def decode_payload(payload: bytes) -> Any:
+    """The value in a payload, in the plain types of MessagePack. Raises WireError when it holds none."""
+    try:
+        return _decode(payload)
+    except UNDECODABLE as error:
+        raise WireError(f"a payload does not decode: {error}") from error
+
+
+# --- sessions ---------------------------------------------------------------------------------------------------------
+#
+# A session is a client's numbered commands under an id, and lives in the replicated state (Raft thesis, section 6.3).
+# The cluster gives the id, from a count that never goes back: no late copy of an old message can reopen an expired
+# session. The id also has a random number of the client's: after a cluster was founded anew, a client of the old one
+# does not hit a session of somebody else's.
+
+SESSION_OPEN: Final = "session.open"
+"""Payload: NONCE_BYTES random bytes. Answer: the session's id. Asked twice, it opens two, which does no harm."""
+
+SESSION_PROPOSE: Final = "session.propose"
+"""Payload: SessionCommands. Answer: one outcome for each of them, in order."""
+
+RESTORE_STEP: Final = "restore.step"
+"""Payload: a step of storage/backup/staging.py, which needs no session. Answer: nil."""
+
+NONCE_BYTES: Final = 8
+SESSION_ID_BYTES: Final = 16
+
+SEQUENCES_MAX: Final = 8_192
+"""How far a session's sequences may run ahead of the first one that its client has no answer to.
+
+This and the other limits of sessions are part of the state machine: servers with other values would come to another
+state.
+"""
+
+ANSWERED_BEFORE: Final = 0
+"""In place of a result: the client has acknowledged the answer before. Not applied (again)."""
+
+NOT_NOW: Final = 1
+"""In place of a result: too much is unacknowledged, or one answer has no room for all. Not applied; ask again."""
+
+
+class Failure(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """In place of a result: the state machine raised an exception over the command or query, on every server."""
+
+    why: str
+
+
+Outcome = bytes | Failure | int
+"""The result of one command or query, or what stands in its place."""
+
+Sequence62 = Annotated[int, msgspec.Meta(ge=1, le=1 << 62)]
+
+
+class SessionCommands(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Commands with the sequences first, first + 1, and so on.
+
+    acknowledged: the client waits for no answer to a sequence below this one, and sends none of them again.
+    """
+
+    session: bytes
+    acknowledged: Sequence62
+    first: Sequence62
+    commands: list[bytes]
+
+
+class Numbers(msgspec.Struct, frozen=True, gc=False):
+    """The sequences of the commands in a payload: first, first + 1 and so on, without ``end``."""
+
+    session: bytes
+    first: int
+    end: int
+
+
+class _RawCommands(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """SessionCommands whose commands are not decoded."""
+
+    session: bytes
+    acknowledged: Sequence62
+    first: Sequence62
+    commands: msgspec.Raw
+
+
+_decode_raw = decoder(_RawCommands)
+
+decode_commands: Decode[SessionCommands] = decoder(SessionCommands)
+"""The commands in a payload. Raises ValueError when it holds none."""
+
+decode_outcomes: Decode[list[Outcome]] = decoder(list[Outcome])
+"""The outcomes in an answer. Raises ValueError when there are none."""
+
+
+def encode_commands(commands: SessionCommands) -> bytes:
+    """A payload of SESSION_PROPOSE."""
+    return _encode(commands)
+
+
+def numbers_of(payload: bytes | memoryview) -> Numbers:
+    """The sequences of the commands in a payload, at a fraction of the cost of decoding those. Raises ValueError."""
+    raw = _decode_raw(payload)
+    count = array_length(memoryview(raw.commands))
+    if count is None:
+        raise ValueError("the commands of a session are an array")
+    return Numbers(raw.session, raw.first, raw.first + count)
+
+
+def encode_outcomes(outcomes: Sequence[Outcome]) -> bytes:
+    """The answer to commands of a session, or to queries that share a request."""
+    return _encode(outcomes)
+
+
+# --- stale reads ------------------------------------------------------------------------------------------------------
+
+T = TypeVar("T")
+
+AGE_UNKNOWN_MS: Final = -1
+
+
+class Stale(Struct, Generic[T], frozen=True):
+    """An answer from one server's own copy.
+
+    age_s: how many seconds ago the copy was known to be up to date. A server knows that by hearing from the leader, or
+    as leader from a majority, so it can be off by an election timeout. None: it has heard nobody since it was started.
+    """
+
+    answer: T
+    age_s: float | None
+
+
+def age_s(age_ms: int) -> float | None:
+    """An age in seconds, from the milliseconds in an answer."""
+    return None if age_ms == AGE_UNKNOWN_MS else age_ms / 1000
+
+
+# --- attested reads ---------------------------------------------------------------------------------------------------
+#
+# A leader may answer a lone linearizable read only after a round trip to a majority. In an attested read the client
+# asks the leader and enough followers at the same time, and that round trip is saved. Each of them gives its *word*.
+# Why that is as good (compare the thesis, section 6.4):
+#
+# 1. The leader's word holds its term and the voters of its latest configuration, and comes with the answer from what it
+#    had committed, all at a moment after the read began. A follower's word holds its term, at such a moment too.
+# 2. Suppose that a majority of those voters is in the leader's term. Then no leader of a later term was elected before
+# the read began: a majority had to vote for it, and one of these servers among them. Its term would have been later
+# from then on, also after a crash. Configurations one change apart have majorities that meet, and there is never more
+# than one change at a time.
+# 3. So whatever was acknowledged before the read began was committed in this term or an earlier one, and a leader that
+#    has committed an entry of its own term has all of it.
+#
+# Without a majority in one term nothing is known, and the read is sent the common way.
+
+LENGTH_BYTES = 2
+
+
+class Word(msgspec.Struct, frozen=True, array_like=True):
+    """What a server says of its term. voters: their ids, if it leads and has committed an entry of its term."""
+
+    server: str
+    term: int
+    voters: list[str]
+
+
+_decode_word = decoder(Word)
+
+
+def encode_word(word: Word) -> bytes:
+    """A word as bytes. It is the beginning of an answer; the leader's answer to the query follows."""
+    encoded = _encode(word)
+    return len(encoded).to_bytes(LENGTH_BYTES) + encoded
+
+
+def decode_word(answer: bytes) -> tuple[Word, bytes]:
+    """A server's word, and its answer to the query, b"" unless it leads. Raises WireError."""
+    end = LENGTH_BYTES + int.from_bytes(answer[:LENGTH_BYTES])
+    try:
+        return _decode_word(answer[LENGTH_BYTES:end]), answer[end:]
+    except ValueError as error:
+        raise WireError(f"a server's word does not decode: {error}") from error
+
+
+def is_confirmed(leader: Word, words: Sequence[Word]) -> bool:
+    """Whether a majority of the leader's voters, itself included, has said that it is in the leader's term."""
+    agreeing = {word.server for word in (leader, *words) if word.term == leader.term}
+    return len(agreeing.intersection(leader.voters)) > len(leader.voters) // 2
+
+
+# --- a client's frames ------------------------------------------------------------------------------------------------
+
+IN_DOUBT: Final = "; what was asked may or may not have been done"
+"""The end of an error's text if the outcome is unknown."""
+
+_ERROR_REPLY = "reply.error"
+_UNREAD = {"MailboxFull": Code.OVERLOADED}
+"""Errors before anything was done: another server may do it."""
+
+
+def encode_request(request: Request, origin: Origin = CLIENT, grant: Grant | None = None) -> bytes:
+    """The frame of a request. It is an ask: if the gateway crashes over it, its server answers that.
+
+    origin: from `of_cluster`, if the client knows its cluster. grant: for a client with a limited key file.
+    """
+    kind, body = (REQUEST, request) if grant is None else (LIMITED_REQUEST, LimitedRequest(request, grant))
+    return pack(Header(PROTOCOL_VERSION, GATEWAY, kind, "", 0, request.id, origin), encode_body(body))
+
+
+def of_cluster(cluster_id: str) -> Origin:
+    """The origin of a client of this cluster. A server of another cluster refuses its frames."""
+    return Origin(cluster_id=cluster_id)
+
+
+def decode_answer(frame: bytes) -> Response:
+    """The answer in a frame. Raises WireError for anything else."""
+    header, body = unpack(frame)
+    if header.kind not in (RESPONSE, _ERROR_REPLY):
+        raise WireError(f"a server sent {header.kind!r} to a client")
+    answer = decode_body(header.kind, body)
+    if isinstance(answer, Response):
+        return answer
+    assert isinstance(answer, ErrorReply), "the other kind that was let through"
+    if answer.type == NO_ACTOR:
+        # There is no gateway before it is first started, and after it was stopped for good.
+        why = "the server is starting or stopping: ask another one; nothing was changed"
+        return Response(-header.ask, NO_GATEWAY, b"", why)
+    if answer.type == OTHER_CLUSTER_ERROR:
+        return Response(-header.ask, Code.NO_LEADER, OF_OTHER_CLUSTER, answer.message)
+    # The server's runtime answers in place of the gateway, which has not seen the request, or died over it.
+    code = _UNREAD.get(answer.type, Code.OUTCOME_UNKNOWN)
+    doubt = IN_DOUBT if code == Code.OUTCOME_UNKNOWN else ""
+    return Response(-header.ask, code, b"", answer.message + doubt)

@@ -1,0 +1,89 @@
+"""The audit: one line of the logger `quorate.audit` for each change that an operator makes or tries.
+
+No log level hides these lines, and none is left out.  Only denied attempts are limited as other lines are, for each
+caller by itself: anybody can make thousands.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+import sys
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final
+
+from msgspec import Struct
+
+from transport.telemetry.logs import logger
+
+AUDIT: Final = "quorate.audit"
+ANONYMOUS: Final = "anonymous"
+VALUE_CHARS_MAX: Final = 200
+
+OK: Final = "ok"
+DENIED: Final = "denied"
+REFUSED: Final = "refused"
+UNKNOWN: Final = "unknown"
+
+counts = Counter(dict.fromkeys((OK, DENIED, REFUSED, UNKNOWN), 0))
+"""The changes in this process by outcome, also those whose lines were left out."""
+
+_log = logger(AUDIT, burst=sys.maxsize)
+_log.setLevel(_log.level or logging.INFO)
+_denials = logger(f"{AUDIT}.denied")
+
+
+class Change(Struct, frozen=True):
+    """What an operator asks for.
+
+    who: what the caller has proved.  via: the way in.  details: never a secret, nor a key or value of the store.
+    """
+
+    action: str
+    who: str
+    via: str
+    host: str = ""
+    details: Mapping[str, object] = {}
+
+    def fields(self, outcome: str, error: str = "") -> dict[str, str]:
+        """The fields of its line, but for empty ones."""
+        head = {"action": self.action, "outcome": outcome, "error": error, "who": self.who, "via": self.via}
+        fields = {**head, "from": self.host, **self.details}
+        return {name: _cut(str(value)) for name, value in fields.items() if value}
+
+    def log(self, outcome: str, error: str = "") -> None:
+        """Write its line."""
+        counts[outcome] += 1
+        fields = self.fields(outcome, error)
+        if outcome == DENIED:
+            _denials.warning("%s", logfmt(fields), extra={"audit": fields, "kind": self.who})
+        else:
+            _log.info("%s", logfmt(fields), extra={"audit": fields})
+
+    @contextmanager
+    def logged(self) -> Iterator[None]:
+        """Write its line at the end of a block, which raises an exception to refuse it."""
+        outcome = UNKNOWN
+        try:
+            yield
+            outcome = OK
+        except Exception:
+            outcome = REFUSED
+            raise
+        finally:
+            self.log(outcome)
+
+
+def _cut(text: str) -> str:
+    return text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}..."
+
+
+def logfmt(fields: Mapping[str, str]) -> str:
+    """Fields as NAME=VALUE.  A value is quoted if it could pass for another field or line."""
+    return " ".join(
+        f"{name}={value if re.fullmatch(r'[-A-Za-z0-9_.,:/@]+', value) else json.dumps(value)}"
+        for name, value in fields.items()
+    )

@@ -1,0 +1,196 @@
+"""Rules for every line of Quorate's logs: no stored or sent data in it, and no flood of one kind.
+
+1. An exception is logged by its type and its place. Its text may hold a key, a value or a token, as that of
+   `int("secret")` does. The text is logged only if Quorate or the system wrote it.
+2. Lines with one format are one kind, unless they name a `kind`. Each kind may have some at once, and then one in
+   PERIOD_S, which says how many were left out. Debug lines are never left out: only those who ask for them get them.
+
+Where the lines go is decided in commands/common/log_setup.py and actors/gateway/log_tap.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Callable, Hashable
+from pathlib import Path
+from traceback import extract_tb, format_tb, walk_tb
+from typing import TYPE_CHECKING, Final
+
+from transport.errors import QuorateError
+from transport.util.text import escaped
+
+if TYPE_CHECKING:
+    from asyncio import TimerHandle
+
+BURST: Final = 64
+PERIOD_S: Final = 30.0
+KINDS_MAX: Final = 1_000
+"""Quorate has far fewer; other libraries may make up formats. With more, all counts begin anew."""
+
+_OWN: Final = frozenset({"actors", "commands", "quorate", "storage", "transport"})
+_ASYNCIO: Final = "asyncio"
+_CALLBACK: Final = "in callback"
+
+
+def logger(name: str, *first: Callable[[logging.LogRecord], bool], burst: int = BURST) -> logging.Logger:
+    """The logger of that name, which applies the rules. first: filters that see a line before it is counted."""
+    found = logging.getLogger(name)
+    if not any(isinstance(one, Rules) for one in found.filters):
+        for early in first:
+            found.addFilter(early)
+        found.addFilter(Rules(burst))
+    return found
+
+
+def told(error: BaseException) -> str:
+    """An exception in one line that is fit for a log."""
+    kind = type(error).__name__
+    if isinstance(error, QuorateError) or type(error).__module__.partition(".")[0] in _OWN:
+        text = escaped(" ".join(str(error).split()))
+    elif isinstance(error, OSError):
+        text = os.strerror(error.errno) if isinstance(error.errno, int) else ""
+    else:
+        # Instead of the text of SQLite's errors, which may quote a statement.
+        text = getattr(error, "sqlite_errorname", "")
+    return f"{kind}: {text}" if text else f"{kind}{_place(error)}"
+
+
+def trace_of(error: BaseException) -> str:
+    """The traceback, with those of its causes, and each exception as `told` writes it."""
+    chain = [error]
+    while (earlier := _earlier(chain[-1])) is not None and earlier not in chain:
+        chain.append(earlier)
+    parts = [f"Traceback (most recent call last):\n{_frames(one)}{told(one)}" for one in chain]
+    within = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    parts = [*map(trace_of, within), *reversed(parts)]
+    return "\n\nwhich led to:\n\n".join(parts)
+
+
+class Rate:
+    """Limits how often each kind is reported: `burst` at once, then one in `period_s`."""
+
+    def __init__(self, clock: Callable[[], float], burst: int, period_s: float) -> None:
+        self._clock = clock
+        self._burst = burst
+        self._period_s = period_s
+        self._kinds: dict[Hashable, tuple[float, float, int]] = {}
+        """By kind: how many may be reported at once, since when, and how many were left out since the last report."""
+
+    def take(self, kind: Hashable) -> int | None:
+        """How many were left out before this one, which is to be reported; None when it is left out itself."""
+        if len(self._kinds) >= KINDS_MAX and kind not in self._kinds:
+            self.forget()
+        left, now, missed = self._now(kind)
+        self._kinds[kind] = (left, now, missed + 1) if left < 1 else (left - 1, now, 0)
+        return None if left < 1 else missed
+
+    def settle(self, kind: Hashable) -> int:
+        """How many were left out since the last report. To report that now takes the place of the next one."""
+        left, now, missed = self._now(kind)
+        self._kinds[kind] = (left - 1, now, 0)
+        return missed
+
+    def forget(self) -> None:
+        """Begin anew with every kind."""
+        self._kinds.clear()
+
+    def missed(self, kind: Hashable) -> int:
+        """How many were left out since the last report."""
+        return self._kinds[kind][2] if kind in self._kinds else 0
+
+    def _now(self, kind: Hashable) -> tuple[float, float, int]:
+        now = self._clock()
+        left, since, missed = self._kinds.get(kind, (float(self._burst), now, 0))
+        return min(left + (now - since) / self._period_s, float(self._burst)), now, missed
+
+
+class Rules(logging.Filter):
+    """A filter for loggers and handlers that applies the rules."""
+
+    def __init__(self, burst: int = BURST) -> None:
+        super().__init__()
+        self._rate = Rate(time.monotonic, burst, PERIOD_S)
+        self._summaries: dict[Hashable, TimerHandle] = {}
+
+    def begin_anew(self) -> None:
+        """Forget which kinds were logged."""
+        self._rate.forget()
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Whether the line is logged; it is changed to be fit for that."""
+        if record.levelno > logging.DEBUG:
+            kind = (record.name, str(getattr(record, "kind", record.msg)))
+            missed = self._rate.take(kind)
+            if missed is None:
+                if self._rate.missed(kind) == 1:
+                    self._tell_later(kind, record)
+                return False
+            if missed:
+                record.msg, record.args = f"{record.getMessage()} ({missed} such lines were left out before)", ()
+                summary = self._summaries.pop(kind, None)
+                if summary is not None:
+                    summary.cancel()
+        error = record.exc_info[1] if record.exc_info else None
+        if error is not None:
+            # Formatters print this text instead of their own. A program's own handler still gets the error.
+            record.exc_text = trace_of(error)
+        return True
+
+    def _tell_later(self, kind: tuple[str, str], record: logging.LogRecord) -> None:
+        """Log how many were left out even if no other line of the kind comes."""
+        from asyncio import get_running_loop
+
+        try:
+            loop = get_running_loop()
+        except RuntimeError:
+            return  # another thread: the next line of the kind says it
+        found, level = logging.getLogger(record.name), record.levelno
+        text = record.getMessage()
+
+        def tell() -> None:
+            self._summaries.pop(kind, None)
+            missed = self._rate.settle(kind)
+            if missed:
+                form = "%s (%d such lines were left out)"
+                found.callHandlers(found.makeRecord(found.name, level, __file__, 0, form, (text, missed), None))
+
+        self._summaries[kind] = loop.call_later(PERIOD_S, tell)
+
+
+class ForeignRules(Rules):
+    """The rules for the lines of other libraries, for a handler: Quorate's loggers have applied theirs already."""
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Whether the line is logged; it is changed to be fit for that."""
+        if record.name.partition(".")[0] == "quorate":
+            return True
+        if record.name == _ASYNCIO:
+            # It describes tasks and callbacks, with their arguments and exceptions.
+            first = record.getMessage().partition("\n")[0]
+            record.msg, record.args = first.partition("(")[0] if _CALLBACK in first else first, ()
+        elif record.name == "opentelemetry.util.re":
+            # It quotes the header, which usually has a secret.
+            record.msg, record.args = "a malformed part of OTEL_EXPORTER_OTLP_HEADERS is ignored: write NAME=VALUE", ()
+        return super().filter(record)
+
+
+def _frames(error: BaseException) -> str:
+    """The frames of a traceback. Without the source, a message that is a literal of the code stands in for its line."""
+    frames, trace = "".join(format_tb(error.__traceback__)), error.__traceback__
+    if trace is not None and error.args and type(text := error.args[0]) is str and not extract_tb(trace)[-1].line:
+        *_, (frame, _) = walk_tb(trace)
+        if any(text is literal for literal in frame.f_code.co_consts):
+            return f"{frames}    {type(error).__name__}({text!r})\n"
+    return frames
+
+
+def _earlier(error: BaseException) -> BaseException | None:
+    return error.__cause__ or (None if error.__suppress_context__ else error.__context__)
+
+
+def _place(error: BaseException) -> str:
+    """Where it was raised, if it was."""
+    frames = extract_tb(error.__traceback__)
+    return f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""

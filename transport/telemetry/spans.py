@@ -1,0 +1,77 @@
+"""Spans of OpenTelemetry.  They name operations, routes and codes; an error's text stays out, as it may have a key."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final
+
+from opentelemetry.context import Context
+from opentelemetry.trace import Span, SpanKind, StatusCode, get_current_span, get_tracer, set_span_in_context
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+from transport.telemetry.tracing import STATE_AT, Parents, parents
+
+_STATE_CHARS_MAX: Final = 512
+"""How much of a tracestate W3C asks to pass on."""
+
+_tracer = get_tracer("quorate")
+_w3c = TraceContextTextMapPropagator()
+
+
+def begin_call(operation: str) -> Span:
+    """A client's span, below the present one of its program."""
+    attributes = {"db.system.name": "quorate", "db.operation.name": operation}
+    return _tracer.start_span(f"quorate {operation}", kind=SpanKind.CLIENT, attributes=attributes)
+
+
+def begin(name: str, parent: str, attributes: Mapping[str, str]) -> Span:
+    """A server's span.  It begins a trace if `parent` is no traceparent."""
+    headers = {"traceparent": parent[:STATE_AT]}
+    if state := parent[STATE_AT : STATE_AT + _STATE_CHARS_MAX]:
+        headers["tracestate"] = state
+    return begin_in(_w3c.extract(headers), name, attributes)
+
+
+def begin_in(context: Context, name: str, attributes: Mapping[str, str]) -> Span:
+    """A server's span, below that of the context."""
+    return _tracer.start_span(name, context, SpanKind.SERVER, attributes)
+
+
+def fail(span: Span, error: str) -> None:
+    """Mark a span with the code of its error."""
+    span.set_attribute("error.type", error)
+    span.set_status(StatusCode.ERROR)
+
+
+def as_parents(*spans: Span) -> Parents:
+    """The spans as they travel."""
+    found = []
+    for span in spans:
+        headers: dict[str, str] = {}
+        _w3c.inject(headers, set_span_in_context(span))
+        if state := headers.get("tracestate"):
+            whole_members = f"{state},"[: _STATE_CHARS_MAX + 1].rpartition(",")[0]
+            found.append(headers["traceparent"].ljust(STATE_AT) + whole_members)
+        elif headers:
+            found.append(headers["traceparent"])
+    return tuple(found)
+
+
+def present() -> Parents:
+    """The span in which the program is, if any."""
+    return as_parents(get_current_span())
+
+
+@contextmanager
+def within(span: Span) -> Iterator[Span]:
+    """Make a span the parent of what this task asks the gateway, and end it."""
+    token = parents.set(as_parents(span))
+    try:
+        yield span
+    except Exception as error:
+        fail(span, type(error).__name__)
+        raise
+    finally:
+        parents.reset(token)
+        span.end()

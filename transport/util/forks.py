@@ -1,0 +1,126 @@
+"""Keeps a forked child off the files and connections that its parent goes on using.
+
+A program forks workers beside a server or a client (multiprocessing, gunicorn), and each worker has a copy of every
+open descriptor. A lock, a port and a connection last until the last copy is closed. So objects that own one are told
+that they are in a child (`tell_forks`), and let go of it. For the child's copy of an event loop see forked_loop.py.
+
+A descriptor is not closed but covered: it stands for /dev/null from then on. If it were closed, the next file that the
+child opens would get its number, and an object that still has the old number would write to that file or close it.
+
+Quorate's TCP sockets are found by a mark, since neither ZeroMQ nor aiomonitor tells their descriptors.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Container, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from socket import AF_INET, AF_INET6, IPPROTO_TCP, SO_ACCEPTCONN, SOCK_STREAM, SOL_SOCKET, TCP_KEEPCNT, socket
+from typing import TYPE_CHECKING, Final, Protocol
+
+if TYPE_CHECKING:
+    from asyncio.trsock import TransportSocket
+
+_DESCRIPTORS: Final = "/proc/self/fd"
+MARK_PROBES: Final = 113
+"""The mark: this TCP_KEEPCNT, which is 9 where nobody sets it. Linux ignores it where TCP_USER_TIMEOUT is set.
+
+Accepted connections inherit it from the socket that listens; ZeroMQ's get it from `notice_silence`
+(transport/liveness.py).
+"""
+
+
+class Owner(Protocol):
+    """An object with something that a child must not use: a lock, a file, a connection."""
+
+    def forked(self) -> None:
+        """Let go of it: this process is a child."""
+
+
+_owners: weakref.WeakSet[Owner] = weakref.WeakSet()
+
+
+def tell_forks(owner: Owner) -> None:
+    """Have `owner.forked()` called in every child and grandchild, as long as the owner exists."""
+    _owners.add(owner)
+
+
+def keep_for_ever(thing: object) -> None:
+    """Keep Python from ever freeing an object, even at the end of the process."""
+    import ctypes
+
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))
+
+
+def cover(descriptors: Iterable[int]) -> None:
+    """Have these descriptors stand for /dev/null."""
+    null = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+    for descriptor in descriptors:
+        os.dup2(null, descriptor, inheritable=False)
+    os.close(null)
+
+
+def cover_files(path: Path) -> None:
+    """Cover a file, and the files beside it whose names begin with its name."""
+    beginning = str(path.resolve())
+    cover([descriptor for descriptor, name in _opened() if name.startswith(beginning)])
+
+
+def mark(listening: socket | TransportSocket) -> None:
+    """Mark a listening socket, and so every connection that it accepts from now on."""
+    listening.setsockopt(IPPROTO_TCP, TCP_KEEPCNT, MARK_PROBES)
+
+
+def mark_ports(host: str, ports: Container[int]) -> None:
+    """Mark the sockets of this process that listen on these ports, for a library that does not hand them out."""
+    for descriptor, name in _opened():
+        with _tcp(descriptor, name) as found:
+            if found and found.getsockopt(SOL_SOCKET, SO_ACCEPTCONN):
+                at, port = found.getsockname()[:2]
+                if at == host and port in ports:
+                    mark(found)
+
+
+def _cover_marked() -> None:
+    """Cover every marked socket: ports and connections."""
+    marked = []
+    for descriptor, name in _opened():
+        with _tcp(descriptor, name) as found:
+            if found and found.getsockopt(IPPROTO_TCP, TCP_KEEPCNT) == MARK_PROBES:
+                marked.append(descriptor)
+    cover(marked)
+
+
+@contextmanager
+def _tcp(descriptor: int, name: str) -> Iterator[socket | None]:
+    """The TCP socket behind a descriptor, or None if it is something else."""
+    if not name.startswith("socket:"):
+        yield None
+        return
+    found = socket(fileno=descriptor)
+    try:
+        yield found if found.family in (AF_INET, AF_INET6) and found.type == SOCK_STREAM else None
+    finally:
+        found.detach()
+
+
+def _opened() -> list[tuple[int, str]]:
+    """The open descriptors of this process, each with the name of its file or socket."""
+    found = []
+    for number in os.listdir(_DESCRIPTORS):
+        with suppress(OSError):  # the descriptor that listed them is closed
+            found.append((int(number), os.readlink(f"{_DESCRIPTORS}/{number}")))
+    return found
+
+
+def _in_child() -> None:
+    owners = list(_owners)  # they stay registered: a child may open them anew, and fork too
+    if owners:
+        _cover_marked()
+    for owner in owners:
+        owner.forked()
+
+
+os.register_at_fork(after_in_child=_in_child)

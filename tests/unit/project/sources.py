@@ -46,13 +46,15 @@ def name(path: Path) -> str:
 
 
 def imports(path: Path) -> Iterator[tuple[str, int]]:
-    """Every absolute import that happens when the code runs, as (module, line); not those for type checkers."""
+    """Every absolute import that happens when the code runs, as (dotted name, line); not those for type checkers."""
     for node in _runtime_nodes(tree(path)):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield alias.name, node.lineno
         elif isinstance(node, ast.ImportFrom) and node.level == 0 and node.module:
-            yield node.module, node.lineno
+            # With the imported name, which may be a module too.
+            for alias in node.names:
+                yield f"{node.module}.{alias.name}", node.lineno
 
 
 def _runtime_nodes(node: ast.AST) -> Iterator[ast.AST]:

@@ -1,0 +1,31 @@
+"""Pickles made with 0.2.0 name this module.  The classes are in storage/kv/protocol.py."""
+
+from storage.kv.protocol import (
+    Answered,
+    Change,
+    Changed,
+    Changes,
+    Compare,
+    Delete,
+    Failed,
+    Found,
+    Get,
+    Leased,
+    Page,
+    Put,
+)
+
+__all__ = [
+    "Answered",
+    "Change",
+    "Changed",
+    "Changes",
+    "Compare",
+    "Delete",
+    "Failed",
+    "Found",
+    "Get",
+    "Leased",
+    "Page",
+    "Put",
+]

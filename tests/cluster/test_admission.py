@@ -328,7 +328,7 @@ async def a_write_that_is_under_way_ends_in_doubt(server, connect):
 
 
 # --- memory ---
-# Quorate's own port measures what waits for each connection: tests/unit/transport/links/test_unread.py.
+# Quorate's own port measures what waits for each connection: tests/unit/transport/links/test_listener_slow_readers.py.
 
 
 @rule(*WITH_TOKENS)

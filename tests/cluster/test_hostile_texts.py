@@ -26,7 +26,7 @@ from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S
-from tests.unit.client.servers import FakeServer, ok
+from tests.unit.transport.client.fakes import FakeServer, ok
 from transport.client.errors import ClientError
 from transport.keys import generate
 from transport.protocol import Request, Response, decode_payload

@@ -1,4 +1,4 @@
-"""Thousands of gossip cores in virtual time: the real ones, on the network of tests/unit/gossip/simnet.py.
+"""Thousands of gossip cores in virtual time: the real ones, on the network of tests/unit/actors/gossip/simnet.py.
 
 A crowd begins settled, each member knowing all others, with tables that lie on common ones; messages are encoded, so
 that their bytes are counted, and handed over as they are, since a claim never changes; and of the effects only the
@@ -21,7 +21,7 @@ from actors.gossip.member import DIGEST_MODULUS, Claim
 from actors.gossip.members import Roster
 from actors.gossip.messages import Effect, MemberChanged
 from tests.membership.layered import Layered
-from tests.unit.gossip.simnet import Host, Net
+from tests.unit.actors.gossip.simnet import Host, Net
 from transport.wire import PROTOCOL_VERSION, Header, Origin, pack
 
 if TYPE_CHECKING:

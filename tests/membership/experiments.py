@@ -14,7 +14,7 @@ from actors.gossip.config import LAN
 from actors.gossip.member import Status
 from tests.membership.crowd import Crowd, Fellow
 from tests.membership.starving import Hunger, starve, without_lifeguard
-from tests.unit.gossip.simnet import Host
+from tests.unit.actors.gossip.simnet import Host
 
 WARM_S = 5.0
 DETECTION_LIMIT_S = 60.0

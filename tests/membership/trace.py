@@ -7,7 +7,7 @@ from hashlib import blake2b
 
 from tests.membership.crowd import Crowd
 from tests.membership.starving import Hunger, starve
-from tests.unit.gossip.simnet import Host
+from tests.unit.actors.gossip.simnet import Host
 from transport.wire import encode_body
 
 MEMBERS = 30

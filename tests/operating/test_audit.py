@@ -14,7 +14,7 @@ import trustme
 from tests.support.command import run, typed
 from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
-from tests.unit.console.telnet import Telnet
+from tests.unit.actors.console.telnet import Telnet
 from transport.keys import load
 
 pytestmark = pytest.mark.operating

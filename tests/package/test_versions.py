@@ -60,4 +60,4 @@ def test_the_lowest_sqlite(wheel, tmp_path):
     python = install(tmp_path, f"{wheel}[grpc,otel]", *TOOLS)
     assert re.search(r"sqlite +3\.26\.", run(python, "-m", "quorate", "version", cwd=tmp_path, LD_PRELOAD=libraries))
     units = ("raft_db", "serf_db", "free_space")
-    works(python, tmp_path, *(f"tests/unit/storage/test_{name}.py" for name in units), LD_PRELOAD=libraries)
+    works(python, tmp_path, *(f"tests/unit/storage/disk/test_{name}.py" for name in units), LD_PRELOAD=libraries)

@@ -1,12 +1,12 @@
 """A disk without a disk: what raft.db would hold, and which writes are on their way to it.
 
 The rules are raft.db's own (storage/disk/raft_db.py); only SQL is replaced, by a dictionary.
-tests/unit/raft/test_disk.py holds the two against each other.  A crash loses every write that is still on its way, or
-keeps the first few of them: an fsync that was done, but not reported yet.  A write of which only a part got there is
-none, as tests/unit/storage/test_crash.py shows of raft.db.
+tests/unit/actors/raft/test_simulated_disk.py holds the two against each other.  A crash loses every write that is still
+on its way, or keeps the first few of them: an fsync that was done, but not reported yet.  A write of which only a part
+got there is none, as tests/unit/storage/disk/test_raft_db_crash.py shows of raft.db.
 
 It stands in for RaftDb below the real persistence actor (persistence.py), and takes writes by hand for a stage
-(tests/unit/raft/stage.py).
+(tests/unit/actors/raft/core_harness.py).
 """
 
 from __future__ import annotations

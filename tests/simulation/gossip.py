@@ -1,6 +1,6 @@
 """Gossip among the servers of a simulation: the real core of each, in the simulation's time, over its cuts.
 
-How a core is driven is in tests/unit/gossip/simnet.py.
+How a core is driven is in tests/unit/actors/gossip/simnet.py.
 
 The messages have a network of their own, as bad as that of Raft's and cut where it is, which draws from a stream of its
 own: what gossip says changes nothing about the luck of Raft's messages.
@@ -21,7 +21,7 @@ from actors.gossip.config import LOCAL
 from actors.gossip.context import Source
 from actors.gossip.member import Accusation, Claim, Liveness, Member, Status
 from actors.gossip.messages import Effect, Gossip, MemberChanged
-from tests.unit.gossip.simnet import Host, Net
+from tests.unit.actors.gossip.simnet import Host, Net
 
 if TYPE_CHECKING:
     from actors.gossip.messages import LeavePhase

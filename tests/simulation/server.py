@@ -1,7 +1,8 @@
 """One simulated server below its gateway: the real Raft core, applier, sessions and store over a simulated disk.
 
 It does what the raft actor does in one turn, in the same order (actors/raft/turn.py), and nothing else: when it has a
-turn, and what becomes of its writes and messages, is its driver's (guarded.py; in stories, tests/unit/raft/stage.py).
+turn, and what becomes of its writes and messages, is its driver's (guarded.py; in stories,
+tests/unit/actors/raft/core_harness.py).
 """
 
 from __future__ import annotations

@@ -35,7 +35,7 @@ def test_mutation_is_caught(name: str) -> None:
     assert caught(mutation, SEEDS_MAX, jobs=1)
 
 
-@pytest.mark.parametrize("story", ["", "raft/test_rows_clients.py"])
+@pytest.mark.parametrize("story", ["", "actors/raft/test_guard_clients.py"])
 def test_mutation_that_no_longer_fits_is_not_caught(story: str) -> None:
     """It breaks every run and every story, and shows nothing of what it was to switch off."""
     assert not caught(Mutation(20, "takes_too_little", "", _takes_too_little, story=story), SEEDS_MAX, jobs=1)

@@ -20,7 +20,7 @@ from transport.protocol import Word, encode_word
 MUTATIONS = Table()
 
 
-@MUTATIONS.row(18, story="raft/test_rows_clients.py::test_row_18_failing_command_is_an_answer")
+@MUTATIONS.row(18, story="actors/raft/test_guard_clients.py::test_row_18_failing_command_is_an_answer")
 def a_failing_command_stops_the_server() -> Patch:
     """an exception of the state machine is let through (the simulated store raises none)"""
     return patch.object(Applier, "_apply_one", lambda self, command, index: ("ok", self._machine.apply(command)))
@@ -54,7 +54,7 @@ def a_read_is_not_confirmed() -> Patch:
     return patch.object(Reads, "_finish_round", finish)
 
 
-@MUTATIONS.row(20, story="raft/test_rows_clients.py::test_row_20_read_waits_for_a_round_of_heartbeats")
+@MUTATIONS.row(20, story="actors/raft/test_guard_clients.py::test_row_20_read_waits_for_a_round_of_heartbeats")
 def an_earlier_round_confirms_a_read() -> Patch:
     """answers to heartbeats that were sent before a read arrived count for it (few simulated runs show it)"""
 

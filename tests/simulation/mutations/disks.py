@@ -51,13 +51,13 @@ def an_older_terms_entry_is_committed_by_counting() -> Patch:
     return patch.object(Engine, "advance_commit", advance)
 
 
-@MUTATIONS.row(22, story="raft/test_rows_membership.py::test_change_waits_for_the_disk_and_goes")
+@MUTATIONS.row(22, story="actors/raft/test_guard_membership.py::test_change_waits_for_the_disk_and_goes")
 def a_change_leaves_before_it_is_on_the_leaders_disk() -> Patch:
     """a change is sent before the leader's own disk has it (it takes a crash in that very moment)"""
     return patch.object(Leader, "_has_unsaved_change", PropertyMock(return_value=False))
 
 
-@MUTATIONS.row(22, story="storage/test_persistence.py::test_only_the_incarnation_that_loaded_last_writes")
+@MUTATIONS.row(22, story="actors/test_persistence.py::test_only_the_incarnation_that_loaded_last_writes")
 def a_dead_actors_write_is_done() -> Patch:
     """a write of an earlier incarnation of the raft actor is done (the writes are the same ones)"""
     original = PersistenceActor.write_raft

@@ -11,7 +11,7 @@ import pytest
 from commands.cluster import StatusReader, show, wait_until_ready
 from commands.local_cluster import LocalCluster, LocalClusterError, identify
 from tests.ports import free_ports
-from tests.unit.client.servers import FakeServer, ok
+from tests.unit.transport.client.fakes import FakeServer, ok
 from transport import keys
 from transport.client.errors import TurnedAway
 

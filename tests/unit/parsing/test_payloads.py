@@ -21,7 +21,7 @@ from storage import envelope
 from storage.kv import protocol as kv_protocol
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
-from tests.unit.gateway.bench import CLIENT, Bench
+from tests.unit.actors.gateway.harness import CLIENT, Bench
 from tests.unit.parsing.anything import damaged, value_of
 from transport import protocol
 from transport import protocol as attestation

@@ -17,7 +17,7 @@ from actors.gateway.tokens import Grant, Tokens
 from actors.http.guard import ApiError, check_request
 from actors.http.preconditions import Preconditions, Tags
 from storage.kv.protocol import get, list_keys
-from tests.unit.gateway.http.play import served
+from tests.unit.actors.http.fakes import served
 from tests.unit.parsing.anything import damaged, value_of
 from transport.address import parse_address
 from transport.protocol import decode_payload

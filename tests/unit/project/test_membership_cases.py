@@ -10,8 +10,8 @@ from tests.unit.project.sources import ROOT, tree
 
 PAGE = (ROOT / "tests" / "membership" / "cases.md").read_text("utf-8")
 SHORT = {
-    re.compile(r"^(case_[a-z])$"): "tests/unit/reconciler/test_{}.py",
-    re.compile(r"^gossip/(\w+)$"): "tests/unit/gossip/test_{}.py",
+    re.compile(r"^reconciler/(\w+)$"): "tests/unit/actors/reconciler/test_{}.py",
+    re.compile(r"^gossip/(\w+)$"): "tests/unit/actors/gossip/test_{}.py",
 }
 """What the page writes for a file, and where that is."""
 

@@ -16,7 +16,7 @@ FILE = re.compile(r"(?<![\w*./:<{-])((?:[\w-]+/)*[\w-]+\.(?:py|md))\b")
 FOLDER = re.compile(f"({'|'.join(PACKAGES)})/(.+/)?__init__.py")
 
 # What the pages write for any file of a kind (tests/membership/cases.md says so).
-PLACEHOLDERS = {"tests/unit/reconciler/test_case_x.py", "tests/unit/gossip/test_x.py"}
+PLACEHOLDERS = {"tests/unit/actors/reconciler/test_x.py", "tests/unit/actors/gossip/test_x.py"}
 
 DESIGN = ROOT / "docs" / "design.md"
 PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), *sorted((ROOT / "tests").rglob("*.md")))

@@ -18,7 +18,7 @@ from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine
 from tests.unit.project.sources import ROOT
-from tests.unit.storage.stores import apply, code
+from tests.unit.storage.kv.harness import apply, code
 
 LEVELS = range(1, LEVEL + 1)
 

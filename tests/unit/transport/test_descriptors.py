@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.ports import free_ports
-from tests.unit.client.servers import FakeServer, ok
+from tests.unit.transport.client.fakes import FakeServer, ok
 
 PROGRAM = """
 import asyncio, os, resource, sys, traceback

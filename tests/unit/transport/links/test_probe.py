@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from tests.unit.transport.links.network import Server, free_port, until
+from tests.unit.transport.links.harness import Server, free_port, until
 from transport.address import Address, parse_address
 from transport.address_choice import probe_soon
 from transport.host_names import Answer, NoAnswer

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.transport.links.network import header
+from tests.unit.transport.links.harness import header
 from transport.limits import LinkLimits
 from transport.links.context import Cuts, Drops
 from transport.links.listener import Sessions, refusal

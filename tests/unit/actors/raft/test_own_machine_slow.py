@@ -1,0 +1,54 @@
+"""A program's own state machine that takes its time: the server goes on meanwhile, and says what holds it up."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from actors.raft.actor import APPLY_TURN_S
+from storage.kv.store import KeyValueStore
+from tests.unit.actors.raft.actor_harness import House, house
+from tests.unit.actors.runtime.virtual_time import story
+
+ENTRIES = 30
+
+
+@story
+async def test_slow_commands_let_others_in(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """After a restart all of the log is applied again; what is asked meanwhile waits for a few commands."""
+    async with house(tmp_path) as built:
+        for key in range(ENTRIES):
+            built.propose(key)
+            await built.pass_time(0.1)
+        assert "took" not in caplog.text
+
+        loop, apply = built.stage.loop, KeyValueStore.apply
+
+        def apply_slowly(store: KeyValueStore, command: bytes) -> bytes:
+            loop.advance(cost_s)
+            return apply(store, command)
+
+        cost_s = APPLY_TURN_S / 2
+        monkeypatch.setattr(KeyValueStore, "apply", apply_slowly)
+        waits = await restarted(built)
+        assert sum(waits) > cost_s * ENTRIES * 0.9
+        assert max(waits) < 6 * APPLY_TURN_S < cost_s * ENTRIES / 2
+
+        cost_s = 0.3
+        built.propose(ENTRIES)
+        await built.pass_time(1.0)
+        assert "the state machine took 300 ms for one entry" in caplog.text
+
+
+async def restarted(built: House) -> list[float]:
+    """How long each question took while the log was applied again."""
+    waits, before_it = [], len(built._machines)
+    built.stage.system.kill("raft", 1)
+    while len(built._machines) == before_it or len(built._machines[-1]) < ENTRIES:
+        before = built.stage.loop.time()
+        await built.status()
+        waits.append(built.stage.loop.time() - before)
+    return waits

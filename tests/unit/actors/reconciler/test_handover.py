@@ -1,0 +1,116 @@
+"""What a stopping server waits for, and what its leader does meanwhile."""
+
+import pytest
+from msgspec.structs import replace
+
+from actors.reconciler.handover import NOTICE_S, TOGETHER_S, VOTE_WAIT_S, Handover, StopNotices
+from actors.reconciler.messages import StopNotice
+from tests.unit.actors.reconciler.harness import LATER_S, NOW, Stage, member, policy, server, view
+
+
+def step_of(stage: Stage, stopping: str, *, leaves: bool = False, after_s: float = TOGETHER_S) -> str:
+    """The next step of the first of the stopping servers."""
+    handover = Handover(stopping[0], stage.policy, leaves, stage.now - after_s)
+    step = handover.next(stage.now, stage.members.values(), stopping, stage.view())
+    return f"{step.kind} {step.successor.id}" if step.successor else step.kind
+
+
+def changes_for(stage: Stage, stopping: str) -> list[str]:
+    """What the leader changes at once while these servers stop."""
+    for _ in range(10):
+        if change := stage.planner.plan(stage.now, stage.members.values(), stage.view(), stopping).change:
+            stage.make(change)
+    return stage.changes
+
+
+@pytest.mark.parametrize(
+    ("voters", "standbys", "stopping", "changes"),
+    [
+        ("abc", "", "c", []),
+        ("abcde", "", "de", []),
+        ("abcd", "", "cd", ["demote c"]),
+        ("abcde", "f", "e", ["promote f", "demote e"]),
+        ("abcde", "fg", "de", ["promote f", "demote d", "promote g", "demote e"]),
+        ("abcde", "f", "ef", []),
+    ],
+)
+def test_a_voter_stays_while_its_vote_can_go(voters: str, standbys: str, stopping: str, changes: list[str]) -> None:
+    """It goes to a standby that stays, or is dropped if it is spare.  A plain restart changes nothing."""
+    stage = Stage(voters, standbys)
+    assert step_of(stage, stopping) == ("wait" if changes else "stop")
+    assert changes_for(stage, stopping) == changes
+    assert step_of(stage, stopping) == step_of(stage, stopping[::-1]) == "stop"
+
+
+def test_a_stop_cuts_the_waits_for_a_failed_voter_and_a_new_standby_short() -> None:
+    """Otherwise the quorum would end with the stopping server."""
+    stage = Stage("abc")
+    stage.plan()
+    stage.wait(LATER_S)
+    stage.become("failed", "b")
+    stage.become("alive", "d")
+    assert changes_for(stage, "c") == ["add_standby d", "demote b", "promote d"]
+
+
+def test_a_leader_that_takes_no_vote_does_not_hold_a_stop_up_for_long() -> None:
+    """It may be of an older release."""
+    assert step_of(Stage("abcd"), "d", after_s=VOTE_WAIT_S) == "stop"
+
+
+def test_a_leader_tries_the_voters_that_stay_in_turn() -> None:
+    """The first may be unable to lead."""
+    stage, handover = Stage("abcde"), Handover("a", policy(), leaves=False, began=NOW)
+    steps = [handover.next(NOW, stage.members.values(), "ade", stage.view()) for _ in range(3)]
+    assert [step.successor and step.successor.id for step in steps] == ["c", "b", "c"]
+
+
+def test_the_only_voter_makes_a_standby_its_successor() -> None:
+    """For that moment one more than --max-voters vote."""
+    stage = Stage("a", "b", policy(voters_max=1))
+    assert step_of(stage, "a") == "wait"
+    assert changes_for(stage, "a") == ["promote b"]
+    assert step_of(stage, "a") == "transfer b"
+
+
+def test_a_server_leaves_only_if_another_stays_and_there_is_a_quorum() -> None:
+    """It listens for the notices of others first."""
+    stage = Stage("abc")
+    assert step_of(stage, "b", leaves=True, after_s=0) == "wait"
+    assert step_of(stage, "bc", leaves=True) == "leave"
+    assert step_of(stage, "bca", leaves=True) == "stop"
+
+    stage = Stage("abcde")
+    stage.become("failed", *"cde")
+    assert step_of(stage, "b", leaves=True) == "stop"
+
+
+def test_a_dead_voter_makes_way_for_one_that_leaves_on_stop() -> None:
+    """A plain `leave` can be refused, since its server stays.  A stopping server would take the quorum with it."""
+    stage = Stage("abc")
+    stage.become("failed", "c")
+    stage.members["b"] = member("b", "leaving")
+    assert changes_for(stage, "") == []
+    assert changes_for(stage, "b") == ["demote c", "remove b"]
+
+
+@pytest.mark.parametrize(("heard_s_ago", "is_removed"), [(0.4, False), (0.1, True)])
+def test_a_server_leaves_once_the_rest_has_answered_since_its_stop(heard_s_ago: float, is_removed: bool) -> None:
+    """The third voter may have been killed just before."""
+    stage = Stage("abc")
+    assert changes_for(stage, "b") == []
+    stage.members["b"] = member("b", "leaving")
+    later = view(server("a"), server("b"), server("c", heard=heard_s_ago))
+    decision = stage.planner.plan(NOW + 0.3, stage.members.values(), later, "b")
+    assert (decision.change is not None) == is_removed
+    assert decision.look_again
+
+
+def test_a_notice_ends_with_its_process() -> None:
+    """A server that has started again must not lose its vote to it."""
+    notices, old = StopNotices(), member("b")
+    notices.add(NOW, StopNotice("b", old.incarnation))
+
+    assert notices.stopping(NOW, [old, member("c")]) == {"b"}
+    assert not notices.stopping(NOW, [replace(old, incarnation=old.incarnation + 1)])
+    assert not notices.stopping(NOW, [member("b", "failed")])
+    assert not notices.stopping(NOW + NOTICE_S, [old])

@@ -1,0 +1,242 @@
+"""Options as people write them: in capitals, with ~, and in variables that are almost right."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import pytest
+
+from actors.config import NodeConfig
+from actors.server import process
+from commands import start as start_module
+from commands.common.option_types import Size
+from commands.root import root
+from quorate.version import __version__
+from tests.unit.commands.fakes import Play
+from transport import keys
+
+
+@pytest.fixture
+def started(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[NodeConfig]:
+    """The configurations of servers that would have run, in an empty folder, beside one that is a home."""
+    configs: list[NodeConfig] = []
+
+    async def run(config: NodeConfig, reload_settings) -> int:
+        configs.append(config)
+        return 0
+
+    monkeypatch.setattr(process, "run", run)
+    monkeypatch.setattr(start_module, "configure_logs", lambda level, form: None)
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    (tmp_path / "here").mkdir()
+    monkeypatch.chdir(tmp_path / "here")
+    return configs
+
+
+def options_of(command: click.Command) -> Iterator[click.Parameter]:
+    """Those of a command and of all below it."""
+    yield from command.params
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            inner = command.get_command(context, name)
+            assert inner is not None
+            yield from options_of(inner)
+
+
+def test_words_may_have_capitals(play: Play, started: list[NodeConfig]) -> None:
+    """Of every command, in options, files and variables."""
+    play.text("start", "--profile", "LAN", "--log-level", "Warning", "--http", "OFF")
+    assert (started[0].profile, started[0].log_level, started[0].http) == ("lan", "warning", "off")
+
+    Path("q.toml").write_text('profile = "Wan"\n')
+    assert play.run("start", "--config", "q.toml", env={"QUORATE_LOG_FORMAT": "JSON\r"}).exit_code == 0
+    assert (started[1].profile, started[1].log_format) == ("wan", "json")
+
+    choices = [option.type for option in options_of(root) if isinstance(option.type, click.Choice)]
+    assert len(choices) > 10
+    assert not any(choice.case_sensitive for choice in choices)
+
+
+def test_a_time_with_a_unit(play: Play, started: list[NodeConfig]) -> None:
+    """Wherever seconds are wanted."""
+    Path("q.toml").write_text('dead-server-timeout = "72h"\n[client]\ntimeout = "10 s"\n')
+    play.text("start", "--config", "q.toml")
+    play.answers["members"] = []
+    play.text("members", "--config", "q.toml")
+    assert play.run("members", env={"QUORATE_TIMEOUT": "5min"}).exit_code == 0
+
+    assert started[0].dead_server_timeout == 72 * 3600
+    assert play.timeouts == [10, 300]
+
+
+def test_the_home_folder(play: Play, started: list[NodeConfig], tmp_path: Path) -> None:
+    """No shell has put it in place of ~ in a file, a variable, or behind =."""
+    Path("q.toml").write_text('data-dir = "~/shop"\nkey = "~/shop.key"\n')
+    play.text("start", "--config", "q.toml")
+    play.text("start", "--data-dir=~/shop")
+    assert play.run("start", env={"QUORATE_DATA_DIR": "~/shop"}).exit_code == 0
+
+    assert [config.data_dir for config in started] == [tmp_path / "home" / "shop"] * 3
+    assert started[0].key_file == tmp_path / "home" / "shop.key"
+
+
+def test_the_home_folder_of_a_program(started: list[NodeConfig], tmp_path: Path) -> None:
+    """Python does not know ~ either."""
+    (tmp_path / "home").mkdir()
+    key = keys.generate()
+    (tmp_path / "home" / "shop.key").write_text(key)
+
+    assert NodeConfig("~/shop").data_dir == tmp_path / "home" / "shop"
+    assert keys.to_text(keys.load("~/shop.key")) == key
+
+
+def test_a_folder_that_is_named_so(play: Play, started: list[NodeConfig]) -> None:
+    """A server may have its data there from before."""
+    Path("~/shop").mkdir(parents=True)
+    play.text("start", "--data-dir=~/shop")
+    play.text("start", "--data-dir=~backup")
+
+    assert [config.data_dir for config in started] == [Path("~/shop"), Path("~backup")]
+
+
+def test_nobody_knows_the_home_folder(play: Play, started: list[NodeConfig], monkeypatch: pytest.MonkeyPatch) -> None:
+    """As in a container whose user has no name: the server does not make a folder ~."""
+    monkeypatch.setattr(os.path, "expanduser", str)
+
+    assert "--data-dir ~/shop: this user has no home folder" in play.run("start", "--data-dir=~/shop").stderr
+    assert started == []
+
+
+@pytest.mark.parametrize(
+    ("variable", "meant"),
+    [
+        ("QUORATE_PEERS", "QUORATE_PEER"),
+        ("QUORATE_PEER_LIST", "QUORATE_PEER"),
+        ("QUORATE_Peer", "QUORATE_PEER"),
+        ("QUORATE_CONFIG_FILE", "QUORATE_CONFIG"),
+    ],
+)
+def test_a_misspelt_peer_founds_no_cluster(play: Play, started: list[NodeConfig], variable: str, meant: str) -> None:
+    """Two clusters never merge, so it would have to be emptied.  The peers may be in the file."""
+    result = play.run("start", env={variable: "127.0.0.1:1"})
+
+    assert (result.exit_code, started) == (2, [])
+    assert f"{variable} is not a setting: did you mean {meant}?" in result.stderr
+
+
+@pytest.mark.parametrize("arguments", [("--peer", "127.0.0.1:1"), ("--bootstrap-expect", "1"), ("--data-dir", "old")])
+def test_a_server_that_knows_where_it_belongs(
+    play: Play, started: list[NodeConfig], caplog: pytest.LogCaptureFixture, arguments: tuple[str, ...]
+) -> None:
+    """It starts, as before, and the log names the variables."""
+    Path("old").mkdir()
+    Path("old/raft.db").touch()
+    with caplog.at_level(logging.WARNING, "quorate"):
+        play.run(
+            "start", *arguments, env={"QUORATE_PEERS": "127.0.0.1:1", "QUORATE_MAX_VOTER": "7", "QUORATE_XYZ": "1"}
+        )
+
+    assert len(started) == 1
+    assert [record.getMessage() for record in caplog.records] == [
+        "QUORATE_MAX_VOTER is not a setting: did you mean QUORATE_MAX_VOTERS?",
+        "QUORATE_PEERS is not a setting: did you mean QUORATE_PEER?",
+        "QUORATE_XYZ is not a setting",
+    ]
+
+
+def test_variables_of_kubernetes(play: Play, started: list[NodeConfig], caplog: pytest.LogCaptureFixture) -> None:
+    """Those for services named quorate, quorate-monitor and quorate-peer; and those that `lock` sets."""
+    told = {
+        "QUORATE_SERVICE_HOST": "10.0.0.1",
+        "QUORATE_SERVICE_PORT": "7946",
+        "QUORATE_SERVICE_PORT_HTTP": "7947",
+        "QUORATE_PORT": "tcp://10.0.0.1:7946",
+        "QUORATE_PORT_7946_TCP": "tcp://10.0.0.1:7946",
+        "QUORATE_PORT_7946_TCP_PROTO": "tcp",
+        "QUORATE_PORT_7946_TCP_PORT": "7946",
+        "QUORATE_PORT_7946_TCP_ADDR": "10.0.0.1",
+        "QUORATE_MONITOR_PORT": "tcp://10.0.0.2:80",
+        "QUORATE_MONITOR_PORT_80_TCP_ADDR": "10.0.0.2",
+        "QUORATE_PEER_SERVICE_HOST": "10.0.0.3",
+        "QUORATE_LOCK_KEY": "lock/a/1",
+    }
+    with caplog.at_level(logging.WARNING, "quorate"):
+        assert play.run("start", env=told).exit_code == 0
+
+    assert started == [NodeConfig("quorate-data")]
+    assert caplog.records == []
+    play.answers["status"] = {"monitor_port": None}
+    assert "has no console" in play.run("console", env=told).stderr
+
+
+def test_a_misspelt_variable_of_a_client(play: Play) -> None:
+    """The command would ask another server; those of `start` are no business of it."""
+    play.answers["members"] = []
+    result = play.run(
+        "members", env={"QUORATE_ADRESS": "127.0.0.1:1", "QUORATE_LOG_FORMAT": "json", "QUORATE_TAG": "a"}
+    )
+
+    assert result.exit_code == 0
+    assert result.stderr == "QUORATE_ADRESS is not used: did you mean QUORATE_ADDRESS?\n"
+
+
+def test_quotes_that_no_shell_took_away(
+    play: Play, started: list[NodeConfig], caplog: pytest.LogCaptureFixture
+) -> None:
+    """Docker's --env-file keeps them.  No folder of such a name is made, but one from before is used."""
+    refused = play.run("start", env={"QUORATE_DATA_DIR": '"shop"'})
+    assert '"shop" has quotes around it, which are part of the name: leave them out' in refused.stderr
+    assert "line end of a file from Windows" in play.run("start", env={"QUORATE_DATA_DIR": "shop\r"}).stderr
+    assert started == []
+
+    Path('"shop"').mkdir()
+    with caplog.at_level(logging.WARNING, "quorate"):
+        assert play.run("start", env={"QUORATE_DATA_DIR": '"shop"', "QUORATE_NAME": "'one'"}).exit_code == 0
+    assert (started[0].data_dir, started[0].name) == (Path('"shop"'), "'one'")
+    assert [record.getMessage().partition(" has quotes")[0] for record in caplog.records] == [
+        "QUORATE_NAME",
+        "QUORATE_DATA_DIR",
+    ]
+
+
+def test_a_wrong_value_is_named_with_its_origin(play: Play, started: list[NodeConfig]) -> None:
+    """Nobody has typed the option that the message is about."""
+    Path("q.toml").write_text('profile = "moon"\n')
+
+    assert "is not one of 'lan', 'wan', 'local' (from q.toml)" in play.run("start", "--config", "q.toml").stderr
+    assert "(from QUORATE_MAX_VOTERS)" in play.run("start", env={"QUORATE_MAX_VOTERS": "many"}).stderr
+    assert "(from" not in play.run("start", "--profile", "moon").stderr
+    logged = play.run("start", "--log-format", "JSON", env={"QUORATE_MAX_VOTERS": "many"}).stderr
+    assert "(from QUORATE_MAX_VOTERS)" in json.loads(logged)["message"]
+
+
+@pytest.mark.parametrize(
+    ("words", "meant"),
+    [("kv set a b", "put"), ("kv rm a", "delete"), ("kv ls", "list"), ("set a b", "kv put"), ("tags sett", "set")],
+)
+def test_commands_by_other_names(play: Play, words: str, meant: str) -> None:
+    """Those of other programs: `set` is more like `get` than like `put`."""
+    result = play.run(*words.split())
+
+    assert result.exit_code == 2
+    assert f"did you mean '{meant}'?" in result.stderr
+
+
+def test_version(play: Play) -> None:
+    """As every program says it."""
+    assert play.text("--version") == f"quorate {__version__}\n"
+
+
+def test_sizes() -> None:
+    """As people and other programs write them."""
+    sizes = {"2GiB": 2 << 30, "2Gi": 2 << 30, "2g": 2 << 30, "2gb": 2 * 10**9, "1.5 MB": 1_500_000, "7": 7, 7: 7}
+    assert {text: Size()(text) for text in sizes} == sizes
+    for text in ("", "-1", "2 apples", "1,5G", "inf", "9" * 400):
+        with pytest.raises(click.BadParameter, match="is not a size"):
+            Size()(text)

@@ -135,26 +135,26 @@ check: lint test ## What has to pass before a change lands
 
 bench: $(BENCH_READY) ## Compare with etcd and raw PySyncObj on this machine (15 minutes), into docs/performance.md
 	@$(RUN) -m bench.needs
-	@$(RUN) -m bench.compare --idle-seconds 30 --out docs
+	@$(RUN) -m bench.compare --idle-seconds 30 --out docs/results
 
 bench-before: $(READY) ## Compare with the release before and etcd, side by side (3 minutes), into docs/performance.md
-	@$(RUN) -m bench.side_by_side --loads put-1,get-1,put-64,put-512,put-512x16 --out docs Quorate=. d1b26c3 etcd
+	@$(RUN) -m bench.side_by_side --loads put-1,get-1,put-64,put-512,put-512x16 --out docs/results Quorate=. d1b26c3 etcd
 
 bench-etcd: $(ETCD_READY) ## Compare etcd's API, by gRPC and JSON, with etcd's own (3 minutes), into docs/performance.md
-	@$(RUN) -m bench.etcd_api --out docs
+	@$(RUN) -m bench.etcd_api --out docs/results
 
 bench-serf: $(BENCH_READY) ## Compare the membership with Debian's serf (25 minutes), into docs/performance.md
-	@$(RUN) -m bench.serf --out docs
+	@$(RUN) -m bench.serf --out docs/results
 
 failover: $(BENCH_READY) ## Time failovers of Quorate and etcd (5 minutes), into docs/performance.md
 	@$(RUN) -m bench.needs
 	@$(RUN) -m bench.failover
 
 growth: $(BENCH_READY) ## Five million puts: does anything grow for ever? (10 minutes), into docs/performance.md
-	@$(RUN) bench/growth.py --out docs/growth
+	@$(RUN) bench/growth.py --out docs/results/growth
 
-scale: $(READY) ## Everything that may grow at ten and a hundred times its size (4 minutes), into docs/
-	@$(RUN) -m bench.scale --out docs
+scale: $(READY) ## Everything that may grow at ten and a hundred times its size (4 minutes), into docs/performance.md
+	@$(RUN) -m bench.scale --out docs/results
 
 snapshots: $(READY) ## A million keys: stalls and times of snapshots made, sent and restored (3 minutes)
 	@$(RUN) -m bench.snapshots

@@ -1,6 +1,6 @@
 """How long `backup` and `restore` take with a million keys on three servers.
 
-    python -m bench.backups [--keys 1000000] [--out docs]
+    python -m bench.backups [--keys 1000000] [--out docs/results]
 
 Each time is that of the whole command.  The restored store is backed up again and compared with the first backup.
 """
@@ -17,9 +17,10 @@ from contextlib import asynccontextmanager
 from itertools import chain, cycle, takewhile
 from pathlib import Path
 
-from bench import machine, pages
-from bench.loads import VALUE
-from bench.watched_cluster import WatchedCluster
+from bench import pages
+from bench.adapters.watched_cluster import WatchedCluster
+from bench.harness import machine
+from bench.workloads.loads import VALUE
 from quorate import Client
 from storage.backup.file_format import BackupReader, Pair
 
@@ -94,7 +95,7 @@ def main() -> None:
     """Measure, and publish the result."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keys", type=int, default=1_000_000)
-    parser.add_argument("--out", type=Path, default=Path("docs"))
+    parser.add_argument("--out", type=Path, default=Path("docs/results"))
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="quorate-backups-") as folder:
         result = asyncio.run(measure(Path(folder), options.keys))

@@ -1,6 +1,6 @@
 """The blocking client's threads beside as many tasks of the asyncio client, etcd, and the blocking client of d1b26c3.
 
-    python -m bench.blocking [--out docs]
+    python -m bench.blocking [--out docs/results]
 
 Each has three servers of its own, and they take turns as in side_by_side.py.
 """
@@ -11,10 +11,10 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from bench.loads import Kind, Load
+from bench.harness.ports import Ports
 from bench.pages import BLOCKING
-from bench.ports import Ports
 from bench.side_by_side import ROOT, CheckoutSide, EtcdSide, Side, arguments, checkout_of, compare, publish
+from bench.workloads.loads import Kind, Load
 
 CALLERS: Final = (1, 8, 64)
 

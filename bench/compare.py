@@ -1,7 +1,7 @@
 """Quorate, etcd and raw PySyncObj under the same loads, in one run on one machine.
 
     python -m bench.compare [--loads put-1,put-512x16,get-64] [--systems quorate,etcd] [--repeats 5] [--seconds 3]
-                            [--idle-seconds 30] [--out docs]
+                            [--idle-seconds 30] [--out docs/results]
 
 The systems take turns, each as three server processes that are started anew, and nothing of the others runs meanwhile;
 so a slow time of the machine hits all of them, and none pays for another's heartbeats.  Prints tables; with --out it
@@ -44,19 +44,19 @@ from pathlib import Path
 
 from attrs import field, frozen
 
-from bench.etcd_cluster import EtcdCluster, etcd_version
-from bench.fleet import FleetError
-from bench.loads import LOADS, Kind, Load, parse_load
-from bench.machine import look
+from bench.adapters.etcd_cluster import EtcdCluster, etcd_version
+from bench.adapters.pysyncobj_cluster import PySyncObjCluster
+from bench.adapters.pysyncobj_protocol import CONFIGURATIONS
+from bench.adapters.quorate_cluster import QuorateCluster
+from bench.adapters.system import System, measure, running, watch_idle
+from bench.harness.fleet import FleetError
+from bench.harness.machine import look
+from bench.harness.ports import Ports
+from bench.harness.sample import Idle, Measured, SampleError
 from bench.needs import COMPARE, require
 from bench.pages import COMPARED, keep, write
-from bench.ports import Ports
-from bench.pysyncobj_cluster import PySyncObjCluster
-from bench.pysyncobj_protocol import CONFIGURATIONS
-from bench.quorate_cluster import QuorateCluster
-from bench.report import PYSYNCOBJ, LeftOut, Result, tables
-from bench.sample import Idle, Measured, SampleError
-from bench.system import System, measure, running, watch_idle
+from bench.reports.compare import PYSYNCOBJ, LeftOut, Result, tables
+from bench.workloads.loads import LOADS, Kind, Load, parse_load
 from commands.local_cluster import LocalClusterError
 
 TRIES = 6
@@ -200,7 +200,7 @@ def main() -> None:
         require(COMPARE)
     if options.out is not None:
         # Before the long part: a missing matplotlib is to be known now.
-        import bench.plot  # noqa: F401
+        import bench.reports.compare_plot  # noqa: F401
     factories = [factory for name in options.systems for factory in _FACTORIES[name]]
     plan = Plan(options.loads, factories, options.repeats, options.seconds, options.idle_seconds)
     began = datetime.now(UTC).isoformat(timespec="seconds")
@@ -228,7 +228,7 @@ def main() -> None:
     )
     print(tables(result))
     if options.out is not None:
-        from bench.plot import draw
+        from bench.reports.compare_plot import draw
 
         keep(result, options.out / COMPARED)
         draw(result, options.out / "benchmarks.svg")

@@ -1,7 +1,8 @@
-"""etcd's API on Quorate and on etcd, by gRPC and by JSON: python -m bench.etcd_api [--out docs]
+"""etcd's API on Quorate and on etcd, by gRPC and by JSON: python -m bench.etcd_api [--out docs/results]
 
-The same generator sends the same bytes to both, and both are held to their answers (etcd_cluster.py).  They take short
-turns, so a slow time of the machine hits both.  Servers with empty handlers show what the libraries alone cost.
+The same generator sends the same bytes to both, and both are held to their answers (adapters/etcd_cluster.py).  They
+take short turns, so a slow time of the machine hits both.  Servers with empty handlers show what the libraries alone
+cost.
 """
 
 from __future__ import annotations
@@ -19,21 +20,21 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from bench.empty_server import LIBRARIES
-from bench.etcd_api_report import EtcdApiResult, tables
-from bench.etcd_cluster import SERVERS, SETTLE_TIMEOUT_S, EtcdCluster, call, etcd_version
-from bench.etcd_frames import Api
-from bench.etcd_load import generate
-from bench.fleet import FleetError
-from bench.loads import Kind, Load, parse_load
-from bench.machine import look
+from bench.adapters.empty_server import LIBRARIES
+from bench.adapters.etcd_cluster import SERVERS, SETTLE_TIMEOUT_S, EtcdCluster, call, etcd_version
+from bench.adapters.etcd_frames import Api
+from bench.adapters.etcd_load import generate
+from bench.adapters.system import measure, running
+from bench.harness.fleet import FleetError
+from bench.harness.machine import look
+from bench.harness.ports import HOST, Ports
+from bench.harness.sample import Measured, SampleError
+from bench.harness.usage import cpu_s, rss_mb
 from bench.needs import COMPARE, require
 from bench.pages import ETCD_API, keep, write
-from bench.ports import HOST, Ports
-from bench.report import QUORATE
-from bench.sample import Measured, SampleError
-from bench.system import measure, running
-from bench.usage import cpu_s, rss_mb
+from bench.reports.compare import QUORATE
+from bench.reports.etcd_api import EtcdApiResult, tables
+from bench.workloads.loads import Kind, Load, parse_load
 
 # Gets first: etcd 3.4 spends more on them after a burst of puts.
 LOADS: Final = [f"{kind}-{in_flight}" for kind in (Kind.GET, Kind.PUT) for in_flight in (1, 64, 512)]
@@ -86,7 +87,7 @@ def _turn(system: EtcdCluster, load: Load, seconds: float) -> Measured:
 def measure_empty(library: str, folder: Path, seconds: float) -> Measured:
     """What a library does with puts when it has nothing else to do."""
     port, api = Ports().base([0]), Api.JSON if library == "aiohttp" else Api.GRPC
-    command = [sys.executable, "-m", "bench.empty_server", library, str(port)]
+    command = [sys.executable, "-m", "bench.adapters.empty_server", library, str(port)]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
         try:
             if server.stdout is None or not server.stdout.readline():

@@ -1,6 +1,6 @@
 """How long a cluster takes no write after its leader died or froze: Quorate and etcd in turns, in one run.
 
-    python -m bench.failover [--runs 20] [--how kill,pause] [--seed 1] [--out docs]
+    python -m bench.failover [--runs 20] [--how kill,pause] [--seed 1] [--out docs/results]
 
 A run ends the leader with SIGKILL, or stops it with SIGSTOP, and sends a write every 20 ms without waiting for those
 before; the time from the signal to the first acknowledgement counts, and what was acknowledged has to be there when the
@@ -23,15 +23,15 @@ from pathlib import Path
 
 import aiohttp
 
-from bench.etcd_cluster import EtcdCluster, etcd_version
-from bench.failover_clients import Store, connect
-from bench.failover_report import FailoverResult, table
-from bench.machine import look
+from bench.adapters.etcd_cluster import EtcdCluster, etcd_version
+from bench.adapters.failover_clients import Store, connect
+from bench.adapters.quorate_cluster import QuorateCluster
+from bench.adapters.system import running
+from bench.harness.machine import look
+from bench.harness.ports import Ports
 from bench.needs import require
 from bench.pages import FAILOVERS, keep, write
-from bench.ports import Ports
-from bench.quorate_cluster import QuorateCluster
-from bench.system import running
+from bench.reports.failover import FailoverResult, table
 from quorate import QuorateError
 
 SEND_PERIOD_S = 0.02
@@ -119,7 +119,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--runs", type=int, default=20)
     parser.add_argument("--how", default=",".join(SIGNALS), help="kill, pause or both")
     parser.add_argument("--seed", type=int, default=1, help="of the moments at which the leader goes")
-    parser.add_argument("--out", type=Path, default=Path("docs"), help="the folder for the result")
+    parser.add_argument("--out", type=Path, default=Path("docs/results"), help="the folder for the result")
     return parser.parse_args()
 
 

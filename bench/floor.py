@@ -23,8 +23,8 @@ from typing import Final
 
 import zmq
 
-from bench.loads import VALUE
-from bench.ports import HOST, Ports
+from bench.harness.ports import HOST, Ports
+from bench.workloads.loads import VALUE
 from storage.disk.raft_db import RaftDb
 from storage.disk.raft_messages import HardState, RaftWrite
 

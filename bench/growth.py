@@ -4,8 +4,8 @@
 
 Prints a row for each part of the way: puts a second and their latency, and of every server the worst memory, raft.db,
 its write-ahead log, log entries in memory, and the worst lag of an event loop.  With --out it writes NAME.csv, draws
-NAME.svg (bench/growth_plot.py) and puts a table into docs/performance.md beside them.  What is stored grows until every
-key was written once; nothing may grow after that.
+NAME.svg (bench/reports/growth_plot.py) and puts a table into docs/performance.md beside them.  What is stored grows
+until every key was written once; nothing may grow after that.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from bench.growth_points import Point, save
-from bench.loads import VALUE
+from bench.harness.ports import Ports
+from bench.harness.sample import quantile
+from bench.harness.usage import rss_mb
 from bench.pages import write
-from bench.ports import Ports
-from bench.sample import quantile
-from bench.usage import rss_mb
+from bench.reports.growth import Point, save
+from bench.workloads.loads import VALUE
 from commands.cluster import StatusReader, wait_until_ready
 from commands.local_cluster import PORT_STEP, LocalCluster, LocalServer, Settings
 from quorate import Client
@@ -144,7 +144,7 @@ def main() -> None:
     if options.out:
         save(points, options.out.with_suffix(".csv"))
         # Only the extra "bench" has what it needs.
-        from bench.growth_plot import draw
+        from bench.reports.growth_plot import draw
 
         draw(points, options.out.with_suffix(".svg"))
         write(options.out.parent)

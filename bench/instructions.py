@@ -22,9 +22,9 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from bench.guarded_server import ROOT, GuardedServer, guarded_server, write_users
-from bench.port_clients import PORTS, Connection, ask, wait_until_ready
-from bench.ports import Ports
+from bench.adapters.guarded_server import ROOT, GuardedServer, guarded_server, write_users
+from bench.adapters.port_clients import PORTS, Connection, ask, wait_until_ready
+from bench.harness.ports import Ports
 from bench.side_by_side import checkout_of
 
 ROUNDS: Final = 3

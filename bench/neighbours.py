@@ -26,10 +26,21 @@ from typing import Any, Final, Literal
 
 from attrs import frozen
 
-from bench.guarded_server import GuardedServer, guarded_server, write_users
-from bench.port_clients import BROKEN, PORTS, TIMEOUT_S, Call, Grpc, Http, ask, report, spelling, wait_until_ready
-from bench.ports import Ports
-from bench.usage import cpu_s, forget_peak_rss, peak_rss_mb
+from bench.adapters.guarded_server import GuardedServer, guarded_server, write_users
+from bench.adapters.port_clients import (
+    BROKEN,
+    PORTS,
+    TIMEOUT_S,
+    Call,
+    Grpc,
+    Http,
+    ask,
+    report,
+    spelling,
+    wait_until_ready,
+)
+from bench.harness.ports import Ports
+from bench.harness.usage import cpu_s, forget_peak_rss, peak_rss_mb
 
 MEMORY_BYTES: Final = 1 << 30
 PUT_MAX_S: Final = 0.5
@@ -114,7 +125,7 @@ def misbehave(server: GuardedServer, port: str, name: str, pipe: Pipe) -> None:
 def misbehaving(server: GuardedServer, port: str, name: str) -> Iterator[None]:
     """Run the client in a process of its own, so that it does not slow the measurement."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["bench.port_clients"])
+    context.set_forkserver_preload(["bench.adapters.port_clients"])
     ours, theirs = context.Pipe()
     process = context.Process(target=misbehave, args=(server, port, name, theirs))
     process.start()

@@ -1,9 +1,9 @@
 """Where measured figures are published: docs/performance.md, and the README's headline figures.
 
-    python -m bench.pages [docs]
+    python -m bench.pages [docs/results]
 
-Every figure comes from a result that is kept in docs/, so no figure is written by hand.  A page has a place for each
-command that measures: between `<!-- made by make bench -->` and `<!-- end of make bench -->`, for instance.
+Every figure comes from a result that is kept in docs/results/, so no figure is written by hand.  A page has a place for
+each command that measures: between `<!-- made by make bench -->` and `<!-- end of make bench -->`, for instance.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from typing import TypeVar
 
 import msgspec
 
-from bench.etcd_api_report import EtcdApiResult
-from bench.etcd_api_report import tables as etcd_api_tables
-from bench.failover_report import FailoverResult
-from bench.failover_report import table as failover_table
-from bench.growth_points import load
-from bench.growth_points import table as growth_table
-from bench.report import ETCD, QUORATE, Result, median_row, tables
-from bench.scale_report import ScaleResult
-from bench.scale_report import table as scale_table
-from bench.serf_report import SERF, SerfResult
-from bench.serf_report import tables as serf_tables
-from bench.side_report import SidesResult
-from bench.side_report import table as sides_table
+from bench.reports.compare import ETCD, QUORATE, Result, median_row, tables
+from bench.reports.etcd_api import EtcdApiResult
+from bench.reports.etcd_api import tables as etcd_api_tables
+from bench.reports.failover import FailoverResult
+from bench.reports.failover import table as failover_table
+from bench.reports.growth import load
+from bench.reports.growth import table as growth_table
+from bench.reports.scale import ScaleResult
+from bench.reports.scale import table as scale_table
+from bench.reports.serf import SERF, SerfResult
+from bench.reports.serf import tables as serf_tables
+from bench.reports.side_by_side import SidesResult
+from bench.reports.side_by_side import table as sides_table
 
 T = TypeVar("T")
 
@@ -58,8 +58,8 @@ class Timings(msgspec.Struct, frozen=True):
 
 
 def write(folder: Path) -> None:
-    """Put what a folder's results say into its page, and into the README beside the folder."""
-    page, readme = folder / PAGE, folder.parent / "README.md"
+    """Put what a folder's results say into the page beside the folder, and into the README above it."""
+    page, readme = folder.parent / PAGE, folder.parent.parent / "README.md"
     if page.exists():
         text = page.read_text("utf-8")
         for command, figures in figures_of(folder).items():
@@ -132,7 +132,9 @@ def of_loads(result: Result) -> str:
         f"{machine.python}; {result.began}. {machine}. Medians of {result.repeats} repeats of {result.seconds:g} s; "
         f"ratios are of one repeat each: median (least to most).{again}"
     )
-    return "\n\n".join([conditions, "![Throughput and latency under each load](benchmarks.svg)", tables(result)])
+    return "\n\n".join(
+        [conditions, "![Throughput and latency under each load](results/benchmarks.svg)", tables(result)]
+    )
 
 
 def of_failovers(result: FailoverResult) -> str:
@@ -159,7 +161,9 @@ def of_membership(result: SerfResult) -> str:
         f"{machine}. Medians of the repeats ({repeats}), the least and the most; a ratio below 1 is in Quorate's "
         f"favour, and is the median of the ratios of each repeat.{idle_run}{again}"
     )
-    return "\n\n".join([conditions, "![Seconds until all know, Quorate and Serf](membership.svg)", serf_tables(result)])
+    return "\n\n".join(
+        [conditions, "![Seconds until all know, Quorate and Serf](results/membership.svg)", serf_tables(result)]
+    )
 
 
 RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
@@ -177,4 +181,4 @@ RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
 
 
 if __name__ == "__main__":
-    write(Path(sys.argv[1] if len(sys.argv) > 1 else "docs"))
+    write(Path(sys.argv[1] if len(sys.argv) > 1 else "docs/results"))

@@ -1,8 +1,9 @@
 """What puts feel of a crowd that lists large pages: python -m bench.readers [--slow 100] [--quick 0] [--seconds 20]
 
 Three servers hold 8 MiB in keys of 1 KiB.  While a client puts at a steady rate, others list pages of 1 MiB at the
-leader and at a follower (listers.py).  Prints how long the puts took, how often the leader changed, and the most memory
-that a server had.  Ends with exit code 1 when a put failed or took more than half a second, or when the leader changed.
+leader and at a follower (workloads/listers.py).  Prints how long the puts took, how often the leader changed, and the
+most memory that a server had.  Ends with exit code 1 when a put failed or took more than half a second, or when the
+leader changed.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from bench.fleet import Fleet
-from bench.machine import look
-from bench.ports import HOST, Ports
-from bench.pulse import Latencies, Pulse
-from bench.usage import cpu_s, peak_rss_mb
+from bench.harness.fleet import Fleet
+from bench.harness.machine import look
+from bench.harness.ports import HOST, Ports
+from bench.harness.usage import cpu_s, peak_rss_mb
+from bench.workloads.steady_rate import Latencies, Pulse
 from quorate import Client
 from transport.client.errors import ClientError
 
@@ -91,7 +92,8 @@ def readers(slow: int, quick: int, addresses: list[str]) -> Iterator[None]:
     """So many read while the block runs."""
     crowds = [crowd for crowd in ((slow, 0), (0, quick)) if any(crowd)]
     processes = [
-        subprocess.Popen([sys.executable, "-m", "bench.listers", *map(str, crowd), *addresses]) for crowd in crowds
+        subprocess.Popen([sys.executable, "-m", "bench.workloads.listers", *map(str, crowd), *addresses])
+        for crowd in crowds
     ]
     try:
         time.sleep(CALM_S)

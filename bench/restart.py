@@ -16,8 +16,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench.loads import VALUE
-from bench.watched_cluster import WatchedCluster
+from bench.adapters.watched_cluster import WatchedCluster
+from bench.workloads.loads import VALUE
 from quorate import Client
 from storage.kv.protocol import get
 

@@ -1,8 +1,8 @@
-"""What a cluster costs at its usual size, at ten times and at a hundred times it: python -m bench.scale [--out docs]
+"""What a cluster costs at its usual size, and at 10 and 100 times it: python -m bench.scale [--out docs/results]
 
 For each dimension in which a cluster may grow three servers are started anew, and one story is told at each size
-(scale_stories.py), beside a client that puts one key after the other.  Prints a table; `--out` keeps the result there
-and shows it in the page beside it (pages.py).
+(workloads/scale_stories.py), beside a client that puts one key after the other.  Prints a table; `--out` keeps the
+result there and shows it in the page beside it (pages.py).
 
 Ends with exit code 1 when the leader changed in one of them.  No figure decides anything: the machine may be busy.
 
@@ -31,13 +31,13 @@ from math import isinf
 from pathlib import Path
 from typing import Final
 
-from bench import scale_stories as stories
-from bench.machine import look
+from bench.adapters.watched_cluster import WatchedCluster
+from bench.harness.machine import look
+from bench.harness.usage import cpu_s, forget_peak_rss, peak_rss_mb
 from bench.pages import SCALE, keep, read, write
-from bench.scale_report import Cost, ScaleResult, row, table
-from bench.steady_writer import steady_writer
-from bench.usage import cpu_s, forget_peak_rss, peak_rss_mb
-from bench.watched_cluster import WatchedCluster
+from bench.reports.scale import Cost, ScaleResult, row, table
+from bench.workloads import scale_stories as stories
+from bench.workloads.steady_writer import steady_writer
 from commands.local_cluster import SERVERS_MAX
 from quorate import Client
 from transport.client.errors import ClientError

@@ -1,6 +1,7 @@
 """Quorate's membership and Serf's, on one machine in one run: who knows how soon what has happened to a member.
 
-    python -m bench.serf [--sizes 3,10,30] [--repeats 5,5,3] [--idle-seconds 40] [--idle-only] [--seed 1] [--out docs]
+    python -m bench.serf [--sizes 3,10,30] [--repeats 5,5,3] [--idle-seconds 40] [--idle-only] [--seed 1]
+                         [--out docs/results]
 
 Both with their LAN profile and defaults otherwise, on loopback without a key.  They take turns, each started anew for
 each repeat, and nothing of the other runs meanwhile.  Prints tables; with --out it also writes membership.json and its
@@ -31,18 +32,18 @@ from random import Random
 import msgspec
 from attrs import field, frozen
 
-from bench.fleet import FleetError
-from bench.machine import look
-from bench.membership import Membership, StoryError, pause
-from bench.membership_stories import SETTLE_S, STORIES, Story, form
+from bench.adapters.membership import Membership, StoryError, pause
+from bench.adapters.quorate_members import QuorateMembers
+from bench.adapters.serf_agents import SerfAgents, serf_version
+from bench.adapters.serf_rpc import SerfRpcError
+from bench.harness.fleet import FleetError
+from bench.harness.machine import look
+from bench.harness.ports import Ports
+from bench.harness.usage import cpu_s, rss_mb
 from bench.needs import compile_modules, require
 from bench.pages import MEMBERSHIP, keep, read, write
-from bench.ports import Ports
-from bench.quorate_members import QuorateMembers
-from bench.serf_agents import SerfAgents, serf_version
-from bench.serf_report import Idle, MembersIdle, SerfResult, Times, idle_table, tables
-from bench.serf_rpc import SerfRpcError
-from bench.usage import cpu_s, rss_mb
+from bench.reports.serf import Idle, MembersIdle, SerfResult, Times, idle_table, tables
+from bench.workloads.membership_stories import SETTLE_S, STORIES, Story, form
 from transport.client.errors import ClientError
 
 TRIES = 4
@@ -140,7 +141,7 @@ def main() -> None:
     compile_modules()
     if options.out is not None:
         # Before the long part: a missing matplotlib is to be known now.
-        import bench.serf_plot  # noqa: F401
+        import bench.reports.serf_plot  # noqa: F401
     asked = [1] if options.idle_only else options.repeats
     repeats = dict(zip(options.sizes, asked + asked[-1:] * len(options.sizes), strict=False))
     stories = {} if options.idle_only else STORIES
@@ -172,7 +173,7 @@ def main() -> None:
 def publish(result: SerfResult, folder: Path) -> None:
     """Keep the result in a folder, draw it, and have the pages there say it."""
     # Only the extra "bench" has what it needs.
-    from bench.serf_plot import draw
+    from bench.reports.serf_plot import draw
 
     keep(result, folder / MEMBERSHIP)
     draw(result, folder / "membership.svg")

@@ -18,15 +18,15 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, Protocol
 
-from bench.etcd_cluster import EtcdCluster
-from bench.loads import Kind, Load, parse_load
-from bench.machine import look
+from bench.adapters.etcd_cluster import EtcdCluster
+from bench.adapters.system import running
+from bench.harness.machine import look
+from bench.harness.ports import Ports
+from bench.harness.usage import cpu_s
 from bench.needs import COMPARE, require
 from bench.pages import SIDES, keep, write
-from bench.ports import Ports
-from bench.side_report import SidesResult, Turn, table
-from bench.system import running
-from bench.usage import cpu_s
+from bench.reports.side_by_side import SidesResult, Turn, table
+from bench.workloads.loads import Kind, Load, parse_load
 
 SERVERS: Final = 3
 PORT_STEP: Final = 10
@@ -71,7 +71,7 @@ class CheckoutSide:
         # The first server has founded the cluster, and leads it.
         address = f"127.0.0.1:{servers[0]['port']}"
         self._client = subprocess.Popen(
-            [sys.executable, str(ROOT / "bench" / self.program), address],
+            [sys.executable, str(ROOT / "bench" / "adapters" / self.program), address],
             cwd=self._checkout,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,

@@ -2,10 +2,10 @@
 
     python -m bench.snapshots [--keys 1000000] [--puts-per-s 200]
 
-Four servers with a probe on each event loop (stalls.py), and puts at a steady rate all the time.  First a snapshot is
-made on the leader and on a follower.  Then a follower that was down while the log was cut gets one; on the way it is
-killed, and its link to the leader is cut.  Then a server that is new gets one, and a follower is killed and started
-again.  Each part prints how long the loops stood still, and what the puts felt of it.
+Four servers with a probe on each event loop (harness/stalls.py), and puts at a steady rate all the time.  First a
+snapshot is made on the leader and on a follower.  Then a follower that was down while the log was cut gets one; on the
+way it is killed, and its link to the leader is cut.  Then a server that is new gets one, and a follower is killed and
+started again.  Each part prints how long the loops stood still, and what the puts felt of it.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from typing import Any
 
 from attrs import define, field
 
-from bench.loads import VALUE
-from bench.machine import look
-from bench.pulse import PUT_TIMEOUT_S, Pulse
-from bench.usage import forget_peak_rss, peak_rss_mb
-from bench.watched_cluster import WatchedCluster
+from bench.adapters.watched_cluster import WatchedCluster
+from bench.harness.machine import look
+from bench.harness.usage import forget_peak_rss, peak_rss_mb
+from bench.workloads.loads import VALUE
+from bench.workloads.steady_rate import PUT_TIMEOUT_S, Pulse
 from quorate import Client
 from storage.kv.protocol import get
 from transport.client.errors import ClientError

@@ -15,9 +15,9 @@ from typing import Final
 
 import aiohttp
 
-from bench.ports import Ports
-from bench.quorate_cluster import QuorateCluster
-from bench.usage import rss_mb
+from bench.adapters.quorate_cluster import QuorateCluster
+from bench.harness.ports import Ports
+from bench.harness.usage import rss_mb
 from quorate import Client
 
 CONNECTIONS: Final = 100

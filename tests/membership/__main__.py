@@ -29,7 +29,8 @@ DOCS = Path(__file__).parents[2] / "docs"
 def main(only: tuple[str, ...], jobs: int, out: Path) -> None:
     """Measure, write the page anew, and say which goals are missed."""
 
-    kept = out / "gossip.json"
+    kept = out / "results" / "gossip.json"
+    kept.parent.mkdir(parents=True, exist_ok=True)
     figures = json.loads(kept.read_text()) if kept.exists() else {}
     for name in only or [name for name in MEASUREMENTS if name != "huge"]:
         click.echo(f"{name} ...", err=True)

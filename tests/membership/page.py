@@ -16,10 +16,10 @@ MEMBERLIST_P50_S, MEMBERLIST_P99_S = 9.86, 11.98
 
 
 def write(figures: dict[str, Any], folder: Path) -> None:
-    """Put the tables into the folder's page, and draw the picture beside it."""
+    """Put the tables into the folder's page, and draw the picture in its results/."""
     page = folder / PAGE
     page.write_text(with_figures(page.read_text("utf-8"), COMMAND, tables(figures)), "utf-8")
-    draw(figures, folder / "gossip.svg")
+    draw(figures, folder / "results" / "gossip.svg")
 
 
 def tables(figures: dict[str, Any]) -> str:

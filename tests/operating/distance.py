@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from bench.machine import look
+from bench.harness.machine import look
 from bench.pages import with_figures
 from tests.operating.hosts import Hosts
 from tests.operating.test_network import ask, at, start

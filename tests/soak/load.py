@@ -80,7 +80,7 @@ class Load:
     async def _read_slowly(self) -> None:
         """Ask for more pages than are taken, in a process of its own: what is not taken has to wait somewhere."""
         process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "bench.listers", str(SLOW_READERS), "0", *self._addresses
+            sys.executable, "-m", "bench.workloads.listers", str(SLOW_READERS), "0", *self._addresses
         )
         try:
             await process.wait()

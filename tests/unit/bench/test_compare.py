@@ -12,11 +12,11 @@ import pytest
 from attrs import define, field
 
 from bench.compare import TRIES, Comparison, Plan
-from bench.fleet import FleetError
-from bench.loads import Load, parse_load
-from bench.ports import Ports
-from bench.report import LeftOut
-from bench.sample import Sample
+from bench.harness.fleet import FleetError
+from bench.harness.ports import Ports
+from bench.harness.sample import Sample
+from bench.reports.compare import LeftOut
+from bench.workloads.loads import Load, parse_load
 
 SMALL, LARGE = parse_load("put-64"), parse_load("put-512")
 

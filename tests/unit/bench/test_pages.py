@@ -8,13 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from bench.failover_report import FailoverResult
 from bench.pages import FAILOVERS, HEADLINES, PAGE, RESULTS, figures_of, headlines, keep, read, with_figures, write
+from bench.reports.failover import FailoverResult
 from tests.membership import page as gossip
 from tests.unit.project.sources import ROOT
 
 DOCS = ROOT / "docs"
-FIGURES = figures_of(DOCS) | {gossip.COMMAND: gossip.tables(json.loads((DOCS / "gossip.json").read_text("utf-8")))}
+KEPT = DOCS / "results"
+FIGURES = figures_of(KEPT) | {gossip.COMMAND: gossip.tables(json.loads((KEPT / "gossip.json").read_text("utf-8")))}
 
 
 @pytest.mark.parametrize("command", FIGURES)
@@ -33,7 +34,7 @@ def test_the_page_has_a_place_for_every_command(command: str) -> None:
 def test_the_readme_quotes_the_page() -> None:
     """Five figures of the same results."""
     text = (ROOT / "README.md").read_text("utf-8")
-    assert with_figures(text, HEADLINES, headlines(DOCS)) == text
+    assert with_figures(text, HEADLINES, headlines(KEPT)) == text
 
 
 def test_a_new_result_changes_the_page_and_the_readme(tmp_path: Path) -> None:
@@ -41,11 +42,11 @@ def test_a_new_result_changes_the_page_and_the_readme(tmp_path: Path) -> None:
     shutil.copytree(DOCS, tmp_path / "docs")
     shutil.copy(ROOT / "README.md", tmp_path)
     before = (tmp_path / "docs" / PAGE).read_text("utf-8")
-    result = read(DOCS / FAILOVERS, FailoverResult)
+    result = read(KEPT / FAILOVERS, FailoverResult)
     result.seconds["kill"]["Quorate"][:] = [7.25] * result.runs
 
-    keep(result, tmp_path / "docs" / FAILOVERS)
-    write(tmp_path / "docs")
+    keep(result, tmp_path / "docs/results" / FAILOVERS)
+    write(tmp_path / "docs/results")
 
     after = (tmp_path / "docs" / PAGE).read_text("utf-8")
     assert "| SIGKILL of the leader | 7.25 (7.25-7.25) |" in after
@@ -55,6 +56,6 @@ def test_a_new_result_changes_the_page_and_the_readme(tmp_path: Path) -> None:
 
 def test_a_result_elsewhere_changes_no_page(tmp_path: Path) -> None:
     """A run that is not to be published has no page beside it."""
-    keep(read(DOCS / FAILOVERS, FailoverResult), tmp_path / "tried" / FAILOVERS)
+    keep(read(KEPT / FAILOVERS, FailoverResult), tmp_path / "tried" / FAILOVERS)
     write(tmp_path / "tried")
     assert [path.name for path in tmp_path.rglob("*.*")] == [FAILOVERS]

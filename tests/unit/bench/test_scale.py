@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from bench import scale
-from bench.machine import look
+from bench.harness.machine import look
 from bench.pages import SCALE, keep
-from bench.scale_report import Cost, ScaleResult, table
-from bench.steady_writer import SteadyWriter
+from bench.reports.scale import Cost, ScaleResult, table
+from bench.workloads.steady_writer import SteadyWriter
 
 
 def test_a_size_over_a_limit_says_so(tmp_path: Path) -> None:

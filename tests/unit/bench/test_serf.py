@@ -11,14 +11,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from bench import membership
-from bench.machine import Machine
-from bench.membership import StoryError, until_all
-from bench.membership_stories import TITLES
+from bench.adapters import membership
+from bench.adapters.membership import StoryError, until_all
+from bench.adapters.serf_agents import sent_between
+from bench.adapters.serf_rpc import SerfRpc, SerfRpcError
+from bench.harness.machine import Machine
 from bench.pages import of_membership
-from bench.serf_agents import sent_between
-from bench.serf_report import Idle, MembersIdle, SerfResult, idle_table, ratios, times_table
-from bench.serf_rpc import SerfRpc, SerfRpcError
+from bench.reports.serf import Idle, MembersIdle, SerfResult, idle_table, ratios, times_table
+from bench.workloads.membership_stories import TITLES
 
 MACHINE = Machine(
     processor="a processor",

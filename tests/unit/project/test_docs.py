@@ -82,7 +82,7 @@ def test_a_module_that_a_page_runs_takes_its_options() -> None:
 def test_every_option_that_a_page_names_is_in_a_reference() -> None:
     """Or it is one of the developers' programs."""
     known = set(re.findall(r"--[a-z][a-z-]+", "\n".join(PAGES[page] for page in REFERENCES)))
-    for path in (*(ROOT / "bench").glob("*.py"), *(ROOT / "tests").rglob("*.py")):
+    for path in (*(ROOT / "bench").rglob("*.py"), *(ROOT / "tests").rglob("*.py")):
         if '\nif __name__ == "__main__":' in (text := path.read_text("utf-8")):
             known |= set(re.findall(r'"(--[a-z][a-z-]+)', text))
     unknown = {

@@ -80,6 +80,13 @@ def test_a_package_says_which_file_is_for_what(package: Path) -> None:
     assert {path.name for path in package.parent.glob("*.py")} - {package.name} - named == set()
 
 
+def test_the_index_of_benchmarks_is_complete() -> None:
+    """It lists each file at the top of bench/, and no other."""
+    listed = re.findall(r"^\| `(\w+\.py)`", text(ROOT / "bench/README.md"), re.MULTILINE)
+
+    assert set(listed) == {path.name for path in (ROOT / "bench").glob("*.py")}
+
+
 def is_there(file: str, path: Path) -> bool:
     """Whether a file is where its name says, as somebody reads it who looks at `path`."""
     return any((place / file).is_file() for place in (ROOT, path.parent))

@@ -80,8 +80,10 @@ class Faults:
             return
         store, name = machine.inner, _pick(("apply", "apply", "advance"), strike.how)
 
-        def fail(argument: object) -> None:
+        def fail(argument: object) -> object:
             delattr(store, name)
+            if not self._simulation.is_stormy:  # the shortage ends with the storm, as all faults do
+                return getattr(store, name)(argument)
             if strike.span < 0.5:
                 getattr(store, name)(argument)
             raise MemoryError

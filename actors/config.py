@@ -21,7 +21,7 @@ from actors.gossip.member import NAME_CHARS_MAX
 from actors.gossip.tags import fault_of_tags
 from transport.address import PORT_MAX, Address, parse_address
 from transport.errors import QuorateError
-from transport.util.paths import at_home, lacks_home
+from transport.util.paths import expand_home, lacks_home
 from transport.util.text import escaped, is_utf8, shortened
 
 DEFAULT_PORT = 7946
@@ -92,7 +92,7 @@ def _texts(given: str | Iterable[str]) -> tuple[str, ...]:
 def _path(given: str | PathLike[str]) -> Path:
     """The path.  Anything that cannot be one is left for `check` to refuse."""
     try:
-        return Path(at_home(fspath(given)))
+        return Path(expand_home(fspath(given)))
     except TypeError:
         return cast("Path", given)
 

@@ -25,7 +25,7 @@ from commands.common.options import show as show_in
 from commands.common.printing import draw, is_terminal, overwrite, say
 from commands.local_cluster import SERVERS_MAX, LocalCluster, LocalClusterError, LocalServer, last_lines
 from transport.client.errors import ClientError, TurnedAway
-from transport.client.one_server import SyncClient
+from transport.client.one_server import OneServerClient
 from transport.keys import ClusterKey, load
 from transport.util.text import counted
 
@@ -176,7 +176,7 @@ def _signal(folder: Path, server: str, number: signal.Signals, done: str) -> Non
 def _set_fault(local: LocalCluster, server: LocalServer, op: str, arguments: Mapping[str, Any]) -> None:
     if server.state != "running":
         raise LocalClusterError(f"{server.name} is {server.state}: only a running server can cut its links")
-    with SyncClient(server.address, key=_key_of(local), timeout_s=2.0) as client:
+    with OneServerClient(server.address, key=_key_of(local), timeout_s=2.0) as client:
         client.call(op, arguments)
 
 
@@ -205,7 +205,7 @@ class StatusReader:
         if server.state != "running":
             return None
         try:
-            with SyncClient(server.address, key=self._key, timeout_s=1.0) as client:
+            with OneServerClient(server.address, key=self._key, timeout_s=1.0) as client:
                 status: Mapping[str, Any] = client.call("status")
                 return status
         except ClientError as error:

@@ -24,7 +24,7 @@ from storage.kv.protocol import Answered, Compare, Found, Leased, Op, Page
 from transport.address import parse_addresses
 from transport.client.blocking import Answer, BlockingClient, ClientThread
 from transport.client.client import DEFAULT_ADDRESS
-from transport.client.one_server import SyncClient as OneServer
+from transport.client.one_server import OneServerClient
 from transport.keys import ClusterKey, load
 from transport.protocol import Stale
 from transport.util.greenlets import run_apart
@@ -80,7 +80,7 @@ class SyncClient(BlockingClient[Client]):
         """
 
         def ask() -> Any:
-            with OneServer(self._address, key=self._key, timeout_s=self._timeout_s) as server:
+            with OneServerClient(self._address, key=self._key, timeout_s=self._timeout_s) as server:
                 return server.call(op, arguments, timeout_s=timeout_s)
 
         return run_apart(ask)

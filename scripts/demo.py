@@ -23,7 +23,7 @@ from commands.cluster import READY_POLL_S, StatusReader, cluster_view, rows, wai
 from commands.local_cluster import LocalCluster, LocalServer, PortTakenError, Settings
 from storage.kv.protocol import Found, decode_result, get, put
 from transport.client.errors import ClientError
-from transport.client.one_server import SyncClient
+from transport.client.one_server import OneServerClient
 from transport.errors import QuorateError
 
 SERVERS = 3
@@ -161,7 +161,7 @@ class Writer:
             return self._last
 
     def _write(self) -> None:
-        with SyncClient(self._address, timeout_s=TRY_TIMEOUT_S) as client:
+        with OneServerClient(self._address, timeout_s=TRY_TIMEOUT_S) as client:
             while not self._stop.is_set():
                 number = len(self.acknowledged)
                 key, value = f"second-{number:05}", f"value {number}"
@@ -178,7 +178,7 @@ class Writer:
 
 def write_all(server: LocalServer, pairs: dict[str, str]) -> None:
     """Write every pair, each after the one before it was acknowledged."""
-    with SyncClient(server.address) as client:
+    with OneServerClient(server.address) as client:
         for key, value in pairs.items():
             client.propose(put(key, value.encode()))
 
@@ -186,11 +186,11 @@ def write_all(server: LocalServer, pairs: dict[str, str]) -> None:
 def check(
     servers: Iterable[LocalServer],
     expected: dict[str, str],
-    read: Callable[[SyncClient, bytes], bytes] = SyncClient.read,
+    read: Callable[[OneServerClient, bytes], bytes] = OneServerClient.read,
 ) -> None:
     """Raise DemoError unless each server answers every key with its value."""
     for server in servers:
-        with SyncClient(server.address) as client:
+        with OneServerClient(server.address) as client:
             for key, value in expected.items():
                 found = decode_result(read(client, get(key)))
                 if not isinstance(found, Found) or found.value != value.encode():

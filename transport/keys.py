@@ -29,7 +29,7 @@ from zmq.utils import z85
 
 from transport.errors import KeyFileError, KeySaveError
 from transport.telemetry.logs import logger
-from transport.util.paths import at_home
+from transport.util.paths import expand_home
 from transport.util.text import content_of, toml_of
 
 _log = logger("quorate.keys")
@@ -165,7 +165,7 @@ def load(path: str | Path) -> ClusterKey:
 
     A file that other users can read is used, with a warning: mounted secrets often are.
     """
-    path = Path(at_home(os.fspath(path)))
+    path = Path(expand_home(os.fspath(path)))
     try:
         with path.open("rb") as file:
             mode = os.fstat(file.fileno()).st_mode

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import frozen
 from msgspec import Struct
 
-from transport.telemetry.logs import logger, told
+from transport.telemetry.logs import describe_error, logger
 from transport.util.open_files import with_first_limit
 
 if TYPE_CHECKING:
@@ -117,7 +117,7 @@ class Runner:
         try:
             process = await _start(job)
         except (OSError, ValueError) as error:
-            return Outcome(b"", f"cannot be run: {error}", f"cannot be run: {told(error)}")
+            return Outcome(b"", f"cannot be run: {error}", f"cannot be run: {describe_error(error)}")
         try:
             async with asyncio.timeout(self._limits.time_s):
                 return await self._communicate(process, job)

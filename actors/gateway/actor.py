@@ -37,7 +37,7 @@ from actors.gateway.requests import (
 from actors.gateway.screening import UNSCREENED_BYTES_MAX, why_too_large
 from actors.gateway.watches import WATCH_KEYS_FROM, Watches
 from actors.gossip.messages import MemberChanged
-from actors.raft.messages import Follow, LeaderChanged, Read, Results, Stirred, WhoLeads
+from actors.raft.messages import AppliedUpTo, Follow, LeaderChanged, Read, Results, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
 from transport.operations import operation
 from transport.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response
@@ -206,8 +206,8 @@ class Gateway(Actor):
             msg = replace(msg, batch=self._watches.results(msg.batch))
         self._core.results(self.context.boot_now(), msg)
 
-    @handles(Stirred)
-    def on_stirred(self, msg: Stirred, sender: Sender) -> None:
+    @handles(AppliedUpTo)
+    def on_applied_up_to(self, msg: AppliedUpTo, sender: Sender) -> None:
         """This server's Raft has applied entries."""
         self._watches.applied(msg.applied)
 

@@ -52,7 +52,7 @@ from actors.leaving import LeaveError
 from actors.persistence import PersistenceStatusRequest
 from actors.raft.differences import Verify
 from actors.raft.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
-from actors.reconciler.messages import AdmissionRequest, ReconcilerStatusRequest, RemoveServer
+from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
 from transport.errors import QuorateError
 from transport.operations import operation
@@ -313,7 +313,7 @@ class Operations:
     async def _health(self, _arguments: NoArguments, _timeout_s: float) -> Any:
         raft, view = await _or_none(self._raft()), await _or_none(self._gossip())
         # The reconciler starts after Raft: a probe does not wait for both.
-        why_wait = await _or_none(self._ask("reconciler", AdmissionRequest(), LOOK_TIMEOUT_S)) if raft else None
+        why_wait = await _or_none(self._ask("reconciler", ReadinessRequest(), LOOK_TIMEOUT_S)) if raft else None
         return health_report(self._server, raft, view, why_wait)
 
     async def _metrics(self, _arguments: NoArguments, _timeout_s: float) -> Samples:

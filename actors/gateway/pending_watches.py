@@ -29,7 +29,7 @@ _revision = attrgetter("revision")
 
 
 @define(eq=False)
-class Question:
+class PendingWatch:
     """What a client asks: which changes of the keys in a span came after a revision?"""
 
     sender: Sender
@@ -62,7 +62,7 @@ class ChangesFor:
             return average * len(self._changes)
         return sum(len(one.before or b"") + len(one.after or b"") for one in self._changes)
 
-    def response(self, question: Question) -> Response:
+    def response(self, question: PendingWatch) -> Response:
         """The changes after the question's revision.  Most questions have the same one, and get the same bytes."""
         first = bisect_right(self._changes, question.after, key=_revision)
         form = question.is_etcd, question.prev_kv
@@ -70,7 +70,7 @@ class ChangesFor:
             self._encoded[form] = first, encode_payload(encode(self._answer(question, self._changes[first:])))
         return Response(question.request_id, Code.OK, self._encoded[form][1])
 
-    def _answer(self, question: Question, changes: Sequence[KeyChange]) -> Changes | etcd.Events:
+    def _answer(self, question: PendingWatch, changes: Sequence[KeyChange]) -> Changes | etcd.Events:
         if question.is_etcd:
             return etcd.Events([*_events(changes, prev_kv=question.prev_kv)], self._revision)
         return Changes([*map(change_of, changes)], self._revision)
@@ -88,11 +88,11 @@ def _events(changes: Sequence[KeyChange], *, prev_kv: bool) -> Iterator[etcd.Eve
             yield etcd.Event(etcd.EventType.PUT, key_value(one.key, one.after), before)
 
 
-class Questions:
-    """Questions by span.  A span of several keys is found by the prefix that they share."""
+class PendingWatches:
+    """Watches by span.  A span of several keys is found by the prefix that they share."""
 
-    def __init__(self, questions: Iterable[Question] = ()) -> None:
-        self._groups: dict[Span, dict[Question, None]] = {}
+    def __init__(self, questions: Iterable[PendingWatch] = ()) -> None:
+        self._groups: dict[Span, dict[PendingWatch, None]] = {}
         self._spans: dict[bytes, dict[Span, None]] = {}
         """By prefix."""
         self._prefix_sizes: dict[int, int] = {}
@@ -103,13 +103,13 @@ class Questions:
     def __bool__(self) -> bool:
         return bool(self._groups)
 
-    def __contains__(self, question: Question) -> bool:
+    def __contains__(self, question: PendingWatch) -> bool:
         return question in self._groups.get(question.span, ())
 
-    def __iter__(self) -> Iterator[Question]:
+    def __iter__(self) -> Iterator[PendingWatch]:
         return (question for group in self._groups.values() for question in group)
 
-    def add(self, question: Question) -> None:
+    def add(self, question: PendingWatch) -> None:
         """Add a question."""
         span = question.span
         if span not in self._groups:
@@ -120,7 +120,7 @@ class Questions:
                 self._prefix_sizes[len(prefix)] = self._prefix_sizes.get(len(prefix), 0) + 1
         self._groups[span][question] = None
 
-    def remove(self, question: Question) -> None:
+    def remove(self, question: PendingWatch) -> None:
         """Remove a question that is here."""
         span = question.span
         del self._groups[span][question]
@@ -136,7 +136,7 @@ class Questions:
             if not self._prefix_sizes[len(prefix)]:
                 del self._prefix_sizes[len(prefix)]
 
-    def take(self, answer: KeyChanges) -> Iterator[tuple[list[Question], ChangesFor]]:
+    def take(self, answer: KeyChanges) -> Iterator[tuple[list[PendingWatch], ChangesFor]]:
         """Remove the questions that these changes answer; yields them by span, with their changes."""
         for span, concerned in self._by_span(answer.changes).items():
             last = concerned[-1].revision
@@ -145,7 +145,7 @@ class Questions:
                 self.remove(question)
             yield taken, ChangesFor(concerned, answer.revision)
 
-    def take_before(self, revision: float) -> list[Question]:
+    def take_before(self, revision: float) -> list[PendingWatch]:
         """Remove and return the questions whose revision is lower than this one."""
         taken = [question for question in self if question.after < revision]
         for question in taken:

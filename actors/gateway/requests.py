@@ -226,7 +226,7 @@ class ClientCall:
         self.failures: dict[int, str] = {}
         """Position -> code of each command whose last answer was no result."""
 
-    def keep_to(self, rate: RateLimit) -> bool:
+    def apply_rate_limit(self, rate: RateLimit) -> bool:
         """Leave out what is over the client's rate; False if that is everything."""
         share = rate.share(self.sender.routing_id, self.parts, whole=self.kind is Kind.RAW)
         if 0 < len(share) < self.count:
@@ -560,7 +560,7 @@ class GatewayCore:
             return
         if not call.commands:
             self._effects.append(Answer(sender, call.response(self._watermark)))
-        elif self.rate and sender.routing_id and call.kind is not Kind.OPEN and not call.keep_to(self.rate):
+        elif self.rate and sender.routing_id and call.kind is not Kind.OPEN and not call.apply_rate_limit(self.rate):
             # Only clients of the links: HTTP and etcd's API count their own.
             self._effects.append(Answer(sender, Response(request.id, Code.OVERLOADED, OVER_RATE, self.rate.why)))
         elif self._admit(call):

@@ -5,7 +5,7 @@ no queue for a slow watcher, and a watch can go on at any other server.  A watch
 store is told "compacted", but only if it has missed a change of its own keys.
 
 1. One reader (`_Reader`) serves all waiting questions.  When Raft's actor says that it has applied entries, the reader
-   asks the store for every change after its cursor.  Questions are found by the changed key (pending_watches.py).
+   asks the store for every change after its cursor.  Watches are found by the changed key (pending_watches.py).
 2. A question from before the cursor begins with a search of the store's history (`_Search`), and waits if that finds
    nothing.  When a server dies, thousands come to another one at once.  So all ranges share one search, which looks
    through the history once, and all questions about one key share another.
@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Final
 from attrs import define
 
 from actors.gateway.budget import SMALL_BYTES, Places
-from actors.gateway.pending_watches import ChangesFor, Question, Questions, decode_watch
+from actors.gateway.pending_watches import ChangesFor, PendingWatch, PendingWatches, decode_watch
 from actors.gateway.requests import Answer, refusal
 from actors.raft.messages import Follow, Read
 from storage.envelope import RAW
@@ -73,7 +73,7 @@ _OWN_RANGES_MAX: Final = 4
 
 _decode_changes: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
 
-_MakeResponse = Callable[[Question], Response]
+_MakeResponse = Callable[[PendingWatch], Response]
 """A response is made when it is sent: a turn is too short to make thousands."""
 
 
@@ -99,7 +99,7 @@ class _Search:
     after: the revision up to which it has searched.
     """
 
-    questions: Questions
+    questions: PendingWatches
     span: Span
     after: int
 
@@ -110,14 +110,14 @@ class Watches:
     def __init__(self, limits: GatewayLimits, first_key: int) -> None:
         self._limits = limits
         self.count = 0
-        """Questions whose answer has not been sent."""
+        """Watches whose answer has not been sent."""
         self._places = Places()
         self._reader = _Reader()
-        self._waiting = Questions()
-        """Questions that the reader serves."""
-        self._new_keys: dict[Span, list[Question]] = {}
-        """Questions about a key, by key, whose search is to begin."""
-        self._new_ranges: list[Question] = []
+        self._waiting = PendingWatches()
+        """Watches that the reader serves."""
+        self._new_keys: dict[Span, list[PendingWatch]] = {}
+        """Watches about a key, by key, whose search is to begin."""
+        self._new_ranges: list[PendingWatch] = []
         self._own_keys: deque[_Search] = deque()
         """Searches of rule 6 that are to begin, as the next."""
         self._own_ranges: deque[_Search] = deque()
@@ -125,16 +125,16 @@ class Watches:
         """By the key of their query."""
         self._refused_searches: list[_Search] = []
         """Raft's mailbox was full: they are sent again with the next tick."""
-        self._deadlines: list[tuple[float, int, Question]] = []
+        self._deadlines: list[tuple[float, int, PendingWatch]] = []
         self._numbers = count()
         self._ticked = 0.0
         """The time of the last tick."""
-        self._answered: deque[tuple[Question, _MakeResponse]] = deque()
-        """Questions whose answer is still to be sent."""
-        self._large: deque[tuple[deque[Question], ChangesFor]] = deque()
+        self._answered: deque[tuple[PendingWatch, _MakeResponse]] = deque()
+        """Watches whose answer is still to be sent."""
+        self._large: deque[tuple[deque[PendingWatch], ChangesFor]] = deque()
         """The same for large answers, which take turns."""
         self._until_next_large = 0
-        self._put_off: list[Question] = []
+        self._put_off: list[PendingWatch] = []
         self._queries: list[tuple[int, bytes, str]] = []
         self._follow: Follow | None = None
         self._last_key = WATCH_KEYS_FROM + first_key
@@ -158,16 +158,18 @@ class Watches:
         try:
             query = decode_watch(decode_payload(request.payload))
         except (WireError, *UNDECODABLE) as error:
-            self._refuse([Question(sender, request.id)], Code.BAD_REQUEST, f"a watch that does not decode: {error}")
+            self._refuse([PendingWatch(sender, request.id)], Code.BAD_REQUEST, f"a watch that does not decode: {error}")
             return
         if not isinstance(query, Watch | RangeWatch) or query.after < 0:
-            self._refuse([Question(sender, request.id)], Code.BAD_REQUEST, "a watch asks what came after a revision")
+            self._refuse(
+                [PendingWatch(sender, request.id)], Code.BAD_REQUEST, "a watch asks what came after a revision"
+            )
             return
         if isinstance(query, Watch):
-            question = Question(sender, request.id, query.span, query.after)
+            question = PendingWatch(sender, request.id, query.span, query.after)
         else:
             span = span_of(query.key, query.range_end)
-            question = Question(sender, request.id, span, query.after, is_etcd=True, prev_kv=query.prev_kv)
+            question = PendingWatch(sender, request.id, span, query.after, is_etcd=True, prev_kv=query.prev_kv)
         if is_full:
             self._refuse(
                 [question], Code.OVERLOADED, f"{self._limits.watches_max} watches are open here; try again later"
@@ -244,13 +246,13 @@ class Watches:
 
     # --- answers ------------------------------------------------------------------------------------------------------
 
-    def _answer(self, questions: Iterable[Question], response: _MakeResponse) -> None:
+    def _answer(self, questions: Iterable[PendingWatch], response: _MakeResponse) -> None:
         for question in questions:
             if question.is_open:
                 question.is_open = False
                 self._answered.append((question, response))
 
-    def _answer_large(self, questions: Iterable[Question], changes: ChangesFor) -> None:
+    def _answer_large(self, questions: Iterable[PendingWatch], changes: ChangesFor) -> None:
         unanswered = deque(question for question in questions if question.is_open)
         if len(self._large) >= _LARGE_ANSWERS_MAX:
             self._put_off += unanswered
@@ -259,7 +261,7 @@ class Watches:
                 question.is_open = False
             self._large.append((unanswered, changes))
 
-    def _refuse(self, questions: Iterable[Question], code: str, why: str) -> None:
+    def _refuse(self, questions: Iterable[PendingWatch], code: str, why: str) -> None:
         self._answer(questions, lambda question: refusal(question.request_id, code, why))
 
     def _answer_by(self, search: _Search, code: str, result: bytes) -> tuple[int, bool]:
@@ -286,16 +288,16 @@ class Watches:
 
     def _on_compacted(self, search: _Search, failed: Failed) -> None:
         """Refuse the questions that asked just what the store has refused.  The others search on their own."""
-        groups: dict[tuple[Span, int], list[Question]] = {}
+        groups: dict[tuple[Span, int], list[PendingWatch]] = {}
         for question in search.questions.take_before(failed.revision):
             question.after = max(question.after, search.after)
             groups.setdefault((question.span, question.after), []).append(question)
         self._answer(groups.pop((search.span, search.after), ()), lambda question: question.compacted(failed))
         for (span, after), questions in groups.items():
             queue = self._own_keys if is_one_key(span) else self._own_ranges
-            queue.append(_Search(Questions(questions), span, after))
+            queue.append(_Search(PendingWatches(questions), span, after))
 
-    def _take_answered(self) -> Iterator[tuple[Question, _MakeResponse]]:
+    def _take_answered(self) -> Iterator[tuple[PendingWatch, _MakeResponse]]:
         """One large answer at a time joins the queue, so neither kind can starve the other."""
         while self._answered or self._large:
             if self._large and not self._until_next_large:
@@ -325,7 +327,7 @@ class Watches:
     def _is_one_due(self) -> bool:
         return bool(self._deadlines) and self._deadlines[0][0] <= self._ticked
 
-    def _note_deadline(self, question: Question, deadline: float) -> None:
+    def _note_deadline(self, question: PendingWatch, deadline: float) -> None:
         heapq.heappush(self._deadlines, (deadline, next(self._numbers), question))
         if len(self._deadlines) > 2 * self.count + _ENDED_KEPT:
             self._deadlines = [entry for entry in self._deadlines if entry[2].is_open]
@@ -346,7 +348,7 @@ class Watches:
 
     # --- searches -----------------------------------------------------------------------------------------------------
 
-    def _search_soon(self, question: Question) -> None:
+    def _search_soon(self, question: PendingWatch) -> None:
         if is_one_key(question.span):
             self._new_keys.setdefault(question.span, []).append(question)
         else:
@@ -360,7 +362,7 @@ class Watches:
             self._put_off.clear()
         for key in [*islice(self._new_keys, max(0, self._limits.watches_per_turn - len(self._searches)))]:
             questions = self._new_keys.pop(key)
-            self._search(_Search(Questions(questions), key, _least(questions)))
+            self._search(_Search(PendingWatches(questions), key, _least(questions)))
         while self._own_keys and len(self._searches) < self._limits.watches_per_turn:
             self._search(self._own_keys.popleft())
         running = chain(self._searches.values(), self._refused_searches)
@@ -372,7 +374,7 @@ class Watches:
         if self._new_ranges:
             questions, self._new_ranges = self._new_ranges, []
             around = min(one.span[0] for one in questions), max(one.span[1] for one in questions)
-            self._search(_Search(Questions(questions), around, _least(questions)))
+            self._search(_Search(PendingWatches(questions), around, _least(questions)))
 
     def _search(self, search: _Search) -> None:
         if any(question.is_open for question in search.questions):
@@ -451,7 +453,7 @@ class Watches:
             self._follow = Follow(self._reader.applied)
 
 
-def _least(questions: Iterable[Question]) -> int:
+def _least(questions: Iterable[PendingWatch]) -> int:
     return min(question.after for question in questions)
 
 

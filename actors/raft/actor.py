@@ -26,6 +26,7 @@ from actors.raft.loading import Loading
 from actors.raft.messages import (
     Append,
     AppendReply,
+    AppliedUpTo,
     AwaitChange,
     BackupRequest,
     Configure,
@@ -48,7 +49,6 @@ from actors.raft.messages import (
     RetryDisk,
     SnapshotChunk,
     SnapshotReply,
-    Stirred,
     TakeSnapshot,
     Tick,
     TimeoutNow,
@@ -607,7 +607,7 @@ class RaftActor(Actor):
         followed_from = self._followed_from
         if followed_from is not None and (applier.applied > followed_from or core.state.why_no_reads):
             self._followed_from = None
-            self._gateway.tell(Stirred(applier.applied))
+            self._gateway.tell(AppliedUpTo(applier.applied))
         if self._handing_over and not core.handover.is_under_way:
             self._answer_transfer()
 
@@ -618,7 +618,7 @@ class RaftActor(Actor):
             if now >= deadline:
                 continue
             if everybody or applied > seen:
-                self.context.reply(sender, Stirred(applied))
+                self.context.reply(sender, AppliedUpTo(applied))
             else:
                 self._awaiting.append((sender, seen, deadline))
 

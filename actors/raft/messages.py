@@ -207,7 +207,7 @@ class Results(Struct, frozen=True, array_like=True):
 
 @message("raft.follow")
 class Follow(Struct, frozen=True):
-    """From the gateway: say with one `Stirred` when entries behind this index are applied, also if they are already.
+    """From the gateway: answer with one `AppliedUpTo` once entries after this index are applied, or now if they are.
 
     It is said, too, when reads are not answered any more.
     """
@@ -217,7 +217,7 @@ class Follow(Struct, frozen=True):
 
 @message("raft.await_change")
 class AwaitChange(Struct, frozen=True):
-    """From the node: answer with `Stirred` when the leader changes, or entries after `applied` are applied.
+    """From the node: answer with `AppliedUpTo` when the leader changes, or entries after `applied` are applied.
 
     After `wait_s` no answer is wanted any more.
     """
@@ -227,7 +227,7 @@ class AwaitChange(Struct, frozen=True):
 
 
 @message("raft.stirred", owed=True)
-class Stirred(Struct, frozen=True):
+class AppliedUpTo(Struct, frozen=True):
     """To the gateway: everything up to this index is applied, or reads are refused from now on."""
 
     applied: int

@@ -13,7 +13,7 @@ from math import inf
 from typing import Final
 
 from storage.state_machine import depends_on_machine
-from transport.telemetry.logs import told
+from transport.telemetry.logs import describe_error
 
 FIRST_PAUSE_S: Final = 1.0
 PAUSE_MAX_S: Final = 60.0
@@ -28,7 +28,7 @@ class StateLostError(Exception):
     """An entry may be applied in part. `position` is that of the command, or None if another step has failed."""
 
     def __init__(self, index: int, position: int | None, cause: BaseException) -> None:
-        super().__init__(f"entry {index} failed with {told(cause)}")
+        super().__init__(f"entry {index} failed with {describe_error(cause)}")
         self.index = index
         self.bug = None if position is None or depends_on_machine(cause) else ((index, position), type(cause))
         """Where and how a command has failed, unless the machine is to blame."""

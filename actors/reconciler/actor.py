@@ -4,7 +4,7 @@ In a pass it asks gossip and Raft for all they know, and makes the one change th
 leadership begins, after each event of gossip, and every `PASS_EVERY_S`.  So a lost or early event costs time, and never
 a server (the pattern of Consul and Nomad).
 
-On every server it also waits for that server's admission, and keeps the notices of stopping servers.
+On every server it also waits for that server's readiness, and keeps the notices of stopping servers.
 """
 
 import asyncio
@@ -16,9 +16,9 @@ from actors.events.messages import Decided
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
 from actors.raft.messages import Configure, LeaderChanged, RaftView, ViewRequest, WhoLeads
 from actors.reconciler.handover import StopNotices
-from actors.reconciler.messages import AdmissionRequest, ReconcilerStatusRequest, RemoveServer, StopNotice, WhoStops
+from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer, StopNotice, WhoStops
 from actors.reconciler.plan import Decision, Planner, Policy
-from actors.reconciler.readiness import Admission
+from actors.reconciler.readiness import Readiness
 from actors.runtime.actor import Actor, AskError, Context, Sender, handles
 from transport.telemetry.logs import logger
 from transport.wire import Json
@@ -46,14 +46,14 @@ class Reconciler(Actor):
         """Something has happened that the next pass has to see."""
         self._reasons: dict[str, str] = {}
         self._notices = StopNotices()
-        self._admission = Admission(server_id, policy)
+        self._readiness = Readiness(server_id, policy)
         self._leader_address = ""
         self._events = context.ref("events")
 
     async def on_start(self) -> None:
         """Begin, and ask who leads: Raft may have announced it to an earlier incarnation."""
         self.context.spawn(self._run(), name="passes")
-        self.context.spawn(self._await_admission(), name="admission")
+        self.context.spawn(self._await_readiness(), name="readiness")
         self.context.ref("raft").tell(WhoLeads())
 
     @handles(LeaderChanged)
@@ -76,9 +76,9 @@ class Reconciler(Actor):
     def _on_status(self, msg: ReconcilerStatusRequest, sender: Sender) -> Json:
         return Json(self._reasons)
 
-    @handles(AdmissionRequest)
-    def _on_admission(self, msg: AdmissionRequest, sender: Sender) -> Json:
-        return Json(self._admission.why_wait)
+    @handles(ReadinessRequest)
+    def _on_readiness(self, msg: ReadinessRequest, sender: Sender) -> Json:
+        return Json(self._readiness.why_wait)
 
     @handles(StopNotice)
     def _on_stop_notice(self, msg: StopNotice, sender: Sender) -> None:
@@ -94,9 +94,9 @@ class Reconciler(Actor):
         reason = await self._remove(msg.name)
         return Json({"ok": not reason, "reason": reason})
 
-    async def _await_admission(self) -> None:
+    async def _await_readiness(self) -> None:
         """Ask the leader about this server's vote until the server is admitted."""
-        while self._admission.why_wait:
+        while self._readiness.why_wait:
             if self._leader_address:
                 with suppress(AskError):
                     await self._ask_leader(self._leader_address)
@@ -108,7 +108,7 @@ class Reconciler(Actor):
         if reconciler.address is not None:
             reasons = (await reconciler.ask(ReconcilerStatusRequest(), timeout_s=ASK_TIMEOUT_S)).value
         view: RaftView = await self.context.ref("raft", address).ask(ViewRequest(), timeout_s=ASK_TIMEOUT_S)
-        self._admission.look(self.context.now(), view, reasons)
+        self._readiness.look(self.context.now(), view, reasons)
 
     async def _run(self) -> None:
         """Make a pass when something has happened, or as soon as the last one wants."""

@@ -22,7 +22,7 @@ class RemoveServer(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @message("reconciler.admission", urgent=True)
-class AdmissionRequest(Struct, frozen=True):
+class ReadinessRequest(Struct, frozen=True):
     """Asks what this server waits for before it is ready (readiness.py); answered with `Json`, "" for nothing."""
 
 

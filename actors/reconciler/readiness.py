@@ -15,7 +15,7 @@ from actors.reconciler.plan import ENOUGH_VOTERS, Policy, is_heard
 
 
 @define
-class Admission:
+class Readiness:
     """The wait of one server, in one run."""
 
     server_id: str

@@ -27,7 +27,7 @@ from tenacity.wait import wait_exponential
 from actors.runtime.actor import StartAnew
 from actors.runtime.system import OperatorKill, State
 from transport.errors import QuorateError
-from transport.telemetry.logs import logger, told
+from transport.telemetry.logs import describe_error, logger
 
 if TYPE_CHECKING:
     import random
@@ -244,7 +244,9 @@ class Supervisor:
         self._work = None
         if not task.cancelled() and (error := task.exception()):
             self._stopping = True
-            self._why_stopped = str(error) if isinstance(error, GaveUp) else f"supervisor {self.name}: {told(error)}"
+            self._why_stopped = (
+                str(error) if isinstance(error, GaveUp) else f"supervisor {self.name}: {describe_error(error)}"
+            )
             self._on_escalate(self._why_stopped)
         self._work_on_crashes()
 
@@ -302,9 +304,9 @@ class Supervisor:
             return self._policy.killed(cell.name)
         if isinstance(error, QuorateError) and error.is_final:
             return Escalate(f"{cell.name}: {error}")
-        decision = self._policy.crashed(cell.name, self._system.clock(), told(error))
+        decision = self._policy.crashed(cell.name, self._system.clock(), describe_error(error))
         if isinstance(decision, Escalate):
-            log.critical("actor %s crashed: %s", cell.label, told(error), exc_info=error)
+            log.critical("actor %s crashed: %s", cell.label, describe_error(error), exc_info=error)
         else:
             log.error(
                 "actor %s crashed (%d in %g s, %d are too many): %s; starting again in %.0f ms: %s",
@@ -312,7 +314,7 @@ class Supervisor:
                 decision.crashes,
                 self._policy.limits.period_s,
                 self._policy.limits.intensity + 1,
-                told(error),
+                describe_error(error),
                 decision.delay_s * 1000,
                 ", ".join(name for name in decision.children if name in self._wanted),
                 exc_info=error,

@@ -26,7 +26,7 @@ from actors.runtime.actor import TIMER_DUE, Actor, ActorDied, Asks, Context, Die
 from actors.runtime.frames import PREFIX_BYTES, Head, Route, origin_of, pack_prefix, read_head, read_prefix, route_of
 from actors.runtime.stalls import HandlerWatch, LoopLag
 from transport.mailbox import Mailbox
-from transport.telemetry.logs import logger, told
+from transport.telemetry.logs import describe_error, logger
 from transport.util.clock import boot_time
 from transport.util.decoding import UNDECODABLE, Decode
 from transport.wire import (
@@ -356,7 +356,7 @@ class Cell:
             "handled": self.handled,
             "tasks": len(self._life.tasks) if self._life else 0,
             "timers": len(self._life.timers) if self._life else 0,
-            "last_error": "" if self.error is None else told(self.error),
+            "last_error": "" if self.error is None else describe_error(self.error),
         }
 
     # --- start, stop and crash ---
@@ -424,13 +424,13 @@ class Cell:
         """End the present incarnation because of `error`."""
         life = self._life
         if self.state not in ALIVE or life is None:
-            log.debug("%s failed after its end: %s", self.label, told(error))
+            log.debug("%s failed after its end: %s", self.label, describe_error(error))
             return
         running = self.is_running
         self._move(Event.CRASH)
         self.error = error
-        life.end(told(error))
-        self._tell_watchers(life, told(error))
+        life.end(describe_error(error))
+        self._tell_watchers(life, describe_error(error))
         if running:
             self._on_crash(self, error)
 
@@ -441,7 +441,7 @@ class Cell:
             stopping.cancel()
             log.warning("%s did not stop within %g s", life.label, timeout_s)
         elif not stopping.cancelled() and (error := stopping.exception()):
-            log.warning("%s failed while it stopped: %s", life.label, told(error), exc_info=error)
+            log.warning("%s failed while it stopped: %s", life.label, describe_error(error), exc_info=error)
 
     def _tell_watchers(self, life: Life, reason: str) -> None:
         for watcher in self.watchers:
@@ -559,9 +559,9 @@ class Cell:
         kind = delivery.kind
         if delivery.frame is self.inbox.retried:
             log.error("%s: %s is poison, it crashed its handler twice and is set aside", self.label, kind)
-            self._bury(delivery, "poison: it crashed its handler twice", told(error))
+            self._bury(delivery, "poison: it crashed its handler twice", describe_error(error))
         elif delivery.sender.ask or not is_retried(kind):
-            self._bury(delivery, "it crashed its handler", told(error))
+            self._bury(delivery, "it crashed its handler", describe_error(error))
         else:
             self.inbox.retry(delivery.frame)
         self.crash(error)

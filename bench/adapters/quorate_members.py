@@ -10,7 +10,7 @@ from typing import Any
 from bench.adapters.membership import START_TIMEOUT_S, Membership, StoryError, pause
 from bench.harness.ports import HOST
 from transport.client.errors import ClientError
-from transport.client.one_server import SyncClient
+from transport.client.one_server import OneServerClient
 
 ASK_TIMEOUT_S = 5.0
 LEAVE_TIMEOUT_S = 20.0
@@ -24,7 +24,7 @@ class QuorateMembers(Membership):
     """The servers, LAN profile and defaults otherwise, each with a connection of a client's."""
 
     name = "Quorate"
-    _clients: dict[int, SyncClient]
+    _clients: dict[int, OneServerClient]
     _cursors: dict[int, str]
 
     def command(self, index: int) -> list[str]:
@@ -42,7 +42,7 @@ class QuorateMembers(Membership):
             self._clients.pop(index).close()
         deadline = time.monotonic() + START_TIMEOUT_S
         while True:
-            client = SyncClient(self.address(index), timeout_s=ASK_TIMEOUT_S)
+            client = OneServerClient(self.address(index), timeout_s=ASK_TIMEOUT_S)
             try:
                 client.call("members")
                 self._clients[index] = client

@@ -17,7 +17,7 @@ from bench.harness.fleet import Fleet
 from bench.harness.ports import HOST, Ports
 from bench.harness.stalls import Stall, read_stalls
 from transport.client.errors import ClientError
-from transport.client.one_server import SyncClient
+from transport.client.one_server import OneServerClient
 
 LOOK_TIMEOUT_S = 1.0
 SETTLE_TIMEOUT_S = 60.0
@@ -88,7 +88,7 @@ class WatchedCluster:
 
     @staticmethod
     def _ask(address: str, op: str, timeout_s: float, arguments: dict[str, object]) -> Any:
-        with SyncClient(address, timeout_s=timeout_s) as client:
+        with OneServerClient(address, timeout_s=timeout_s) as client:
             return client.call(op, arguments)
 
     async def status(self, index: int) -> dict[str, Any] | None:
@@ -110,7 +110,7 @@ class WatchedCluster:
 
     @staticmethod
     def _read(address: str, query: bytes) -> None:
-        with SyncClient(address, timeout_s=SETTLE_TIMEOUT_S) as client:
+        with OneServerClient(address, timeout_s=SETTLE_TIMEOUT_S) as client:
             client.read(query)
 
     async def settle(self, voters: int, indexes: range) -> int:

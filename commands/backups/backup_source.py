@@ -29,7 +29,7 @@ from transport.client.errors import BadRequest, ClientError, NotFound, Refused, 
 from transport.util.text import amount, counted
 
 if TYPE_CHECKING:
-    from transport.client.one_server import SyncClient
+    from transport.client.one_server import OneServerClient
 
 PROGRESS_LINES_S: Final = 10.0
 
@@ -103,13 +103,13 @@ class Source:
         with replace(self._remote, address=self._given[0]).client() as client:
             return str(self._meet(client)["cluster_id"])
 
-    def _meet(self, client: SyncClient) -> Any:
+    def _meet(self, client: OneServerClient) -> Any:
         """Learn of the other servers from one; returns its status."""
         others = [row["address"] for row in client.call("members") if row["status"] != "left"]
         self._addresses = [*dict.fromkeys(self._given + others)]
         return client.call("status")
 
-    def _copy(self, client: SyncClient, file: BinaryIO, progress: Progress) -> BackupWriter:
+    def _copy(self, client: OneServerClient, file: BinaryIO, progress: Progress) -> BackupWriter:
         status, view = self._meet(client), secrets.randbits(63)
         cluster_id, app = status["cluster_id"], status.get("app", STORE)
         if self._writer is not None and self._writer.head.app:
@@ -142,7 +142,7 @@ class Source:
                 return writer
             page = _viewed(client, view, page.next) if self.knows_leases else _listed(client, page.next, page.revision)
 
-    def _first_page(self, client: SyncClient, view: int) -> BackupPage:
+    def _first_page(self, client: OneServerClient, view: int) -> BackupPage:
         acknowledged = answer_of(client.read(list_keys(limit=1)), Page).revision
         try:
             page = _viewed(client, view, "")
@@ -154,7 +154,7 @@ class Source:
         return page
 
 
-def state_page(client: SyncClient, view: int, start: str, of: str = "state") -> StatePage:
+def state_page(client: OneServerClient, view: int, start: str, of: str = "state") -> StatePage:
     """A page of a program's state.  The first one is no older than any acknowledged write."""
     # A read without queries tells the index, and does not call the program.
     acknowledged = 0 if start else client.call("read", [[], "linearizable"])[1]
@@ -164,7 +164,7 @@ def state_page(client: SyncClient, view: int, start: str, of: str = "state") -> 
     return page
 
 
-def _copy_state(client: SyncClient, view: int, page: StatePage, writer: BackupWriter, progress: Progress) -> None:
+def _copy_state(client: OneServerClient, view: int, page: StatePage, writer: BackupWriter, progress: Progress) -> None:
     writer.add_chunks(page.chunks)
     while page.next:
         page = state_page(client, view, page.next)
@@ -173,11 +173,11 @@ def _copy_state(client: SyncClient, view: int, page: StatePage, writer: BackupWr
     writer.end()
 
 
-def _viewed(client: SyncClient, view: int, start: str) -> BackupPage:
+def _viewed(client: OneServerClient, view: int, start: str) -> BackupPage:
     return convert(client.call("backup", {"view": view, "start": start}), BackupPage)
 
 
-def _listed(client: SyncClient, start: str, revision: int) -> BackupPage:
+def _listed(client: OneServerClient, start: str, revision: int) -> BackupPage:
     page = decode_result(client.read(list_keys(start=start, revision=revision)))
     if not isinstance(page, Page):
         raise BackupError(

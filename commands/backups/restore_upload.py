@@ -21,7 +21,7 @@ from transport.client.errors import ClientError, NoLeader, NotFound, OutcomeUnkn
 from transport.protocol import RESTORE_STEP
 
 if TYPE_CHECKING:
-    from transport.client.one_server import SyncClient
+    from transport.client.one_server import OneServerClient
 
 T = TypeVar("T")
 
@@ -49,7 +49,7 @@ class Cluster:
         others = [row["address"] for row in rows if row["status"] == "alive"]
         self._addresses = [*dict.fromkeys([self.server.address, *others])]
 
-    def ask(self, question: Callable[[SyncClient], T], patience_s: float = FAILOVER_S) -> T:
+    def ask(self, question: Callable[[OneServerClient], T], patience_s: float = FAILOVER_S) -> T:
         """The first answer.  Without patience each server is tried once."""
         deadline = time.monotonic() + (patience_s and patience_s + self.server.timeout_s)
         failures = 0
@@ -111,7 +111,7 @@ class Cluster:
         return self.ask(lambda client: client.call(RESTORE_STEP, step), patience_s)
 
 
-def current_status(client: SyncClient) -> Any:
+def current_status(client: OneServerClient) -> Any:
     """A server's status once it has caught up: one that has just started may not know the level yet."""
     client.call("read", [[], "linearizable"])
     return client.call("status")

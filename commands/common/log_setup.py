@@ -22,7 +22,7 @@ from commands.common.options import name_origin
 from commands.common.printing import is_terminal, say_lines
 from transport.errors import QuorateError
 from transport.telemetry.logs import ForeignRules, logger
-from transport.util.paths import at_home
+from transport.util.paths import expand_home
 from transport.util.text import escaped_lines, toml_of
 
 LEVELS: Final = tuple(NUMBERS)
@@ -91,7 +91,7 @@ class LoggedCommand(click.Command):
         file, _ = options["config"].consume_value(ctx, given)
         if source is ParameterSource.DEFAULT and isinstance(file, str):
             with suppress(OSError, ValueError):
-                return toml_of(Path(at_home(file)).read_bytes()).get("log-format")
+                return toml_of(Path(expand_home(file)).read_bytes()).get("log-format")
         return form
 
 

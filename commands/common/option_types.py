@@ -15,7 +15,7 @@ import click
 from click.types import StringParamType
 
 from transport.address import parse_address
-from transport.util.paths import at_home, is_quoted
+from transport.util.paths import expand_home, is_quoted
 from transport.util.text import is_utf8, shortened
 
 if TYPE_CHECKING:
@@ -174,7 +174,7 @@ class NonEmptyPath(PathType):
             self.fail(f"{path} has quotes around it, which are part of the name: leave them out", param, ctx)
         if path.endswith("\r") and not os.path.lexists(path):
             self.fail(f"{shortened(path)} ends with the line end of a file from Windows", param, ctx)
-        path = at_home(path)
+        path = expand_home(path)
         if self.readable and os.path.isfile(path) and not os.access(path, os.R_OK):
             # Often root has made it for a service.
             self.fail(f"{path} is not readable for this user: use sudo, or chgrp and chmod 640 the file", param, ctx)
@@ -199,7 +199,7 @@ class OpenInput(click.File):
         """The open file, or the usage error."""
         if value == STDIO and sys.stdin is None:
             self.fail("stdin is closed", param, ctx)
-        return super().convert(at_home(os.fspath(value)), param, ctx)
+        return super().convert(expand_home(os.fspath(value)), param, ctx)
 
 
 TEXT: Final = Text()

@@ -28,7 +28,7 @@ from transport.util.text import content_of, escaped, shortened, toml_of
 
 if TYPE_CHECKING:
     from quorate.client import Client
-    from transport.client.one_server import SyncClient
+    from transport.client.one_server import OneServerClient
 
 Command = Callable[..., Any]
 
@@ -226,16 +226,16 @@ class Remote(Struct, frozen=True):
     timeout_s: float
     form: str
 
-    def client(self) -> SyncClient:
+    def client(self) -> OneServerClient:
         """A client of this one server, to be used in a `with`."""
-        from transport.client.one_server import SyncClient
+        from transport.client.one_server import OneServerClient
 
         key = None
         if self.key_file is not None:
             from transport.keys import load
 
             key = load(self.key_file)
-        return SyncClient(self.address, key=key, timeout_s=self.timeout_s)
+        return OneServerClient(self.address, key=key, timeout_s=self.timeout_s)
 
     @asynccontextmanager
     async def cluster_client(self) -> AsyncIterator[Client]:

@@ -16,7 +16,7 @@ from urllib.parse import unquote
 import click
 
 from quorate.version import __version__
-from transport.telemetry.logs import logger, told
+from transport.telemetry.logs import describe_error, logger
 
 FLUSH_S: Final = 0.5
 """How long the end of the process waits for the collector.  The SDK would wait for half a minute."""
@@ -43,7 +43,9 @@ def configure_traces() -> None:
     except KeyError as error:
         _log.warning("no traces: the exporter %s is not installed; the extra otel has OTLP by http/protobuf", error)
     except Exception as error:
-        _log.warning("no traces: OpenTelemetry refuses its settings; check the variables OTEL_*: %s", told(error))
+        _log.warning(
+            "no traces: OpenTelemetry refuses its settings; check the variables OTEL_*: %s", describe_error(error)
+        )
     else:
         _log.info("traces are exported: %s", wanted)
 

@@ -288,24 +288,24 @@ class Keyspace:
         record = self.records.get(key)
         return self.history.then(key, revision, record) if 0 < revision < self.revision else record
 
-    def pairs(self, span: Span, revision: int = 0, *, falls: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def pairs(self, span: Span, revision: int = 0, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """The keys of a span in order, with their records at a revision that the history knows; 0: now."""
         if is_one_key(span):
             record = self.record(span[0], revision)
             return iter(() if record is None else ((span[0], record),))
-        pairs = self.records.pairs(*span, falls=falls)
+        pairs = self.records.pairs(*span, reverse=reverse)
         if not 0 < revision < self.revision:
             return pairs
-        removed = ((key, None) for key, _ in self.history.removed.pairs(*span, falls=falls))
-        both = merge(pairs, removed, key=itemgetter(0), reverse=falls)
+        removed = ((key, None) for key, _ in self.history.removed.pairs(*span, reverse=reverse))
+        both = merge(pairs, removed, key=itemgetter(0), reverse=reverse)
         then = ((key, self.history.then(key, revision, record)) for key, record in both)
         return ((key, record) for key, record in then if record is not None)
 
-    def page_pairs(self, span: Span, revision: int, *, falls: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def page_pairs(self, span: Span, revision: int, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """As `pairs`, but from the frozen view of the revision if there is one."""
         if revision in self.history.views:
-            return self.history.views.read(revision, self.time_ms).pairs(*span, falls=falls)
-        return self.pairs(span, revision, falls=falls)
+            return self.history.views.read(revision, self.time_ms).pairs(*span, reverse=reverse)
+        return self.pairs(span, revision, reverse=reverse)
 
     def note_page(self, revision: int, *, is_first: bool, has_next: bool) -> None:
         """Keep a frozen view from the first page of a read of the present until its last page."""

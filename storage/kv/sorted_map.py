@@ -85,9 +85,9 @@ class SortedMap:
             self._merge(max(number - 1, 0))
         return before
 
-    def pairs(self, start: bytes, end: bytes, *, falls: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def pairs(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """The pairs from `start` up to, but without, `end`, in order. The map must not change meanwhile."""
-        step = -1 if falls else 1
+        step = -1 if reverse else 1
         for block in self._blocks_of(start, end)[::step]:
             for key in sorted([key for key in block if start <= key < end])[::step]:
                 yield key, block[key]

@@ -419,14 +419,14 @@ class KeyValueStore(StateMachine):
         if fault:
             return fault
         start, end = prefix_span(key_bytes(query.prefix))
-        falls, until = (True, query.until) if type(query) is ListDown else (False, 0)
-        if query.start and falls:
+        reverse, until = (True, query.until) if type(query) is ListDown else (False, 0)
+        if query.start and reverse:
             end = min(end, key_bytes(query.start) + b"\0")
         elif query.start:
             start = max(start, key_bytes(query.start))
         items: list[Found] = []
         size, passed, following = 0, 0, ""
-        for key, record in self._keys.page_pairs((start, end), query.revision, falls=falls):
+        for key, record in self._keys.page_pairs((start, end), query.revision, reverse=reverse):
             if len(items) >= min(query.limit, LIST_LIMIT_MAX) or size >= LIST_BYTES_MAX or passed >= LIST_PASSED_MAX:
                 following = key_text(key)
                 break

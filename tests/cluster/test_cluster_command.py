@@ -17,7 +17,7 @@ from storage.kv.protocol import put
 from tests.ports import free_ports
 from tests.unit.project.sources import ROOT
 from transport.client.errors import OutcomeUnknown
-from transport.client.one_server import SyncClient
+from transport.client.one_server import OneServerClient
 
 pytestmark = pytest.mark.cluster
 
@@ -141,7 +141,7 @@ def test_a_cut_off_leader_is_replaced_and_follows_when_healed(cli: Tool) -> None
     leader = next(row["index"] for row in rows if row["role"] == "leader")
     others = [str(row["index"]) for row in rows if row["index"] != leader]
     cli.run("partition", f"{leader},{'+'.join(others)}")
-    with SyncClient(rows[int(others[0])]["address"]) as client:
+    with OneServerClient(rows[int(others[0])]["address"]) as client:
         while True:
             # The first may have been handed to the old leader, whose answer cannot come through.
             with suppress(OutcomeUnknown):

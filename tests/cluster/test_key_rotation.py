@@ -20,7 +20,7 @@ from tests.support.verdict import check
 from tests.support.waiting import DEADLINE_S, wait_until
 from tests.support.witness import Witness
 from transport.client.errors import Refused
-from transport.client.one_server import SyncClient
+from transport.client.one_server import OneServerClient
 from transport.keys import load, parse
 
 pytestmark = pytest.mark.cluster
@@ -202,7 +202,7 @@ def test_what_a_rotation_refuses(cluster: Cluster, tmp_path: Path) -> None:
     assert foreign.code == 3
     assert "is not that of its cluster" in foreign.error
     step = {"member": entry.status()["id"], "stage": "installed", "new": new.read_text(), "proof": "0" * 64}
-    with SyncClient(entry.address, key=load(client)) as bare, pytest.raises(Refused, match="only a holder"):
+    with OneServerClient(entry.address, key=load(client)) as bare, pytest.raises(Refused, match="only a holder"):
         bare.call("keys.step", step)
     assert [row["holds"] for row in entry.ask("keys.list")] == [[load(old).fingerprint]] * 2
 

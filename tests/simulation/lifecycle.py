@@ -1,6 +1,6 @@
 """What a platform sees of a simulated server: its answer to the probe, and what it does between SIGTERM and its end.
 
-The decisions are the product's: `health_report`, `Admission` and `Handover`.  The loops around them follow the
+The decisions are the product's: `health_report`, `Readiness` and `Handover`.  The loops around them follow the
 reconciler's actor, actors/server/stopping.py and actors/leaving.py, with generators in place of coroutines.
 """
 
@@ -19,7 +19,7 @@ from actors.raft.status import raft_view
 from actors.reconciler.actor import WAITING_PASS_S
 from actors.reconciler.handover import Handover
 from actors.reconciler.messages import StopNotice
-from actors.reconciler.readiness import Admission
+from actors.reconciler.readiness import Readiness
 from actors.server import stopping
 from tests.simulation.gossip import CLUSTER_ID
 from tests.simulation.guarded import GuardedProcess
@@ -39,12 +39,12 @@ class Lifecycle:
         self._process = process
         self._simulation = process.simulation
         self._gossip = process.simulation.gossip
-        self._admission = Admission(process.id, process.simulation.weather.policy)
+        self._readiness = Readiness(process.id, process.simulation.weather.policy)
 
     def start(self) -> None:
         """Start the process."""
         self._process.start()
-        self._run(self._await_admission())
+        self._run(self._await_readiness())
 
     def why_not_ready(self) -> str:
         """The checks of `/ready` that fail; "" for a server that is ready."""
@@ -54,20 +54,20 @@ class Lifecycle:
         identity = SimpleNamespace(id=process.id, name=process.id, cluster_id=CLUSTER_ID)
         server: Any = SimpleNamespace(identity=identity, system=_SOUND_RUNTIME)
         members = MembersView(self._gossip.seen_by(process.id), process.id)
-        report = health_report(server, process.status(), members, self._admission.why_wait)
+        report = health_report(server, process.status(), members, self._readiness.why_wait)
         return "" if report["ready"] else "; ".join(check["detail"] for check in report["checks"] if not check["ok"])
 
     def terminate(self, end: Callable[[], None], *, leaves: bool) -> None:
         """Take SIGTERM, and call `end` when the process would exit."""
         self._run(self._stop(end, leaves=leaves))
 
-    def _await_admission(self) -> Task:
-        while self._admission.why_wait:
+    def _await_readiness(self) -> Task:
+        while self._readiness.why_wait:
             if leader := self._leader():
                 reasons = leader.reconciling.reasons
                 view = raft_view(leader.server.core)
                 yield self._ask_s()
-                self._admission.look(self._process.local_now(), view, reasons)
+                self._readiness.look(self._process.local_now(), view, reasons)
             yield WAITING_PASS_S
 
     def _stop(self, end: Callable[[], None], *, leaves: bool) -> Task:

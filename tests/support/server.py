@@ -14,7 +14,7 @@ from storage.kv.protocol import Changed, Found, Page, decode_result, delete, get
 from tests.support.command import PROGRAM, Outcome, environment, run
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.client.errors import NotFound, OutcomeUnknown
-from transport.client.one_server import SyncClient
+from transport.client.one_server import OneServerClient
 from transport.errors import QuorateError
 from transport.keys import load
 from transport.protocol import Stale
@@ -120,9 +120,9 @@ class Server:
 
     # --- what it says -----------------------------------------------------------------------------------------------
 
-    def client(self, timeout_s: float = ASK_TIMEOUT_S) -> SyncClient:
+    def client(self, timeout_s: float = ASK_TIMEOUT_S) -> OneServerClient:
         """A client of this very server, to be used in a `with`."""
-        return SyncClient(self.address, key=load(self.key) if self.key else None, timeout_s=timeout_s)
+        return OneServerClient(self.address, key=load(self.key) if self.key else None, timeout_s=timeout_s)
 
     def ask(self, op: str, arguments: Mapping[str, Any] | None = None, *, timeout_s: float = ASK_TIMEOUT_S) -> Any:
         """The answer of this very server to one operation."""

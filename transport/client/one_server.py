@@ -67,7 +67,7 @@ def login_name() -> str:
     return escaped(os.getenv("SUDO_USER") or os.getenv("LOGNAME") or os.getenv("USER") or f"uid:{os.getuid()}")
 
 
-class SyncClient:
+class OneServerClient:
     """A connection to one server. Use it in a `with`.
 
     Raises AddressError for an address that is none, Unreachable when too few file descriptors are free.

@@ -44,7 +44,7 @@ def logger(name: str, *first: Callable[[logging.LogRecord], bool], burst: int = 
     return found
 
 
-def told(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """An exception in one line that is fit for a log."""
     kind = type(error).__name__
     if isinstance(error, QuorateError) or type(error).__module__.partition(".")[0] in _OWN:
@@ -58,11 +58,11 @@ def told(error: BaseException) -> str:
 
 
 def trace_of(error: BaseException) -> str:
-    """The traceback, with those of its causes, and each exception as `told` writes it."""
+    """The traceback, with those of its causes, and each exception as `describe_error` writes it."""
     chain = [error]
     while (earlier := _earlier(chain[-1])) is not None and earlier not in chain:
         chain.append(earlier)
-    parts = [f"Traceback (most recent call last):\n{_frames(one)}{told(one)}" for one in chain]
+    parts = [f"Traceback (most recent call last):\n{_frames(one)}{describe_error(one)}" for one in chain]
     within = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
     parts = [*map(trace_of, within), *reversed(parts)]
     return "\n\nwhich led to:\n\n".join(parts)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 
-def at_home(path: str) -> str:
+def expand_home(path: str) -> str:
     """The path with the home folder for ~.
 
     Shells put it in, but not behind = as in --data-dir=~/shop, and neither in files nor in programs.

@@ -11,7 +11,7 @@ from actors.raft.messages import ServerView
 from actors.reconciler import plan, readiness
 from actors.reconciler.handover import Handover, StopNotices
 from actors.reconciler.plan import Cluster, Policy, Proposals
-from actors.reconciler.readiness import Admission
+from actors.reconciler.readiness import Readiness
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()
@@ -51,7 +51,7 @@ def a_dead_voter_blocks_a_leave_on_stop() -> Patch:
 @MUTATIONS.row(15, scenario="platform")
 def a_standby_is_ready_without_its_vote() -> Patch:
     """a new server is ready as soon as it has caught up"""
-    return patch.object(Admission, "_judge", return_value="")
+    return patch.object(Readiness, "_judge", return_value="")
 
 
 @MUTATIONS.row(15, scenario="platform")

@@ -20,5 +20,5 @@ def play(monkeypatch: pytest.MonkeyPatch) -> Play:
 
     for name in [name for name in os.environ if name.startswith("QUORATE_")]:
         monkeypatch.delenv(name)
-    monkeypatch.setattr(one_server, "SyncClient", connect)
+    monkeypatch.setattr(one_server, "OneServerClient", connect)
     return played

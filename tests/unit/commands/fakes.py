@@ -14,7 +14,7 @@ from transport.protocol import Stale
 
 
 class PlayedClient:
-    """In place of SyncClient: notes what it is asked, and answers what the test has laid out."""
+    """In place of OneServerClient: notes what it is asked, and answers what the test has laid out."""
 
     def __init__(self, play: Play, address: str, timeout_s: float) -> None:
         self._play = play

@@ -139,7 +139,7 @@ def test_a_key_of_many_parts(tmp_path: Path, line: str) -> None:
             read(path)
 
 
-def test_dots_that_part_no_key(tmp_path: Path) -> None:
+def test_toml_allows_dots_in_strings_and_comments(tmp_path: Path) -> None:
     """In comments and texts there may be any number."""
     dots = "a." * 99
     path = tmp_path / "dots"

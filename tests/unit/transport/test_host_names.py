@@ -12,7 +12,7 @@ from tests.unit.transport.client.fakes import FakeServer
 from tests.unit.transport.client.test_client import Script, row
 from tests.unit.transport.links.harness import Server, free_port, port_of, until
 from transport.address import Address
-from transport.client.one_server import SyncClient as CommandClient
+from transport.client.one_server import OneServerClient
 from transport.host_names import NoAnswer, probe
 
 NAME = "servers.test"
@@ -48,7 +48,7 @@ def test_a_blocking_client_finds_the_host_that_serves(served: str) -> None:
 
 def test_a_command_finds_the_host_that_serves(served: str) -> None:
     """It has one connection, and no event loop."""
-    with CommandClient(served) as client:
+    with OneServerClient(served) as client:
         assert client.call("status") == {"op": "status"}
 
 

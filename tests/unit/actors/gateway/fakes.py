@@ -36,7 +36,7 @@ from actors.raft.messages import (
     TransferLeadership,
     WhoLeads,
 )
-from actors.reconciler.messages import AdmissionRequest, ReconcilerStatusRequest, RemoveServer
+from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import Actor, Context, Sender, handles
 from storage.envelope import RAW
 from storage.kv.store import KeyValueStore
@@ -208,8 +208,8 @@ class Reconciler(Actor):
         """The last decisions."""
         return Json({"two": "voter"})
 
-    @handles(AdmissionRequest)
-    def on_admission(self, msg: AdmissionRequest, sender: Sender) -> Json:
+    @handles(ReadinessRequest)
+    def on_admission(self, msg: ReadinessRequest, sender: Sender) -> Json:
         """This server waits for no vote."""
         return Json("")
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from actors.config import NodeConfig
 from actors.gateway.messages import Finish
 from actors.gateway.request_limits import GatewayLimits
-from actors.raft.messages import Stirred
+from actors.raft.messages import AppliedUpTo
 from storage.kv.protocol import Change, Changes, decode_result, put, watch
 from storage.kv.store import KeyValueStore
 from tests.unit.actors.gateway.fakes import ONE, TWO, Server
@@ -202,7 +202,7 @@ async def test_a_write_is_answered_before_a_thousand_watches_are() -> None:
             server.from_client(b"watcher", Request(number, "watch", query, 30_000))
         await server.stage.settle(0.1)
         server.store.apply(put("a", b"1"))
-        server.stage.system.ref("gateway").tell(Stirred(1))
+        server.stage.system.ref("gateway").tell(AppliedUpTo(1))
         while not server.replies():  # noqa: ASYNC110 - in the midst of them
             await asyncio.sleep(0)
         server.from_client(b"writer", Request(1_000, "propose", encode_payload([b"a"]), 1_000))

@@ -56,7 +56,7 @@ def test_everybody_hears_it_once(seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_who_was_passed_over_asks_for_it(seed: int) -> None:
+def test_member_requests_missed_event(seed: int) -> None:
     """Told so many times, an event misses one of 30 now and then: the next answer to a probe says that there is one."""
     net = Net(seed, LAN)
     hosts = net.cluster(10)

@@ -4,7 +4,7 @@ import pytest
 
 from actors.raft.configuration import SERVERS_MAX
 from actors.reconciler.plan import Planner
-from actors.reconciler.readiness import Admission
+from actors.reconciler.readiness import Readiness
 from tests.unit.actors.reconciler.harness import LATER_S, NOW, Stage, member, policy, server, view
 
 
@@ -15,10 +15,10 @@ def later(stage: Stage) -> list[str]:
     return changes + stage.settle()
 
 
-def why_wait(stage: Stage, admission: Admission) -> str:
+def why_wait(stage: Stage, readiness: Readiness) -> str:
     """What a server waits for, after one more look at its leader."""
-    admission.look(stage.now, stage.view(), stage.plan().reasons)
-    return admission.why_wait
+    readiness.look(stage.now, stage.view(), stage.plan().reasons)
+    return readiness.why_wait
 
 
 @pytest.mark.parametrize(("voters_min", "voting"), [(3, "abc"), (4, "abce"), (5, "abcde")])
@@ -74,28 +74,28 @@ def test_an_answer_from_before_a_newcomer_came_proves_nothing() -> None:
     """A platform may have killed that voter just before it started the newcomer."""
     raft = view(server("a"), server("b"), server("c", heard=0.3), server("d", voter=False))
     members = [*map(member, "abcd")]
-    planner, admission = Planner(policy()), Admission("d", policy())
+    planner, readiness = Planner(policy()), Readiness("d", policy())
     full = Planner(policy(voters_max=3)).plan(NOW, members, raft).reasons
 
     for now, is_trusted in ((NOW, False), (NOW + 0.5, True)):
-        admission.look(now, raft, full)
-        assert (admission.why_wait == "") == is_trusted
+        readiness.look(now, raft, full)
+        assert (readiness.why_wait == "") == is_trusted
         assert (planner.plan(now, members, raft).change is not None) == is_trusted
 
 
 def test_a_promotion_admits_once_it_is_committed() -> None:
     """Until then the next leader may undo it."""
-    admission = Admission("b", policy())
-    admission.look(NOW, view(server("a"), server("b"), settled=False), {})
-    assert admission.why_wait
-    admission.look(NOW, view(server("a"), server("b")), {})
-    assert not admission.why_wait
+    readiness = Readiness("b", policy())
+    readiness.look(NOW, view(server("a"), server("b"), settled=False), {})
+    assert readiness.why_wait
+    readiness.look(NOW, view(server("a"), server("b")), {})
+    assert not readiness.why_wait
 
 
 def test_a_standby_beyond_the_leaders_maximum_is_admitted_for_good() -> None:
     """A voter's failure holds back only the servers that start afterwards."""
     stage = Stage("abc", "de", policy(voters_max=3))
-    early, late = Admission("d", policy()), Admission("e", policy())
+    early, late = Readiness("d", policy()), Readiness("e", policy())
     assert why_wait(stage, early) == ""
     stage.become("failed", "c")
 
@@ -107,7 +107,7 @@ def test_a_standby_beyond_the_leaders_maximum_is_admitted_for_good() -> None:
 
 @pytest.mark.parametrize("kills_first", [False, True])
 @pytest.mark.parametrize(("voters", "voters_max"), [("abc", 5), ("abc", 3), ("abcde", 5)])
-def test_replacements_that_wait_for_admission_keep_the_quorum(voters: str, voters_max: int, kills_first: bool) -> None:
+def test_replacements_that_wait_for_readiness_keep_the_quorum(voters: str, voters_max: int, kills_first: bool) -> None:
     """There are more of them than a configuration has places."""
     stage = Stage(voters, policy=policy(voters_max=voters_max))
     running = list(voters[1:])
@@ -116,9 +116,9 @@ def test_replacements_that_wait_for_admission_keep_the_quorum(voters: str, voter
             stage.become("failed", running.pop(0))
         stage.become("alive", new)
         running.append(new)
-        admission, until = Admission(new, stage.policy), stage.now + LATER_S
-        while why_wait(stage, admission):
-            assert stage.now < until, admission.why_wait
+        readiness, until = Readiness(new, stage.policy), stage.now + LATER_S
+        while why_wait(stage, readiness):
+            assert stage.now < until, readiness.why_wait
             if not stage.step():
                 stage.wait(10)
         if not kills_first:

@@ -59,7 +59,7 @@ class MapLife(RuleBasedStateMachine):
     def walk(self, start: bytes, end: bytes) -> None:
         expected = [pair for pair in sorted(self.model.items()) if start <= pair[0] < end]
         assert list(self.map.pairs(start, end)) == expected
-        assert list(self.map.pairs(start, end, falls=True)) == expected[::-1]
+        assert list(self.map.pairs(start, end, reverse=True)) == expected[::-1]
         assert self.map.count(start, end) == len(expected)
 
     @precondition(lambda self: len(self.views) < 4)

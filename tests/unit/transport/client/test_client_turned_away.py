@@ -18,7 +18,7 @@ from tests.unit.transport.client.test_client import Script, until
 from transport import keys
 from transport.client.dealer import FAILED_HANDSHAKES_MAX
 from transport.client.errors import TurnedAway, Unreachable
-from transport.client.one_server import SyncClient
+from transport.client.one_server import OneServerClient
 from transport.keys import ClusterKey
 
 
@@ -120,7 +120,7 @@ def test_a_blocking_client_that_was_turned_away_asks_again(key: ClusterKey) -> N
         """The first one: the connection may have been made while the other program was ending."""
         return wait_until("the server answers", lambda: client.call("status"))
 
-    with SyncClient(f"127.0.0.1:{port}", key=key, timeout_s=20) as client:
+    with OneServerClient(f"127.0.0.1:{port}", key=key, timeout_s=20) as client:
         for greeting in (HTTP, NO_KEY):
             with OtherProgram(port, greeting):
                 for _ in range(2):
@@ -141,7 +141,7 @@ def test_a_program_without_a_key_reads_how_it_gives_one(key: ClusterKey) -> None
     """By the argument, and not only by the option of a command."""
     with (
         FakeServer(lambda request: ok(request, "here"), free_ports(1), key) as server,
-        SyncClient(server.address) as client,
+        OneServerClient(server.address) as client,
         pytest.raises(TurnedAway, match="key=FILE in a program or --key FILE"),
     ):
         client.call("status")
@@ -150,7 +150,7 @@ def test_a_program_without_a_key_reads_how_it_gives_one(key: ClusterKey) -> None
 def test_a_blocking_client_whose_server_was_restarted_between_two_calls() -> None:
     """That its old connection broke says nothing about the request on the new one."""
     port = free_ports(1)
-    with SyncClient(f"127.0.0.1:{port}", timeout_s=20) as client:
+    with OneServerClient(f"127.0.0.1:{port}", timeout_s=20) as client:
         for _ in range(3):
             with FakeServer(lambda request: ok(request, "here"), port):
                 assert client.call("status") == "here"

@@ -25,7 +25,7 @@ from transport.client.errors import (
     TooLarge,
     Unreachable,
 )
-from transport.client.one_server import SyncClient
+from transport.client.one_server import OneServerClient
 from transport.errors import AddressError
 from transport.protocol import AGE_UNKNOWN_MS, Request, Response, Stale, decode_payload
 from transport.wire import ErrorReply
@@ -35,7 +35,7 @@ def test_an_answer_is_decoded() -> None:
     """The arguments arrive, and the answer comes back."""
     with (
         FakeServer(lambda request: ok(request, {"got": decode_payload(request.payload)})) as server,
-        SyncClient(server.address) as client,
+        OneServerClient(server.address) as client,
     ):
         assert client.call("members", {"why": "x"}) == {"got": {"why": "x"}}
         assert client.call("status") == {"got": {}}
@@ -57,7 +57,7 @@ def test_proposals_and_reads() -> None:
             request, [b"-".join([payload[0], payload[1].encode()]), 9, AGE_UNKNOWN_MS if payload[0] == b"u" else 70]
         )
 
-    with FakeServer(answer) as server, SyncClient(server.address) as client:
+    with FakeServer(answer) as server, OneServerClient(server.address) as client:
         assert client.propose(b"a") == b"A"
         assert client.read(b"q") == b"q-linearizable"
         assert client.read_stale(b"q") == Stale(b"q-stale", 0.07)
@@ -84,7 +84,7 @@ def test_every_code_has_its_exception_and_exit_code(code: str, kind: type[Client
     """The server's words are kept; the exit code is the command's."""
     with (
         FakeServer(lambda request: Response(request.id, code, b"", "because")) as server,
-        SyncClient(server.address) as client,
+        OneServerClient(server.address) as client,
         pytest.raises(kind, match="because") as caught,
     ):
         client.propose(b"a")
@@ -95,7 +95,7 @@ def test_every_code_has_its_exception_and_exit_code(code: str, kind: type[Client
 def test_no_server_is_said_at_once() -> None:
     """A refused connection does not use up the time-out."""
     with (
-        SyncClient(f"127.0.0.1:{free_ports(1)}", timeout_s=30) as client,
+        OneServerClient(f"127.0.0.1:{free_ports(1)}", timeout_s=30) as client,
         pytest.raises(Unreachable, match=r"connection refused.*start"),
     ):
         client.call("status")
@@ -104,7 +104,7 @@ def test_no_server_is_said_at_once() -> None:
 def test_a_name_nobody_knows() -> None:
     """What failed is the name, not the server."""
     with (
-        SyncClient("no-such-host.invalid:7946", timeout_s=30) as client,
+        OneServerClient("no-such-host.invalid:7946", timeout_s=30) as client,
         pytest.raises(Unreachable, match="no-such-host"),
     ):
         client.call("status")
@@ -113,7 +113,7 @@ def test_a_name_nobody_knows() -> None:
 def test_a_text_that_is_no_address() -> None:
     """A usage error."""
     with pytest.raises(AddressError) as caught:
-        SyncClient("localhost")
+        OneServerClient("localhost")
 
     assert caught.value.exit_code == 2
 
@@ -130,7 +130,7 @@ def silent_port() -> Iterator[int]:
 def test_a_server_that_says_nothing(silent_port: int) -> None:
     """A SIGSTOPped server takes connections; the time-out ends the wait."""
     with (
-        SyncClient(f"127.0.0.1:{silent_port}", timeout_s=0.2) as client,
+        OneServerClient(f"127.0.0.1:{silent_port}", timeout_s=0.2) as client,
         pytest.raises(Unreachable, match=r"says nothing within 0\.2 s"),
     ):
         client.call("status")
@@ -142,7 +142,7 @@ def answer_nothing(request: Request) -> None:
 
 def test_no_answer_to_a_question_is_unreachable_to_a_command_unknown() -> None:
     """The exit codes differ, because what a user has to do differs."""
-    with FakeServer(answer_nothing) as server, SyncClient(server.address) as client:
+    with FakeServer(answer_nothing) as server, OneServerClient(server.address) as client:
         with pytest.raises(Unreachable, match=r"no answer within 0\.1 s"):
             client.call("status", timeout_s=0.1)
         with pytest.raises(OutcomeUnknown, match="may or may not"):
@@ -157,7 +157,7 @@ def test_a_late_answer_is_not_taken_for_the_next_ones() -> None:
         held.append(request)
         return ok(held[0], "first") if len(held) > 1 else None
 
-    with FakeServer(late) as server, SyncClient(server.address) as client:
+    with FakeServer(late) as server, OneServerClient(server.address) as client:
         with pytest.raises(Unreachable):
             client.call("status", timeout_s=0.05)
         with pytest.raises(Unreachable):
@@ -168,7 +168,7 @@ def test_a_connection_that_breaks_ends_the_wait() -> None:
     """A killed server is noticed when its connection goes, not at the deadline."""
     with (
         FakeServer(lambda _: HANG_UP) as server,
-        SyncClient(server.address, timeout_s=30) as client,
+        OneServerClient(server.address, timeout_s=30) as client,
         pytest.raises(OutcomeUnknown, match="the connection broke"),
     ):
         client.propose(b"a")
@@ -192,7 +192,7 @@ def test_the_servers_runtime_may_answer_in_place_of_the_gateway(reply: ErrorRepl
     """A gateway that died over a request, was too full to see it, or is not there: whether it may be done is said."""
     with (
         FakeServer(lambda _: reply) as server,
-        SyncClient(server.address) as client,
+        OneServerClient(server.address) as client,
         pytest.raises(type(error), match=f"^{error}$"),
     ):
         client.propose(b"a")
@@ -203,7 +203,7 @@ def test_a_question_has_no_unknown_outcome(op: str) -> None:
     """A gateway that died over one leaves nothing behind: the server gave no answer, and may be asked again."""
     with (
         FakeServer(lambda _: ErrorReply("ActorDied", "gateway@1 died")) as server,
-        SyncClient(server.address) as client,
+        OneServerClient(server.address) as client,
         pytest.raises(Unreachable, match=r"gateway@1 died; ask again, or another server$"),
     ):
         client.call(op)
@@ -213,7 +213,7 @@ def test_garbage_is_no_answer() -> None:
     """Whatever comes back, the client neither crashes nor believes it."""
     with (
         FakeServer(lambda _: b"\xff\xff garbage") as server,
-        SyncClient(server.address) as client,
+        OneServerClient(server.address) as client,
         pytest.raises(Unreachable),
     ):
         client.call("status", timeout_s=0.1)
@@ -224,7 +224,7 @@ def test_a_key_that_the_server_does_not_want() -> None:
     key = keys.parse(keys.generate().encode(), "new")
     with (
         FakeServer(answer_nothing) as server,
-        SyncClient(server.address, key=key, timeout_s=10) as client,
+        OneServerClient(server.address, key=key, timeout_s=10) as client,
         pytest.raises(Unreachable, match="key"),
     ):
         client.call("status")
@@ -240,6 +240,6 @@ def test_a_key_that_the_server_wants() -> None:
     router.setsockopt(zmq.CURVE_SERVER, 1)
     router.setsockopt(zmq.CURVE_SECRETKEY, key.server.secret)
     port = router.bind_to_random_port("tcp://127.0.0.1")
-    with SyncClient(f"127.0.0.1:{port}", timeout_s=10) as client, pytest.raises(Unreachable, match="--key FILE"):
+    with OneServerClient(f"127.0.0.1:{port}", timeout_s=10) as client, pytest.raises(Unreachable, match="--key FILE"):
         client.call("status")
     context.destroy(linger=0)

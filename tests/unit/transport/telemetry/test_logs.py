@@ -13,7 +13,7 @@ import pytest
 from commands.common.log_setup import TextFormatter
 from tests.unit.actors.runtime.virtual_time import story
 from transport.errors import QuorateError
-from transport.telemetry.logs import BURST, PERIOD_S, ForeignRules, Rate, logger, told, trace_of
+from transport.telemetry.logs import BURST, PERIOD_S, ForeignRules, Rate, describe_error, logger, trace_of
 
 SECRET = "hunter2"
 
@@ -88,8 +88,8 @@ def test_an_error_is_told_without_its_text(written: Written) -> None:
     assert "ValueError (test_logs.py, line" in written.text
     assert SECRET not in written.text
 
-    assert told(QuorateError("the disk\nis full\x1b")) == r"QuorateError: the disk is full\x1b"
-    assert told(PermissionError(13, SECRET, SECRET)) == "PermissionError: Permission denied"
+    assert describe_error(QuorateError("the disk\nis full\x1b")) == r"QuorateError: the disk is full\x1b"
+    assert describe_error(PermissionError(13, SECRET, SECRET)) == "PermissionError: Permission denied"
     assert SECRET not in trace_of(ExceptionGroup("both", [ValueError(SECRET), OSError(SECRET)]))
 
 

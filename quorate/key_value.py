@@ -214,7 +214,7 @@ class KeyValue:
         until: int = 0,
         timeout_s: float | None = None,
     ) -> Page:
-        """As `list`, in falling order: from `start` down, or from the last key.  `limit=1` finds the last key.
+        """As `list`, in descending order: from `start` down, or from the last key.  `limit=1` finds the last key.
 
         until: leave out keys that were changed after this revision.  Such a page may be empty and still have a `next`.
         BadRequest is raised if the server is of an earlier release, which does not know this call.
@@ -290,7 +290,7 @@ class KeyValue:
         return _result(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Leased).lease
 
     async def renew(self, lease: int, *, timeout_s: float | None = None) -> None:
-        """Let the time of a lease begin anew.  Raises NotFound if it has ended."""
+        """Restart the TTL of a lease.  Raises NotFound if it has ended."""
         _check_numbers(lease=lease)
         _result(await self._machine.propose(ForStore(renew(lease)), timeout_s=timeout_s), Leased)
 

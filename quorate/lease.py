@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from quorate.key_value import KeyValue
 
 RENEWALS: Final = 3
-"""So many times during its `ttl_s` a lease is renewed."""
+"""How many times a lease is renewed per `ttl_s`."""
 RETRY_S: Final = 0.2
 LOOK_S: Final = 1.0
 """How often the clock is read: the event loop's timers stand still while the machine sleeps."""
@@ -36,9 +36,9 @@ class Lease:
 
     id: for `put(..., lease=lease.id)`, which removes the key when the lease ends.
 
-    If the lease is lost, the body of the `async with` is cancelled, and LeaseLost is raised.  A program that stood
-    still for longer than `ttl_s` notices that only when it goes on, so anything that two must not do at once needs the
-    token of a lock as well (docs/locks.md).
+    If the lease is lost, the body of the `async with` is cancelled, and LeaseLost is raised.  A program that was paused
+    for longer than `ttl_s` notices that only when it goes on, so anything that two must not do at once needs the token
+    of a lock as well (docs/locks.md).
 
     One `Lease` is for one task at a time: RuntimeError is raised if it is entered twice.  It can be entered again
     afterwards.
@@ -134,7 +134,7 @@ class Lease:
                 renew_at = began + self._ttl_s / RENEWALS
 
     async def _renew(self, timeout_s: float) -> None:
-        """Renew it once.  Raises TimeoutError if the machine slept meanwhile, and the time is over."""
+        """Renew the lease once.  Raises TimeoutError if it expired while the machine slept."""
         until = self._clock() + timeout_s
         renewal = asyncio.ensure_future(self._kv.renew(self.id, timeout_s=timeout_s))
         try:

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 PREFIX: Final = "lock/"
 
 _PASSING: Final = (LeaseLost, NotFound, NoLeader, OutcomeUnknown, Overloaded, Unreachable)
-"""After these a waiter queues again.  NotFound: its lease ended before its key was put."""
+"""Transient errors, after which a waiter queues again.  NotFound: its lease ended before its key was put."""
 
 
 class Lock:
@@ -135,7 +135,7 @@ class Lock:
             await asyncio.sleep(RETRY_S)
 
     def _may_queue_again(self) -> bool:
-        """Not if the cluster has never answered, since its address may be wrong."""
+        """Whether to queue again.  Never if the cluster has not answered yet: its address may be wrong."""
         client = self._kv._machine
         if not self._has_queued or not (isinstance(client, Caller) and client.is_open):
             return False
@@ -194,7 +194,7 @@ class Lock:
 
 
 def prefix_of(name: str) -> str:
-    """Where a lock's keys are.  Quoted, so that the lock a/b is not in the queue of the lock a."""
+    """The key prefix of a lock.  The name is quoted, so that the lock a/b is not in the queue of the lock a."""
     return f"{PREFIX}{quote(name, safe='')}/"
 
 

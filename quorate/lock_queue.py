@@ -69,7 +69,7 @@ class LockQueue:
         return key_text(older[-2:][0].key), first.revision
 
     async def top(self) -> str:
-        """The highest key; "" if the server cannot tell.  Keys that come above it later are newer than all of now."""
+        """The highest key; "" if the server cannot tell.  A higher key is newer than all present keys."""
         try:
             page = await self._kv.list_down(self._prefix, limit=1)
         except BadRequest:

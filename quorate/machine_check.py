@@ -32,7 +32,7 @@ Seen = dict[str, bytes]
 """The results, answers and snapshots of a run, in order, by their description."""
 
 _SHIFT_S: Final = 400 * 86_400 + 3_661
-"""It changes every field of a date and a time."""
+"""A clock shift that changes every field of a date and a time."""
 _IN_CHILD: Final = "_QUORATE_MACHINE_CHECK"
 _SHOWN_BYTES: Final = 80
 

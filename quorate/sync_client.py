@@ -43,7 +43,7 @@ class SyncClient(BlockingClient[Client]):
     a state machine of your own.  All threads of a program can share one client.  A client that was made before a fork
     works in the children too.
 
-    It connects at the first call, and ends with its `with`, with `close`, or when nobody has it any more.
+    It connects at the first call, and ends with its `with`, with `close`, or when it is garbage-collected.
 
     key: the key file of the cluster, or a client's.  timeout_s: how long each call may take, unless it says otherwise.
     exactly_once: send a write again when its outcome is unknown; the servers apply it only once.
@@ -65,12 +65,12 @@ class SyncClient(BlockingClient[Client]):
         self._key = known
         self._timeout_s = timeout_s
         self._checks = make()
-        """Is never connected: it checks arguments where they are given, and not at the first call."""
+        """A client that never connects.  It validates arguments at once, instead of at the first call."""
         self._address = str(parse_addresses(address)[0])
         super().__init__(make)
 
     def __reduce__(self) -> tuple[Callable[[], SyncClient], tuple[()]]:
-        """To another process, as of `multiprocessing`, goes a client of its own."""
+        """Pickle the arguments only, so that another process gets a client of its own."""
         return self._again, ()
 
     def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
@@ -198,7 +198,7 @@ class SyncKeyValue:
         until: int = 0,
         timeout_s: float | None = None,
     ) -> Page:
-        """As `list`, in falling order: from `start` down, or from the last key."""
+        """As `list`, in descending order: from `start` down, or from the last key."""
         return _run(
             self._kv.list_down(prefix, start=start, limit=limit, revision=revision, until=until, timeout_s=timeout_s)
         )
@@ -222,7 +222,7 @@ class SyncKeyValue:
         return _run(self._kv.grant(ttl_s, timeout_s=timeout_s))
 
     def renew(self, lease: int, *, timeout_s: float | None = None) -> None:
-        """Let the time of a lease begin anew.  Raises NotFound if it has ended."""
+        """Restart the TTL of a lease.  Raises NotFound if it has ended."""
         _run(self._kv.renew(lease, timeout_s=timeout_s))
 
     def revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
@@ -265,13 +265,13 @@ class _Held(Generic[H]):
         self._make: Callable[[Client], H] = make
         self._held: H | None = None
         self._thread: ClientThread[Client] | None = None
-        """Where the task is, as long as the `with` lasts."""
+        """The thread that runs the holding task, during the `with`."""
         self._release: asyncio.Event
         self._is_over: Answer[None]
 
     @property
     def _is_entered(self) -> bool:
-        """Not in a child that was forked inside of the `with`: its parent is the holder."""
+        """Whether this process is inside the `with`.  A forked child is not: its parent is the holder."""
         return self._thread is not None and self._thread.pid == os.getpid()
 
     @property
@@ -326,7 +326,7 @@ class SyncLease(_Held[Lease]):
 
     @property
     def id(self) -> int:
-        """For `put(..., lease=lease.id)`, which removes the key when the lease ends."""
+        """The lease's id.  `put(..., lease=lease.id)` removes the key when the lease ends."""
         return self._held.id if self._held is not None else 0
 
 
@@ -342,12 +342,12 @@ class SyncLock(_Held[Lock]):
 
     @property
     def key(self) -> str:
-        """Exists as long as the lock is held."""
+        """The holder's key, which exists as long as the lock is held."""
         return self._held.key if self._held is not None else ""
 
     @property
     def token(self) -> int:
-        """Rises with each holder, so storage can refuse an earlier one."""
+        """The fencing token.  It rises with each holder, so storage can refuse an earlier one."""
         return self._held.token if self._held is not None else 0
 
     def guard(self) -> Compare:

@@ -34,7 +34,7 @@ from storage.state_machine import StateMachine
 
 LOOK_S: Final = 0.01
 READY_S: Final = 60.0
-"""Long: a machine may have much else to do."""
+"""The startup timeout, generous enough for a busy machine."""
 
 
 class Servers:

@@ -1,3 +1,3 @@
-"""The release of this package: the one place that says it."""
+"""The version of this package, defined only here."""
 
 __version__ = "0.3.0.dev0"

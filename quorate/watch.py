@@ -53,7 +53,7 @@ class Watch:
 
     def __init__(self, client: Caller, key: str, *, is_prefix: bool, after: int, result: Any) -> None:
         self.sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
-        """How it waits before another attempt."""
+        """The sleep function used between retries."""
         self._client = client
         self._key = key
         self._is_prefix = is_prefix

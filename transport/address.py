@@ -44,13 +44,13 @@ class Address(Struct, frozen=True, order=True):
 
     @property
     def plain(self) -> Address:
-        """The same for every spelling: of an IPv6 literal, in capitals or not, and localhost for 127.0.0.1."""
+        """The canonical form: lowercase, with IPv6 literals normalized and localhost equal to 127.0.0.1."""
         host = "127.0.0.1" if self.host.lower() == "localhost" else self.host.lower()
         return Address(str(_literal(host) or host), self.port)
 
     @property
     def is_name(self) -> bool:
-        """Whether a resolver has to say where the host is."""
+        """Whether the host is a name that needs resolving."""
         return _literal(self.host) is None
 
     @property
@@ -110,7 +110,7 @@ def format_address(host: str, port: int) -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether `host` is this machine alone. A name but "localhost" is not: nobody knows what it resolves to."""
+    """Whether `host` is a loopback address.  The only name that counts is "localhost"."""
     ip = _literal(host)
     return host.lower() == "localhost" or (ip is not None and ip.is_loopback)
 

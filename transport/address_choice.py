@@ -1,4 +1,4 @@
-"""For event loops: where ZeroMQ's sockets connect to, and looks at a host.
+"""Probes a host from an event loop, and chooses the address that a ZeroMQ socket connects to.
 
 ZeroMQ would look a name up itself, but tries the first of its addresses alone. So it gets addresses only.
 """
@@ -20,7 +20,7 @@ from transport.util.greenlets import original
 _LOOK_S: Final = 1.0
 _PAUSE_S: Final = 0.1
 _PAUSE_MAX_S: Final = 2.0
-"""The pause between two looks doubles from the one to the other."""
+"""The upper bound of the exponential backoff between probes."""
 _PATIENCE_S: Final = 1.0
 _PATIENCE_MAX_S: Final = 30.0
 """After so long without a handshake another address is tried. The time doubles too: a handshake on a slow network is
@@ -29,7 +29,7 @@ _RECHECK_S: Final = 10.0
 
 
 async def probe_soon(address: Address, timeout_s: float) -> Answer | NoAnswer:
-    """`probe`, while the event loop goes on."""
+    """Run `probe` without blocking the event loop."""
     loop = asyncio.get_running_loop()
     found: asyncio.Future[Answer | NoAnswer] = loop.create_future()
 
@@ -50,7 +50,7 @@ def _begin(
 ) -> None:
     """Probe on a thread of its own, and call `then` on the loop.
 
-    A slow resolver holds up no other look, and no end of a process: nothing waits for the thread.
+    A slow resolver delays neither other probes nor the exit of the process: nothing waits for the thread.
     """
 
     def run() -> None:
@@ -62,12 +62,12 @@ def _begin(
 
 
 class Route:
-    """Has a socket of ZeroMQ connect to a host, and to another address of it when one disappoints.
+    """Connects a ZeroMQ socket to a host, and fails over to the host's other addresses.
 
     ZeroMQ gets an address as it is, and repeats connects that fail. A name is looked up again whenever there is no
     connection: a server may come back with another address, or another server answer to the name.
 
-    tried: addresses that have disappointed, which are chosen only if no other one answers. Routes to one name may share
+    tried: addresses that have failed, which are chosen only if no other one answers. Routes to one name may share
         them.
     on_trouble(text): is told why no address of a name answers.
     on_moved(): if set, is called when the name has ceased to stand for the connected address. A stale answer of DNS may
@@ -98,14 +98,14 @@ class Route:
         self._patience_s = _PATIENCE_S
 
     def connect(self) -> None:
-        """Begin, or begin anew after `disconnect`."""
+        """Start connecting, also after `disconnect`."""
         if self._address.is_name:
             self._look()
         else:
             self._use(self._address)
 
     def stop(self) -> None:
-        """Look no further, before the socket is closed."""
+        """Stop probing.  Call this before closing the socket."""
         self._looks += 1  # the one under way is in vain
         if self._timer is not None:
             self._timer.cancel()
@@ -122,7 +122,7 @@ class Route:
         self._is_up = False
 
     def renew(self) -> None:
-        """Connect anew, for ZeroMQ gives up after some failed handshakes; for a name, this object does so itself."""
+        """Reconnect, because ZeroMQ gives up after some failed handshakes.  A route to a name does so itself."""
         if not self._address.is_name:
             self.disconnect()
             self.connect()

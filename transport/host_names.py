@@ -1,6 +1,6 @@
 """Host names: one stands for all its addresses, of IPv4 and IPv6, and the first that answers is taken.
 
-Everything here waits, and is for threads of their own; event loops use address_choice.py.
+Everything here blocks; event loops use address_choice.py.
 A command needs no event loop.
 """
 
@@ -24,7 +24,7 @@ Targets = dict[Address, tuple[int, Any]]
 """Addresses, each with its family and what `connect` takes."""
 
 _OTHERS_S: Final = 0.25
-"""How long the others have once one has answered."""
+"""How long to wait for the other addresses once one has answered."""
 _HANDSHAKE_S: Final = 1.0
 _HANDSHAKE_TRIPS: Final = 12
 """A handshake takes six round trips, and a connect one."""
@@ -48,7 +48,7 @@ class Answer(Struct, frozen=True):
 
 
 class NoAnswer(Struct, frozen=True):
-    """No address has.
+    """No address has accepted a connection.
 
     why: for people.
     is_refused: every address refuses connections. That alone says something about the process: the rest may be a bad
@@ -60,7 +60,7 @@ class NoAnswer(Struct, frozen=True):
 
 
 def addresses_of(address: Address) -> Targets:
-    """All addresses of a host. Waits. Raises OSError when the name is not known."""
+    """All addresses of a host. Blocks. Raises OSError when the name is not known."""
     found: Targets = {}
     for family, _, _, _, target in original("socket", "getaddrinfo")(address.host, address.port, type=net.SOCK_STREAM):
         zone = f"%{target[3]}" if family == net.AF_INET6 and target[3] else ""
@@ -69,7 +69,7 @@ def addresses_of(address: Address) -> Targets:
 
 
 def probe(address: Address, timeout_s: float, tried: Collection[Address] = ()) -> Answer | NoAnswer:
-    """Connect to all addresses of a host at once, and close at once. Waits. Never raises OSError.
+    """Connect to all addresses of a host at once, and close at once. Blocks. Never raises OSError.
 
     tried: addresses to choose only if no other one answers.
     """
@@ -97,7 +97,7 @@ def probe(address: Address, timeout_s: float, tried: Collection[Address] = ()) -
 
 
 def _connect_all(targets: Targets, deadline: float) -> Iterator[tuple[Address, int]]:
-    """How each connect ended, 0 or an error number, as soon as it has, but for the slowest."""
+    """Yield the result of each connect, 0 or an errno, as it completes.  The slowest are left out."""
     poll = original("select", "poll")()
     under_way: dict[int, tuple[Address, net.socket]] = {}
     with ExitStack() as stack:

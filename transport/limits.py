@@ -16,10 +16,10 @@ CURVE_BYTES: Final = 33
 """What CURVE adds to a frame (RFC 26, MESSAGE): ZeroMQ compares the sum with a receiver's limit."""
 
 SLOW_BYTES_PER_S: Final = 128 * 1024
-"""The slowest link whose time is reckoned with, of one megabit a second."""
+"""The slowest link that timeouts allow for: one megabit a second."""
 
 LARGE_FRAME_MS: Final = 1_000 * FRAME_BYTES_MAX // SLOW_BYTES_PER_S
-"""How long the largest frame is on its way there."""
+"""The transfer time of the largest frame on the slowest link."""
 
 PAYLOAD_BYTES_MAX: Final = FRAME_BYTES_MAX - 1024
 """The largest payload of a request or an answer: what is around it in a frame has room in the rest."""
@@ -52,9 +52,7 @@ class LinkLimits:
     hold_s: float = 1.0
     """How long frames are held: a handshake is four round trips, and a staler frame is worse than none."""
     dial_probe_s: float = 0.03
-    """A link not up after this time is looked into by a plain TCP connect. Who joins asks one peer after the other, and
-    waits no longer for one where nobody listens; with less, a peer in another data centre, three round trips of ten
-    milliseconds away, would be looked into each time."""
+    """A link not up after this time is probed by TCP.  Short for quick joins, yet longer than a WAN handshake."""
     redial_s: float = 0.2
     """A peer that is heard while the link to it is down is dialled at once, at most this often."""
     sessions_max: int = 4_096
@@ -71,8 +69,7 @@ class LinkLimits:
     process that stands still has the time of the largest one (transport/liveness.py): the other lane tells sooner."""
     caller_heartbeat_ms: int = 30_000
     caller_timeout_ms: int = LARGE_FRAME_MS
-    """Whoever has connected is asked for a sign of life so often, and cut after this silence: a client whose process
-    stands still would keep its connection, and a file descriptor here, for ever."""
+    """The heartbeat interval and timeout of incoming connections, lest a paused client keep one for ever."""
     handshake_ms: int = 5_000
     """A connection that has not finished its handshake is cut."""
     receive_hwm_frames: int = 1_000
@@ -90,7 +87,7 @@ class LinkLimits:
         return self.frame_bytes_max - CURVE_BYTES * is_secured
 
     def received_bytes_max(self, *, is_secured: bool) -> int:
-        """What is taken: the first release sends frames of the full size, and CURVE adds to them."""
+        """The largest frame accepted: 0.1.0 sends frames of the full size, and CURVE adds to them."""
         return self.frame_bytes_max + CURVE_BYTES * is_secured
 
     def __attrs_post_init__(self) -> None:

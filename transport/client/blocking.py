@@ -30,13 +30,13 @@ T = TypeVar("T")
 
 CLOSED: Final = "the client was closed"
 END_S: Final = 2.0
-"""How long the end of a program waits for its clients, which give locks back."""
+"""How long an exiting program waits for its clients to release their locks."""
 _LOOP_DESCRIPTORS: Final = 3
 """An epoll, and two sockets that wake it."""
 
 
 class Answer(Generic[T]):
-    """What a thread waits for."""
+    """The result of a call, on which a thread blocks."""
 
     __slots__ = ("_arrived", "_error", "_is_done", "_loop", "_result", "call")
 
@@ -49,16 +49,16 @@ class Answer(Generic[T]):
         self.call: Call | None = None
 
     def done(self) -> bool:
-        """Whether it has come, or the thread has given up."""
+        """Whether the result has arrived, or the thread has given up."""
         return self._is_done
 
     def set_result(self, result: T, /) -> None:
-        """The answer."""
+        """Complete the call with a result."""
         self._result = result
         self._end()
 
     def set_exception(self, exception: BaseException, /) -> None:
-        """Why there is none."""
+        """Complete the call with an error."""
         self._error = exception
         self._end()
 
@@ -67,13 +67,13 @@ class Answer(Generic[T]):
         self._loop.give(self._arrived)
 
     def drop(self) -> None:
-        """Nobody waits any more."""
+        """Mark the call as abandoned by its thread."""
         self._is_done = True
         if self.call is not None:
             self.call.finish()
 
     def wait(self) -> T:
-        """The answer, once it is there."""
+        """Block until the result has arrived, and return it."""
         self._arrived.acquire()
         if self._error is None:
             return self._result
@@ -92,7 +92,7 @@ class ClientThread(Generic[C]):
         self.client = client
         self.loop = EnteredLoop()
         self._tasks: dict[Answer[None], asyncio.Task[None]] = {}
-        """What `start` has begun, by the answer that comes at its end."""
+        """The tasks created by `start`, by the answer that each completes at its end."""
         self._is_last = False
         self.loop.start(self._last)
         _threads.add(self)
@@ -109,13 +109,13 @@ class ClientThread(Generic[C]):
             self.loop.end()
 
     def end_last(self) -> None:
-        """End what is held, and leave the rest to the end of the process."""
+        """Release locks and leases at exit; the end of the process frees the rest."""
         self._is_last = True
         keep_for_ever(self)
         self.end()
 
     def forked(self) -> None:
-        """In a child: this is the parent's, and the child has no thread that runs it."""
+        """Disown the loop in a forked child, which has no thread that runs it."""
         _threads.discard(self)
         keep_for_ever(self)
 
@@ -137,7 +137,7 @@ class ClientThread(Generic[C]):
         self.client._begin(call)
 
     def _give_up(self, answer: Answer[Any]) -> None:
-        """The handler of a signal has raised an exception in a thread that began a call, or waited for its answer."""
+        """Abandon a call whose thread was interrupted by an exception from a signal handler."""
         if not answer.done():
             answer.drop()
         self.client._mend()
@@ -166,7 +166,7 @@ class ClientThread(Generic[C]):
         self.loop.enter(self.loop.call_soon, begin)
 
     def stop(self, over: Answer[None]) -> None:
-        """Cancel what `start` has begun with this answer, if it has."""
+        """Cancel the task that `start` created for this answer, if there is one."""
 
         def cancel() -> None:
             if over in self._tasks:

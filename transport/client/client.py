@@ -73,7 +73,7 @@ LINKS_MAX: Final = 16
 TICK_S: Final = 0.05
 
 REFRESH_S: Final = 5.0
-"""How often a client looks who is a member and who leads, if nothing happens."""
+"""How often an idle client refreshes the member list and the leader."""
 REFRESH_PAUSE_S: Final = 0.2
 REFRESH_TIMEOUT_S: Final = 1.0
 REPLACED_S: Final = 2.0
@@ -82,7 +82,7 @@ REPLACED_S: Final = 2.0
 _back_off = wait_random_exponential(multiplier=0.02, max=0.5)
 _REACHABLE: Final = frozenset({"alive", "suspect", "leaving"})
 _PASSING: Final = (NoLeader, Overloaded, Unreachable, OutcomeUnknown)
-"""After these a later attempt to open a session may succeed."""
+"""Transient errors: a later attempt to open a session may succeed."""
 
 
 class Client:
@@ -118,7 +118,7 @@ class Client:
         self._reset()
 
     def _reset(self) -> None:
-        """Know no server, and have no session."""
+        """Forget all servers and the session."""
         self._calls = Calls(self._limits, self._send, _pause_s)
         self._calls.grant = self._key.grant if self._key is not None else None
         self._quorum_reads = QuorumReads(self._calls)
@@ -168,7 +168,7 @@ class Client:
             raise Unreachable(self._trouble()) from None
 
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Begin to connect, and do not wait: calls that come before there is a connection do."""
+        """Start connecting in the background.  Calls wait until there is a connection."""
         self._forget_closed_loop()
         if tracing.is_on():
             from transport.client.traced import trace
@@ -202,7 +202,7 @@ class Client:
             await asyncio.wait(tasks)
 
     def _forget_closed_loop(self) -> None:
-        """If the loop of this client has ended before the client was closed, nothing of it can be used or closed."""
+        """Drop the client's state if its event loop was closed first: none of it can be used or closed."""
         if self.is_open and self._loop.is_closed():
             self._reset()
 
@@ -294,7 +294,7 @@ class Client:
             self._tick_soon()
 
     def _mend(self) -> None:
-        """Go on, although an exception may have ended `_begin` at any point."""
+        """Resume sending after an exception has interrupted `_begin` at an unknown point."""
         if self.is_open:
             # A number of the session may be lost, and with it the session's room.
             self._calls.session = None
@@ -451,7 +451,7 @@ class Client:
         return None
 
     def _look_elsewhere(self) -> None:
-        """The server asked so far had no leader, or too much to do."""
+        """Prefer another server: the current one has no leader, or is overloaded."""
         others = [link.address for link in self._links.values() if link.is_up and link.address != self._preferred]
         self._leader = ""
         if others:
@@ -460,7 +460,7 @@ class Client:
         self._look_around.set()
 
     async def _discover(self) -> None:
-        """Keep up with who is a member and who leads."""
+        """Keep the member list and the leader up to date."""
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(REFRESH_S):
@@ -519,7 +519,7 @@ class Client:
         return bool(leaders)
 
     def _leave_stalled(self) -> None:
-        """Ask the leader what other servers have owed for long: they may have been stopped, or answers may be lost."""
+        """Resend overdue calls to the leader: their server may be paused, or its answers lost."""
         leader = self._links.get(self._leader)
         if leader is None or not leader.is_up:
             return
@@ -549,14 +549,14 @@ class Client:
 
 
 def _checked_s(timeout_s: float) -> float:
-    """A timeout as it is. Raises ValueError if it is out of range."""
+    """Return the timeout, or raise ValueError if it is out of range."""
     if not 0 < timeout_s <= TIMEOUT_MAX_S:
         raise ValueError(f"timeout_s is seconds, more than 0 and at most {TIMEOUT_MAX_S:.0e}, not {timeout_s!r}")
     return timeout_s
 
 
 def _pause_s(refusals: int) -> float:
-    """How long to send nothing after refusals in a row."""
+    """The backoff after consecutive refusals."""
     state = RetryCallState(Retrying(), None, (), {})
     state.attempt_number = refusals
     return _back_off(state)

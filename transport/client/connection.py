@@ -61,7 +61,7 @@ BATCH_FRAMES: Final = 256
 """How many answers are read before other work of the event loop gets its turn."""
 
 HUNG_UP_WITHIN_S: Final = 3.0
-"""A handshake that ends later was not refused: the server stands still or is very busy."""
+"""A handshake that fails after this time was not refused: the server is paused or very busy."""
 
 _NOBLOCK: Final = int(zmq.NOBLOCK)
 
@@ -137,7 +137,7 @@ class ClientLink:
             self._set_up(is_up=False)
 
     def close(self) -> None:
-        """Give the sockets back, at once; nothing is called after this."""
+        """Close the sockets at once.  No callback runs afterwards."""
         if self._closed:
             return
         self._closed = True

@@ -39,7 +39,7 @@ MONITORED: Final = NOT_CONNECTED | CONNECTED | DISCONNECTED | HANDSHAKE_FAILED |
 
 RECONNECT_MS: Final = 100
 RECONNECT_MAX_MS: Final = 1_000
-"""The pause between attempts to connect doubles from the one to the other."""
+"""The upper bound of the exponential backoff between connection attempts."""
 
 SILENCE_MS: Final = 4_000
 """A connection on which nothing comes for so long, not even the answer to a heartbeat, is given up."""
@@ -66,7 +66,7 @@ def check_free(more: int = 0) -> None:
 
 
 class _Context(zmq.Context[zmq.SyncSocket]):
-    """A context that can be dropped.
+    """A ZeroMQ context that is safe to garbage-collect.
 
     ZeroMQ waits for ever for sockets that are open when their context ends.  pyzmq closes them before, but does not
     find those that are dropped together with the context.
@@ -137,7 +137,7 @@ def read_event(monitor: zmq.SyncSocket) -> int:
 
 
 def read_news(monitor: zmq.SyncSocket) -> tuple[int, int]:
-    """The next event of a monitor, and what comes with it. Raises zmq.Again when there is none."""
+    """The next event of a monitor, and its value.  Raises zmq.Again when there is none."""
     event, value = _EVENT.unpack(monitor.recv_multipart(zmq.NOBLOCK)[0])
     return int(event), int(value)
 

@@ -1,7 +1,7 @@
 """An event loop on a thread of its own, which other threads enter to begin their calls.
 
-A thread that handed each call to the loop's thread, and waited for the answer, would cost two changes of threads.  Here
-it begins the call itself, while the loop waits for news.  So there is one change, when the answer has come.
+A thread that handed each call to the loop's thread, and waited for the answer, would cost two thread switches.  Here
+it begins the call itself, while the loop waits for I/O.  So there is one switch, when the answer has come.
 
 Only one thread at a time may run what belongs to a loop.  So the loop holds a lock, and gives it back while it waits.
 
@@ -42,7 +42,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
         self.set_debug(False)
 
     def start(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run on a thread of its own, until `end`.  last: what is left to do then."""
+        """Run the loop on a thread of its own until `end`.  last: the cleanup to run then."""
         self._running.acquire()
         original("_thread", "start_new_thread")(self._run, (last,))
 
@@ -61,7 +61,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
                     self._running.release()
 
     def end(self) -> None:
-        """Have it stop.  This may be called at any moment, also by the garbage collector inside of `enter`."""
+        """Stop the loop.  Safe at any moment, also from the garbage collector inside `enter`."""
         with suppress(RuntimeError):  # it has ended
             self.call_soon_threadsafe(self._end)
 
@@ -71,7 +71,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
             self.stop()
 
     def join(self, timeout_s: float) -> None:
-        """Wait until it has stopped."""
+        """Wait until the loop has stopped."""
         if self._running.acquire(timeout=timeout_s):
             self._running.release()
 
@@ -94,7 +94,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
             raise
 
     def give(self, signal: Any) -> None:
-        """Wake a thread as soon as the loop waits: before that, the thread would only wait for the interpreter."""
+        """Wake a thread once the loop is idle: woken earlier, it would only wait for the GIL."""
         if self._is_waiting:
             signal.release()
         else:
@@ -106,7 +106,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
             signal.release()
 
     def wait(self, select: Callable[[float | None], T], timeout: float | None) -> T:
-        """Let others in until there is news."""
+        """Wait for I/O with the lock released, so that other threads can enter."""
         self._is_waiting = True
         self._entrance.release()
         self._wake()
@@ -119,7 +119,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
     def call_soon(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.Handle:
-        """As every loop does; it is woken if it waits."""
+        """Schedule a callback, and wake the loop if it is idle."""
         if self._is_waiting:
             return self.call_soon_threadsafe(callback, *args, context=context)
         return super().call_soon(callback, *args, context=context)
@@ -127,7 +127,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
     def call_at(
         self, when: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        """As every loop does; it is woken if it waits, since it may wait for too long."""
+        """Schedule a timer, and wake the loop if it is idle, so that it recomputes its timeout."""
         handle = super().call_at(when, callback, *args, context=context)
         if self._is_waiting:
             self.call_soon_threadsafe(_nothing)

@@ -70,7 +70,7 @@ def login_name() -> str:
 class OneServerClient:
     """A connection to one server. Use it in a `with`.
 
-    Raises AddressError for an address that is none, Unreachable when too few file descriptors are free.
+    Raises AddressError for an invalid address, Unreachable when too few file descriptors are free.
     `timeout_s` is for connecting, and for each request.
     """
 
@@ -142,7 +142,7 @@ class OneServerClient:
         return bytes(result)
 
     def read_stale(self, query: bytes, *, timeout_s: float | None = None) -> Stale[bytes]:
-        """What this server has, with its age. Raises as `call` does."""
+        """A stale read from this server's own copy, with its age.  Raises as `call` does."""
         check_command(query)
         result, _, age_ms = self.call("read", [query, "stale"], timeout_s=timeout_s)
         return Stale(bytes(result), age_s(age_ms))

@@ -2,8 +2,8 @@
 
 transport/protocol.py says why their answers confirm a read. Only a read that shares no request goes this way: the
 leader confirms many at once, which costs less. Reads on a slow link do not either: the next attempt would begin before
-the first value is there. If anything goes wrong, such as a follower that stands still or a leader that has lost its
-office, the read is sent the common way, and so are those of the next `PAUSE_S`.
+the first value is there. If anything goes wrong, such as a follower that is paused or a leader that was deposed, the
+read is sent the common way, and so are those of the next `PAUSE_S`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from transport.protocol import ATTESTED, Word, decode_word, is_confirmed
 from transport.wire import WireError
 
 PATIENCE_S: Final = 0.25
-"""How long to wait for the servers' words."""
+"""How long to wait for the servers' replies."""
 
 PAUSE_S: Final = 1.0
 
@@ -46,14 +46,14 @@ class QuorumReads:
         return True
 
     def give_up(self, read: _Read) -> None:
-        """Send a read the common way: the servers' words have not confirmed it."""
+        """Fall back to an ordinary read: the servers' replies have not confirmed this one."""
         self._pause_until = read.pause_until
         self._calls.add(read.call)
 
 
 @define(eq=False)
 class _Read:
-    """One query under way. words: what the servers said of their terms; leader: the word of the one that leads."""
+    """One query in flight.  words: the servers' reports of their terms.  leader: the leader's report."""
 
     reads: QuorumReads
     call: Call

@@ -51,7 +51,7 @@ class Cuts:
                 addresses.discard(address)
 
     def heal(self) -> None:
-        """Let everything pass again."""
+        """Remove all cuts."""
         self.inbound.clear()
         self.outbound.clear()
 

@@ -57,14 +57,14 @@ WHO_KIND = "link.who"
 # An operation on zmq's enum flags costs a microsecond.
 _EVENTS, _POLLIN, _POLLOUT, _NOBLOCK = int(zmq.EVENTS), int(zmq.POLLIN), int(zmq.POLLOUT), int(zmq.NOBLOCK)
 _LOOK_PERIOD_S = 0.05
-"""How long a link may overlook what has come back."""
+"""The longest delay before a link reads what its receiver has sent back."""
 HANDSHAKE_HOLDS = 3
 """A handshake with a server far away may take so many times as long as frames are held."""
 _sessions = count(1)  # of the process: links made anew after a restart of their owner start new sessions too
 
 
 class LinkState(StrEnum):
-    """Where a link stands."""
+    """The connection state of a link."""
 
     DIALING = "dialing"
     UP = "up"
@@ -312,7 +312,7 @@ class Link:
         self._shut_since = None
 
     def stats(self) -> dict[str, Any]:
-        """What the link carries and has carried."""
+        """The link's current and total traffic."""
         return {
             "address": self.address,
             "lane": "urgent" if self.urgent else "bulk",
@@ -348,7 +348,7 @@ class HandshakeMonitor:
         loop.call_soon(self._look)  # attaching may have consumed the first edge of the fd
 
     def close(self) -> None:
-        """Watch no longer."""
+        """Stop monitoring."""
         if not self._monitor.closed:
             self._loop.remove_reader(self._monitor.fileno())
             self._socket.disable_monitor()
@@ -370,7 +370,7 @@ _EVICTABLE_AFTER_S = 1.0
 _LINK_DESCRIPTORS = 4
 """A socket, its connection, and during a rotation of the key the two ends of its monitor."""
 _DOUBLINGS_MAX = 16
-"""Of a pause between attempts: a peer may be away for weeks, and no float is large enough for that many."""
+"""Bounds the backoff exponent: a peer may be away for weeks, which would overflow a float."""
 _TURNED_AWAY = "it answers, but no link comes up: it may hold another key, or be no Quorate server; check key and port"
 _MUTE = "it answers, but no link comes up: it says nothing, and is stalled or no Quorate server; check the port"
 _ONE_WAY = "it reaches this server, but cannot be reached: check its --advertise, and the firewall"
@@ -380,7 +380,7 @@ _LARGE_LOST = (
 _BOTH_END_S = 5.0
 """After the end of a process or host, both connections to it have ended within this time."""
 _ONE_WAY_S = 1.0
-"""What comes for so long from an address without a link was not merely late."""
+"""Frames that keep arriving this long from an address without a link show a one-way connection."""
 
 _Lane = tuple[str, bool]  # (address, urgent)
 
@@ -491,7 +491,7 @@ class Dialer:
         return self._why.get(address, "")
 
     def links(self) -> list[dict[str, Any]]:
-        """What each link carries."""
+        """The statistics of each link."""
         return [{**link.stats(), "error": self.why_down(link.address)} for link in self._links.values()]
 
     def totals(self) -> tuple[int, Counter[str]]:
@@ -528,7 +528,7 @@ class Dialer:
         return link
 
     def _route_to(self, address: str, urgent: bool) -> Route | None:
-        """A socket for this address; None, and counted why, where there is to be none."""
+        """A socket for this address, or None if no link may be made; the reason is counted."""
         if not self._is_open:
             return None
         if address == self._stamp.address:

@@ -144,7 +144,7 @@ class Caller(asyncio.Protocol):
             self._callee.transport.resume_reading()
 
     def abort(self) -> None:
-        """End it now."""
+        """Close the connection at once."""
         self.outer.abort()
 
     def _call_next(self) -> None:

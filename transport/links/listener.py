@@ -140,7 +140,7 @@ def _is_same_session(before: Origin, now: Origin) -> bool:
 MEASURE_BYTES: Final = 64 << 10
 """After so many bytes to a client, the kernel is asked how many it has taken."""
 _OTHERS_MEASURED: Final = 4
-"""How many others are measured when there seems to be no room: they may have read meanwhile."""
+"""How many other connections are measured again when the budget seems full: they may have read meanwhile."""
 
 
 @define
@@ -303,11 +303,11 @@ _SOURCE_FD = 2
 _BATCH_BYTES = 4 << 20
 """A batch ends with the frame that exceeds this: each is copied several times before the loop goes on."""
 _CALM_MS = 20
-"""After so long without an event no more are to come."""
+"""The monitor counts as drained after this time without an event."""
 _EVENTS_MAX = 4_096
-"""More than wait at a time (ZeroMQ keeps 2,000). After so many, events come as fast as they are read."""
+"""Bounds a drain of the monitor.  ZeroMQ queues 2,000 events, so more means that they keep coming."""
 _UNNAMED_MAX = 3
-"""So many failed handshakes of unknown hosts are worth a line. Most hosts try again, and are known then."""
+"""Log after this many failed handshakes of unknown hosts.  Most hosts retry, and are identified then."""
 _MONITORED = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
@@ -376,14 +376,14 @@ class Listener:
             self._outside = self._endpoint()
 
     def unbind(self) -> None:
-        """Accept there no more; ZeroMQ cuts what was accepted there."""
+        """Stop accepting on the socket.  ZeroMQ closes the connections that it accepted there."""
         if self._outside:
             self._socket.unbind(self._outside)
             self._outside = ""
             self._drain_soon()
 
     def bind_inside(self) -> Address:
-        """Accept on a port of this machine alone, which is returned."""
+        """Accept on a loopback port, and return it."""
         if self._inside is None:
             self._make_room_for_events()
             self._socket.bind("tcp://127.0.0.1:*")
@@ -391,7 +391,7 @@ class Listener:
         return self._inside
 
     def _make_room_for_events(self) -> None:
-        """Read the events that wait: binding makes one, and would wait for ever for ZeroMQ's thread if that did."""
+        """Drain the monitor: binding emits an event, and would deadlock on a full queue."""
         while self._monitor.poll(0):
             self._on_monitor()
 

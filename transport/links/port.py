@@ -54,7 +54,7 @@ def check_free(bind: str) -> None:
 
 
 def why_not_free(address: Address) -> OSError | None:
-    """What binding an address, its host an IP literal, would end with now; None if it can be had."""
+    """The error that binding this IP address would raise now; None if it is free."""
     with _socket(address) as probe:
         try:
             probe.bind((address.host, address.port))

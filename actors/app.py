@@ -1,4 +1,4 @@
-"""Loads the state machine that `start --app MODULE:CLASS` names, with one clear line when it is none.
+"""Loads the state machine that `start --app MODULE:CLASS` names, with one clear line if it is invalid.
 
 A cluster knows an app by the name of its class alone, and refuses servers with another one (actors/gossip/join.py).  So
 the class may move to another module, and a program that embeds a server can join servers started with `--app`.
@@ -51,7 +51,7 @@ def load_app(name: str) -> Callable[[], StateMachine]:
 
 
 def app_name(machine: Callable[[], StateMachine]) -> str:
-    """The name by which a cluster knows an app.  Makes one to check it.  Raises AppError."""
+    """The name by which a cluster knows an app.  Creates an instance to check it.  Raises AppError."""
     try:
         made = machine()
     except Exception as error:

@@ -68,13 +68,13 @@ class ResultChecksums:
         self._checksums = array("I")
 
     def add(self, checksum: int) -> None:
-        """Add that of the next entry."""
+        """Add the checksum of the next entry."""
         self._checksums.append(checksum)
         if len(self._checksums) > 2 * RESULTS_MAX:
             del self._checksums[:RESULTS_MAX]
 
     def last(self, count: int) -> bytes:
-        """Those of the last `count` entries, or of as many as are known."""
+        """The checksums of the last `count` entries, or of as many as are known."""
         checksums = self._checksums[-min(count, RESULTS_MAX) :] if count > 0 else ()
         return pack(f">{len(checksums)}I", *checksums)
 

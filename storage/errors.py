@@ -1,4 +1,4 @@
-"""The errors of a server's files, each with the way out in its text.
+"""The errors of a server's files.  Each message says how to recover.
 
 An error of a command is no exception but a result (kv/store.py): an exception while a committed command is applied
 would hit every server at once.

@@ -82,7 +82,7 @@ def without_additions(envelope: bytes) -> bytes:
 
 
 def _adds(command: bytes) -> bool:
-    """As in etcd, a put in either branch of a transaction counts."""
+    """Whether a command could add to the store.  As in etcd, a put in either branch of a transaction counts."""
     try:
         decoded = kv.decode_command(command)
         if isinstance(decoded, kv.Limited):

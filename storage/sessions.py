@@ -123,7 +123,7 @@ _ANSWER_BYTES_MAX: Final = 1 << 20
 _LONG_QUERIES_MAX: Final = 4
 """So many long queries are answered together, however small their results are."""
 _LISTS_MAX: Final = 64
-"""The same for short lists: each may pass over LIST_PASSED_MAX keys."""
+"""How many short lists are answered together: each may skip LIST_PASSED_MAX keys."""
 
 _log = logger("quorate.storage")
 
@@ -200,7 +200,7 @@ class SessionMachine(StateMachine):
         self._size = 0
         """The size of all sessions."""
         self._shares: defaultdict[bytes, _Share] = defaultdict(_Share)
-        """By the key file's mark."""
+        """The share of each limited key file, by its mark."""
 
     def _use(self, inner: StateMachine) -> None:
         self._inner = inner
@@ -220,7 +220,7 @@ class SessionMachine(StateMachine):
         return len(self._sessions)
 
     def advance(self, time_ms: int) -> None:
-        """Take this for the log's time at the commands that follow."""
+        """Set the log's time for the commands that follow."""
         self.time_ms = time_ms
         if self._timed is not None:
             if not self.is_used:
@@ -445,7 +445,7 @@ class SessionMachine(StateMachine):
         return MALFORMED + b"the command is in no envelope of this release"
 
     def _apply_together(self, session: _Session, batch: SessionCommands) -> list[bytes] | None:
-        """A shorter way than `_apply_once` for puts that are all new and have room; None for other commands."""
+        """A fast path of `_apply_once` for puts that are all new and have room; None for other commands."""
         count, limits = len(batch.commands), self._limits
         sequences = range(batch.first, batch.first + count)
         if (
@@ -505,7 +505,7 @@ class SessionMachine(StateMachine):
                     del self._shares[oldest[:MARK_BYTES]]
 
     def _first_to_expire(self) -> Iterable[bytes]:
-        """The sessions of the key file that has most of what is short; all sessions if none has."""
+        """The eviction candidates: the sessions of a key file with over half of the exhausted limit, else all."""
         are_too_many = len(self._sessions) > self._sessions_max
         for share in self._shares.values():
             part, whole = (len(share.names), len(self._sessions)) if are_too_many else (share.size, self._size)

@@ -1,4 +1,4 @@
-"""Notices that the other end of a connection is gone without a word: its host is down, or its process stands still.
+"""Detects a silently dead peer: its host is down, or its process is paused.
 
 ZeroMQ's heartbeats wait for whole frames. On a slow link a frame of a megabyte takes longer than any useful time-out:
 the connection would be cut in the middle of it, and so would the next one, and nothing large would ever arrive. So
@@ -25,7 +25,7 @@ CALLER_SILENCE_MS: Final = 60_000
 STALL_S: Final = 45.0
 """How long a client may read nothing of an answer.  It is less than the time above, so the log can name the client."""
 CROWDED_STALL_S: Final = 10.0
-"""The same while other answers wait for memory."""
+"""The stall limit while other answers wait for memory."""
 STALL_CHECK_S: Final = 1.0
 
 _PROBES: Final = 3
@@ -36,7 +36,7 @@ _COUNTS_AT: Final = 120
 _PAUSE_S: Final = 1.0
 
 _HEARTBEATS_BYTES: Final = 1_024
-"""The size of a few heartbeats at most. A kernel acknowledges them although its process stands still."""
+"""The size of a few heartbeats at most. A kernel acknowledges them although its process is paused."""
 
 
 def notice_silence(socket: zmq.SyncSocket, silence_ms: int) -> None:
@@ -53,7 +53,7 @@ def notice_silence(socket: zmq.SyncSocket, silence_ms: int) -> None:
 
 
 def notice_silent_callers(listening: net.socket) -> None:
-    """The same for every connection that a listening socket accepts from now on."""
+    """Apply the silence timeout to every connection that a listening socket accepts from now on."""
     probe_s = _between_probes_s(CALLER_SILENCE_MS)
     listening.setsockopt(net.SOL_SOCKET, net.SO_KEEPALIVE, 1)
     listening.setsockopt(net.IPPROTO_TCP, net.TCP_KEEPIDLE, probe_s)
@@ -90,13 +90,13 @@ class Progress:
 
 @define
 class Stall:
-    """Notices that a reader takes nothing."""
+    """Detects a reader that has stopped reading."""
 
     taken: object = None
     since: float = 0.0
 
     def is_over_limit(self, now: float, taken: object, *, is_crowded: bool) -> bool:
-        """taken: any value that changes when the reader takes bytes."""
+        """Whether the reader has stalled too long.  taken: any value that changes when it reads bytes."""
         if taken != self.taken:
             self.taken, self.since = taken, now
         return now - self.since >= (CROWDED_STALL_S if is_crowded else STALL_S)

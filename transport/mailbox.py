@@ -79,7 +79,7 @@ class Mailbox:
     def put(self, frame: bytes, urgent: bool, owed: bool = False) -> bool:
         """Add a frame to the control lane (`urgent`) or the data lane; never waits.
 
-        False when that lane is full. What is `owed` is taken all the same: there is no more of it than was let in.
+        False when that lane is full. An `owed` reply is always accepted: admission already bounds their number.
         """
         lane = self._control if urgent else self._data
         size = len(frame)

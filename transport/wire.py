@@ -158,7 +158,7 @@ def decode_body(kind: str, body: bytes | memoryview) -> Any:
 
 
 def decoder_of(kind: str) -> Decode[Any]:
-    """What makes messages of this kind out of their bodies. It raises UNDECODABLE errors.
+    """The decoder for bodies of this message kind.  It raises UNDECODABLE errors.
 
     Raises WireError when the kind is unknown.
     """
@@ -219,7 +219,7 @@ OTHER_CLUSTER_ERROR = "OtherCluster"
 """Type of the answer to a client that named another cluster than the server's; nothing was done."""
 
 NO_ACTOR = "NoActor"
-"""Type of the answer to an ask of an actor that there is not, or not any more; nothing was done."""
+"""The error type for an ask of an actor that does not exist; nothing was done."""
 
 
 @message("reply.error")

@@ -12,7 +12,7 @@ from typing import Any
 from transport.util.text import amount, counted, escaped
 
 ID_CHARS = 8
-"""So much of an id is shown."""
+"""How many characters of an id are shown."""
 
 _GAP = "  "
 _NONE = "-"
@@ -37,7 +37,7 @@ def fields(pairs: Iterable[tuple[str, object]]) -> str:
 
 
 def columns(headers: Sequence[str], rows: Iterable[Row]) -> str:
-    """A table of rows.  Under LAST ERROR stand the values of the key last_error."""
+    """A table of rows.  The column LAST ERROR shows the values of the key last_error."""
     keys = [header.lower().replace(" ", "_") for header in headers]
     return table(headers, ([row.get(key) for key in keys] for row in rows))
 

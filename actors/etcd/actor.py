@@ -33,7 +33,7 @@ class EtcdActor(HttpActor):
 
     api = "etcd"
     backlog = 1_024
-    """Pools of JSON clients open hundreds of connections at once."""
+    """The listen backlog.  Pools of JSON clients open hundreds of connections at once."""
 
     def __init__(self, context: Context, server: Server, admission: Admission) -> None:
         config = server.config

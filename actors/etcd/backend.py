@@ -132,7 +132,7 @@ class Backend:
         self.term = 0
         self.has_leader = False
         self.revision = 0
-        """The highest in any answer so far."""
+        """The highest revision in any answer so far."""
         self.member_id = number_of(identity.id)
         self._cluster_id = 0
         self._identity = identity
@@ -152,12 +152,12 @@ class Backend:
         )
 
     def leader_changed(self, news: LeaderChanged) -> None:
-        """Note what Raft says.  Patroni takes a falling term for a stale server."""
+        """Record the leader and the term.  Patroni treats a decreasing term as a stale server."""
         self.term = max(self.term, news.term)
         self.has_leader = bool(news.leader)
 
     def sign(self, header: ResponseHeader) -> None:
-        """Fill in who answers."""
+        """Fill in the fields of a response header that identify this server."""
         header.cluster_id = self._cluster_id = self._cluster_id or number_of(self._identity.cluster_id)
         header.member_id = self.member_id
         header.raft_term = self.term
@@ -213,7 +213,7 @@ class Backend:
                 self._session = b""
 
     async def _open_session(self) -> bytes:
-        """All batches that need a session wait for the same one."""
+        """Open a session.  All batches that need one wait for the same attempt."""
         opening = self._opening = self._opening or self._spawn(
             self._request(SESSION_OPEN, os.urandom(NONCE_BYTES), TIMEOUT_S), name="session"
         )
@@ -223,7 +223,7 @@ class Backend:
         return self._session
 
     async def _propose_in(self, session: bytes, batch: _Batch, deadline: float) -> bool:
-        """Returns False if the session has expired, and nothing was applied."""
+        """Propose a batch in a session.  Returns False if the session has expired and nothing was applied."""
         start = first = self._sequence
         self._sequence += len(batch)
         is_repeated = False

@@ -30,7 +30,7 @@ _ALARMS: Final = {
     "divergence": m.AlarmType.CORRUPT,
     "quarantine": m.AlarmType.CORRUPT,
 }
-"""By the field of `status` that raises it."""
+"""The alarm types, by the field of `status` that raises each."""
 
 
 class Cluster:

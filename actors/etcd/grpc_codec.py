@@ -1,4 +1,4 @@
-"""Between protobuf's bytes and the Structs of the services.  Fields are matched by name; a Struct may have fewer."""
+"""Converts between protobuf and the services' Structs.  Fields are matched by name; a Struct may have fewer."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from actors.etcd.methods import Method
 from storage.kv.etcd_protocol import NESTED_OPS_MAX, TOO_MANY_OPS
 
 _ITEMS_MAX: Final = NESTED_OPS_MAX
-"""In all lists of a request.  A megabyte of empty operations would take a second to convert."""
+"""The limit on list items in a request.  A megabyte of empty operations would take a second to convert."""
 
 
 class Codec:
@@ -38,7 +38,7 @@ class Codec:
             raise EtcdError(INVALID_ARGUMENT, f"quorate: {error}") from None
 
     def encode(self, response: Struct) -> bytes:
-        """A response.  Two of them, one after the other, are read as one with the lists of both."""
+        """Encode a response.  Protobuf reads two concatenated ones as one, with the lists of both."""
         return self._response(**_as_dict(response)).SerializeToString()
 
     def _convert(self, kind: Any, message: Message | int) -> Any:

@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 BODY_BYTES_MAX: Final = 3 << 19
 """The largest command in base64, and room for names."""
 SHORT_BYTES_MAX: Final = 16 << 10
-"""For a request in a stream, and for one that needs no token."""
+"""The size limit of a request in a stream, and of one that needs no token."""
 PAIRS_PER_TURN: Final = 1_000
 
 _STATUS: Final = {
@@ -171,7 +171,7 @@ class JsonApi:
         return web.Response(body=dumps(versions), headers=_HEADERS)
 
     async def _health(self, request: web.BaseRequest) -> web.Response:
-        """Healthy is a server that answers a read.  With ?serializable=true it needs no leader for that."""
+        """A server is healthy if it answers a read.  With ?serializable=true it needs no leader for that."""
         backend = self._services.backend
         is_local = request.query.get("serializable") == "true"
         try:

@@ -66,7 +66,7 @@ class Keys:
         return await self._store.call(request, caller.lease_rights())
 
     async def _read_own_copy(self, request: kv.RangeRequest, reserving: Reserving | None = None) -> Any:
-        """A member of etcd has applied what it has answered.  A follower here may not have yet: then ask the leader."""
+        """Read locally, or from the leader if this follower has not yet applied what it has answered."""
         answered = self._backend.revision
         own = None if request.revision else await self._store.range(request, reserving)
         if self._backend.has_leader and (own is None or own.header.revision < answered):

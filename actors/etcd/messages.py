@@ -81,7 +81,7 @@ class Member(Struct):
 
 
 class MemberListRequest(Struct):
-    """linearizable: fail without a quorum, and miss no committed change."""
+    """List the members.  linearizable: fail without a quorum, and miss no committed change."""
 
     linearizable: bool = False
 
@@ -123,7 +123,7 @@ class AlarmType(IntEnum):
 
 
 class AlarmRequest(Struct):
-    """alarm NONE: of any type."""
+    """List, raise or clear alarms.  The type NONE stands for any."""
 
     action: AlarmAction = AlarmAction.GET
     alarm: AlarmType = AlarmType.NONE
@@ -149,7 +149,7 @@ class HashResponse(Reply):
 
 
 class HashKVRequest(Struct):
-    """revision 0: the present one."""
+    """Ask for a checksum of the keys at a revision; 0 for the current one."""
 
     revision: int = 0
 

@@ -1,4 +1,4 @@
-"""A call's way from a transport to its handler (methods.py): the checks before, and the header afterwards."""
+"""Dispatches a call to its handler (methods.py): runs the checks before, and fills in the header after."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ _PAIR_BYTES_MAX: Final = COMMAND_BYTES_MAX
 
 
 def result_bytes_max(request: Any) -> int:
-    """0 for a request with a small result, and for a range, which reserves as it reads (keys.py)."""
+    """The bytes to reserve: 0 for a small result, and for a range, which reserves as it reads (keys.py)."""
     kind = type(request)
     if kind is kv.RangeRequest:
         return 0

@@ -30,7 +30,7 @@ from transport.limits import COMMAND_BYTES_MAX
 from transport.util.decoding import decoder
 
 RANGE_BYTES_MAX = 32 << 20
-"""An answer that is made whole, with _KEY_BYTES more for each key: a sorted range, or a transaction's past reads."""
+"""The limit of a buffered answer, counting _KEY_BYTES per key: a sorted range, or a transaction's past reads."""
 HEAD_BYTES = 8 << 20
 """How much of a range in the order of its keys is read before the answer begins."""
 PAGE_BYTES_MAX: Final = LIST_BYTES_MAX + COMMAND_BYTES_MAX
@@ -60,7 +60,7 @@ class LongRange:
 
     @property
     def header(self) -> etcd.ResponseHeader:
-        """That of the whole answer."""
+        """The header of the whole answer."""
         return self.head.header
 
     def _head_parts(self) -> Iterator[etcd.RangeResponse]:

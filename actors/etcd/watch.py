@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 WATCHERS_MAX: Final = 10_000
 _FIRST_WAIT_S: Final = 2.0
 _LAST_WAIT_S: Final = 32.0
-"""A quiet watcher asks ever more rarely.  Not from the start: the gateway keeps a cancelled one's question so long."""
+"""The longest poll of a quiet watcher.  Polls start shorter: the gateway keeps a cancelled one to its end."""
 LEADERLESS_S: Final = 3
 """After so long without a leader a stream ends, if its client has asked for that."""
 FRAGMENT_BYTES: Final = 1 << 20
@@ -56,7 +56,7 @@ class Watches:
 
 @define
 class _Watcher:
-    """query.after: all up to there is sent.  seen: the client has all up to there, and knows it."""
+    """One watch of a stream.  query.after: the revision sent so far.  seen: the one that the client knows it has."""
 
     id: int
     request: WatchCreateRequest

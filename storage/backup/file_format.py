@@ -148,7 +148,7 @@ class BackupWriter:
 
 
 def _why_none(begin: bytes) -> str:
-    """What became of a backup that begins so, or what else it is."""
+    """Explain why a file with these first bytes is not a backup."""
     if not begin:
         return "it is empty"
     if begin.startswith(b"\x1f\x8b"):
@@ -159,7 +159,7 @@ def _why_none(begin: bytes) -> str:
 
 
 class BackupReader:
-    """Reads one backup, block by block. Raises BackupError with `name` in it for a file that is none, or damaged."""
+    """Reads one backup, block by block. Raises BackupError with `name` in it for an invalid or damaged file."""
 
     def __init__(self, file: BinaryIO, name: str) -> None:
         self.keys = 0
@@ -169,9 +169,9 @@ class BackupReader:
         self.parts = 0
         """How many blocks of chunks were read."""
         self.ttls_ms: dict[str, int] = {}
-        """Of the leased keys among the latest pairs."""
+        """The TTLs of the leased keys in the latest block of pairs."""
         self.heads: list[bytes] = []
-        """Of the latest pairs; empty in the backup of an earlier release."""
+        """The record heads of the latest block of pairs; empty in the backup of an earlier release."""
         self._crc = 0
         magic = file.read(len(MAGIC))
         if magic not in (MAGIC, STATE_MAGIC):
@@ -192,7 +192,7 @@ class BackupReader:
             yield block.pairs
 
     def chunks(self) -> Iterator[list[bytes]]:
-        """The same for the chunks of a program's state."""
+        """All chunks of a program's state.  If this ends without an error, the backup is whole."""
         for block in self._blocks(Chunks):
             self.parts += 1
             self.bytes += sum(map(len, block.chunks))
@@ -209,7 +209,7 @@ class BackupReader:
             raise self._damaged("something follows its end")
 
     def check(self) -> None:
-        """Read it to its end."""
+        """Verify the backup by reading it to its end."""
         for _ in self.chunks() if self.head.app else self.pairs():
             pass
 

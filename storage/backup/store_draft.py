@@ -59,9 +59,9 @@ class Draft:
         """Leased keys of the store that are yet to be copied."""
         self._ttls_ms: dict[int, int] = {}
         self._lease_ids: dict[bytes, int] = {}
-        """Of the leased keys in the backup."""
+        """The lease ids of the leased keys in the backup."""
         self._attached: defaultdict[int, dict[bytes, None]] = defaultdict(dict)
-        """Those of them that are restored, by lease."""
+        """The backup's leased keys that are restored, by lease."""
         self._detached: set[bytes] = set()
         """Leased keys of the store that are overwritten."""
         self._shared = self._overwritten = 0

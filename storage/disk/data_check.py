@@ -54,7 +54,7 @@ def check_data_dir(path: Path) -> DataCheck:
 
 
 def check_files(path: Path) -> DataCheck:
-    """The same for a caller that has locked the directory."""
+    """Like `check_data_dir`, for a caller that has locked the directory."""
     result = DataCheck()
     try:
         read_keyring(path)

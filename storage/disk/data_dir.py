@@ -70,7 +70,7 @@ class DirLock:
         _log.warning("%s was removed or replaced while the server used it, and is there again", path)
 
     def give_back(self) -> None:
-        """Let others have the directory, even while there are copies of the lock."""
+        """Unlock the directory, even if forked children have copies of the descriptor."""
         descriptor, self._descriptor = self._descriptor, -1
         if not self._is_parents:
             fcntl.flock(descriptor, fcntl.LOCK_UN)
@@ -191,7 +191,7 @@ class DataDir:
         return data_dir
 
     def identify(self, name: str, app: str = "") -> SerfState:
-        """Count a start of the server under this name; returns who it is and whom it knew.
+        """Count a start of the server under this name; returns its identity and its known members.
 
         Raises OtherAppError when what is here was made by the state machine of another app.
         """
@@ -289,7 +289,7 @@ class DataDir:
             raise CorruptFile(self.path / RAFT_DB, fault)
 
     def _renew_files(self) -> None:
-        """Make the files of an earlier release anew: they could not shrink."""
+        """Rewrite the files of an earlier release, which could not shrink."""
         for path in (self.path / RAFT_DB, self.path / SERF_DB):
             if not can_give_back(path):
                 self.close_files()

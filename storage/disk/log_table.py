@@ -24,7 +24,7 @@ SCHEMA = (
 
 _GARBAGE_ROWS_MIN = 32
 _GARBAGE_BYTES = 1 << 20
-"""How many bytes are deleted at once, but for larger writes: to delete a large row, SQLite walks all of its pages."""
+"""The usual byte limit of one garbage deletion: to delete a large row, SQLite walks all of its pages."""
 
 
 class LogTable:
@@ -118,7 +118,7 @@ def _early_end(index: int, term: int, last: tuple[int, int]) -> str:
 
 
 def _fault(row: tuple[object, int, object, int], before: int, term_before: int) -> str:
-    """What is wrong with a row behind this index and term."""
+    """What is wrong with a row that follows this index and term."""
     data, index, term, crc = row
     if index != before + 1:
         return f"log entry {before + 1} is missing (the next one is {index})"

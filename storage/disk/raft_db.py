@@ -45,16 +45,16 @@ class JournalState(Struct, frozen=True):
     term: int
     voted_for: str | None
     commit_index: int
-    """The true one may be higher, never lower."""
+    """A lower bound of the true commit index."""
     anchor_index: int
     """The index before the first entry that is kept."""
     anchor_term: int
     last_index: int
-    """The log's rows say it too. This copy reveals a log whose end has vanished."""
+    """The last index of the log, stored redundantly to detect a lost tail."""
     last_term: int
 
     def voted(self, term: int, voted_for: str | None) -> JournalState:
-        """With this hard state."""
+        """A copy with this hard state."""
         if term < self.term:
             raise InvalidWriteError(f"term {term} after term {self.term}")
         if term == self.term and self.voted_for is not None and voted_for != self.voted_for:
@@ -62,19 +62,19 @@ class JournalState(Struct, frozen=True):
         return replace(self, term=term, voted_for=voted_for)
 
     def joined(self, cluster_id: str) -> JournalState:
-        """As part of this cluster."""
+        """A copy with this cluster id."""
         if self.cluster_id not in ("", cluster_id):
             raise InvalidWriteError(f"cluster {cluster_id} after cluster {self.cluster_id}")
         return replace(self, cluster_id=cluster_id)
 
     def recovered(self, cluster_id: str, term: int) -> JournalState:
-        """As part of another cluster, in a new term without a vote; only an operator may ask for that."""
+        """A copy for another cluster, in a new term without a vote.  Only an operator's recovery does this."""
         if term <= self.term:
             raise InvalidWriteError(f"a recovery in term {term} after term {self.term}")
         return replace(self, cluster_id=cluster_id, term=term, voted_for=None)
 
     def truncated(self, index: int, term_before: int | None) -> JournalState:
-        """Without the entries from `index` on; `term_before` is the term of the entry before it, None if none is."""
+        """A copy without the entries from `index` on.  term_before: the previous entry's term, if there is one."""
         if index <= self.commit_index:
             raise InvalidWriteError(f"deleting from entry {index} on, but {self.commit_index} is committed")
         if index > self.last_index or term_before is None:
@@ -82,7 +82,7 @@ class JournalState(Struct, frozen=True):
         return replace(self, last_index=index - 1, last_term=term_before)
 
     def appended(self, entries: Sequence[Entry]) -> JournalState:
-        """With these entries at the end."""
+        """A copy with these entries appended."""
         expected, last_term = self.last_index, self.last_term
         for _, index, term in entries:
             expected += 1
@@ -96,18 +96,18 @@ class JournalState(Struct, frozen=True):
         return replace(self, last_index=expected, last_term=last_term)
 
     def committed(self, index: int) -> JournalState:
-        """With a commit index of at least this, but not above the last entry."""
+        """A copy with the commit index raised to this one, but not above the last entry."""
         commit_index = max(self.commit_index, min(index, self.last_index))
         return self if commit_index == self.commit_index else replace(self, commit_index=commit_index)
 
     def emptied(self, index: int, term: int) -> JournalState:
-        """With an empty log that goes on after this entry, which a leader's snapshot covers."""
+        """A copy with an empty log that continues after this entry, which a leader's snapshot covers."""
         if index < self.commit_index:
             raise InvalidWriteError(f"a snapshot at {index} would replace entries up to {self.commit_index}")
         return replace(self, last_index=index, last_term=term)._with_anchor(index, term)
 
     def anchored(self, index: int, term: int) -> JournalState:
-        """Without the entries up to and with this one, which a snapshot covers."""
+        """A copy compacted up to and including this entry, which a snapshot covers."""
         if index < self.anchor_index:
             raise InvalidWriteError(f"an anchor at {index} after one at {self.anchor_index}")
         return self._with_anchor(index, term)
@@ -336,7 +336,7 @@ class RaftDb:
         return self._snapshots.has_garbage or self._first_row <= self._state.anchor_index or self._space.has_surplus
 
     def shrink(self) -> None:
-        """Take one short step of that work; raises as ``write``."""
+        """Delete some garbage or release some free pages; raises as ``write``."""
         self._collect_garbage()
         self._space.give_back()
 

@@ -52,7 +52,7 @@ class SnapshotSave(Struct, frozen=True):
         return len(self.chunks) or self.staged
 
     def without_chunks(self) -> SnapshotSave:
-        """The same, its chunks in raft.db."""
+        """A copy without its chunks, which are in raft.db."""
         if not self.chunks:
             return self
         return replace(self, chunks=[], staged=len(self.chunks), size=sum(map(len, self.chunks)))
@@ -68,7 +68,7 @@ class SnapshotStage(Struct, frozen=True):
     """
 
     incarnation: int
-    """Of the raft actor, as in `RaftWrite`."""
+    """The raft actor's incarnation, as in `RaftWrite`."""
     number: int
     """Position of the chunk, from 0 without gaps."""
     chunk: bytes
@@ -113,7 +113,7 @@ class RaftWrite(Struct, frozen=True, array_like=True):
     """
 
     incarnation: int
-    """Of the raft actor. Writes of an incarnation that is not the last one loaded are refused."""
+    """The raft actor's incarnation.  Only the one that loaded last may write."""
     sequence: int
     """Rises with every write, from 1. After an error the writes behind it are refused too, until the failed one comes
     again: no later write may overtake it and leave a gap. A write that is done already is only acknowledged again."""

@@ -54,14 +54,14 @@ class SerfState(Struct, frozen=True):
     name: str = ""
     boot: int = 0
     incarnation: int = 0
-    """Gossip's. It must never go back, so it is written before it is used."""
+    """Gossip's incarnation number.  It must never decrease, so it is written before it is used."""
     clock: int = 0
     """Gossip's Lamport clock: no time above this one was ever used."""
     cluster_id: str = ""
     left: bool = False
     """The server has left its cluster on purpose."""
     tags: dict[str, str] = field(default_factory=dict)
-    """This server's own, as others know them."""
+    """This server's tags, as others know them."""
     given_tags: dict[str, str] = field(default_factory=dict)
     """The tags that it was given at its last start."""
     event_clock: int = 0
@@ -92,12 +92,12 @@ class SerfWrite(Struct, frozen=True):
 
 
 _RISING = ("incarnation", "clock", "event_clock", "query_clock")
-"""These never go back."""
+"""The fields that never decrease."""
 _REPLACED = ("cluster_id", "left", "name", "tags", "given_tags")
 
 
 def merged(*writes: SerfWrite) -> SerfWrite:
-    """One write that does what these do, one after the other."""
+    """Merge a sequence of writes into one with the same effect."""
     members: dict[str, KnownMember | None] = {}
     for write in writes:
         members |= {member.id: member for member in write.upsert}
@@ -110,7 +110,7 @@ def merged(*writes: SerfWrite) -> SerfWrite:
 
 
 def _outcome(*writes: SerfState | SerfWrite) -> dict[str, Any]:
-    """What these leave in the row about this server, by field."""
+    """The values that these writes leave in this server's row, by field."""
     outcome: dict[str, Any] = {}
     for write in writes:
         for name in (*_RISING, *_REPLACED):
@@ -157,7 +157,7 @@ class SerfDb:
 
     @staticmethod
     def create(path: Path, server_id: str) -> None:
-        """Make a serf.db that knows nobody."""
+        """Create a serf.db without members."""
         SqliteFile.create(path, _SCHEMA, lambda connection: _put_self(connection, SerfState(server_id)))
 
     def begin(self, name: str, app: str) -> None:

@@ -1,4 +1,4 @@
-"""The snapshots of a raft.db: the one in force, those in the making, and older ones that are still being sent.
+"""The snapshots of a raft.db: the current one, those being staged, and older ones that are still being sent.
 
 Two may be in the making at the same time: one that this server makes, and one that its leader sends. A snapshot that is
 put in force ends both, except a leader's of a later index. What has arrived of a leader's snapshot outlives a restart,
@@ -24,7 +24,7 @@ from storage.errors import InvalidWriteError, WriteError
 
 
 class Snapshots(Struct, frozen=True):
-    """The snapshot in force, and those in the making: by this server, and received from its leader."""
+    """The current snapshot, and those being staged: this server's own, and one from its leader."""
 
     in_force: SnapshotRow | None
     made: Staging = field(default_factory=Staging)

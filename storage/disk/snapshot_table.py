@@ -62,7 +62,7 @@ class SnapshotSource(Struct, frozen=True):
 
 
 class Staging(Struct, frozen=True):
-    """The chunks so far of a snapshot in the making."""
+    """The chunks staged so far of an unfinished snapshot."""
 
     series: int = 0
     """0: there is no such snapshot."""
@@ -100,7 +100,7 @@ class SnapshotTable:
         )
 
     def put_in_force(self, row: SnapshotRow) -> None:
-        """Put a snapshot in force; all of its chunks are there."""
+        """Make a fully staged snapshot the current one."""
         fields = (row.series, row.index, row.term, row.configuration, row.chunks, row.size)
         self._connection.execute(
             "INSERT OR REPLACE INTO snapshot (one, series, idx, term, configuration, chunks, size, crc) "

@@ -70,7 +70,7 @@ _CLOSED = sqlite3.connect(":memory:")
 _CLOSED.close()
 _SYNCS = {sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC}
 _ROOM_BYTES = 4 << 20
-"""There is room when so much can be put on the disk: more than most transactions need."""
+"""The size of the probe for free disk space: more than most transactions need."""
 _COMPANIONS = ("-wal", "-journal", "-generation")
 _FIRST_GENERATION_MAX = 1 << 30
 
@@ -87,7 +87,7 @@ class SqliteFile:
         self._pair = FilePair(path)
         self._has_written = False
         self._generation: int | None = None
-        """That the present transaction writes, if it is the first in its log."""
+        """The generation that the current transaction writes, if it is the first in its WAL."""
         try:
             with errors_of(path):
                 name = f"file:{quote(str(path))}?mode=rw"
@@ -243,7 +243,7 @@ class SqliteFile:
             raise CorruptFile(self.path, " ".join(str(verdict).split()))
 
     def _begin_log(self) -> None:
-        """Begin another log: the present one has lost its name."""
+        """Start a new WAL, because the current one was unlinked."""
         with errors_of(self.path):
             self._checkpoint()
             # Only a change of mode makes SQLite begin another log, and only reading makes its file.
@@ -363,7 +363,7 @@ def sync(path: Path) -> None:
 
 PERIOD_LOOKS = 60
 _STEP_PAGES = 128
-"""Half a mebibyte. A write may have to wait for one step."""
+"""The pages released per step, half a mebibyte.  A write may have to wait for one step."""
 _KEPT_PAGES = 1024
 _INCREMENTAL_AT = 64
 """Where SQLite's header says in four bytes whether a file can give pages back in steps."""
@@ -424,7 +424,7 @@ class FreeSpace:
 
 
 def can_give_back(path: Path) -> bool:
-    """Whether a file was made so that it can shrink: those of d1b26c3 were not."""
+    """Whether the file supports incremental vacuum.  Files of 0.1.0 do not."""
     with path.open("rb") as file:
         file.seek(_INCREMENTAL_AT)
         return any(file.read(4))

@@ -225,7 +225,7 @@ class FilePair:
         return self._latest + 1 if self._folded == self._latest else None
 
     def opened(self, generation: int) -> None:
-        """Take the generation that SQLite has read. Raises CorruptFile when there was a later one."""
+        """Record the generation that SQLite has read. Raises CorruptFile when there was a later one."""
         with suppress(OSError, ValueError):
             if generation < int(self._note_path.read_bytes()):
                 raise CorruptFile(
@@ -238,7 +238,7 @@ class FilePair:
         self.has_new_log()
 
     def has_new_log(self) -> None:
-        """Take the new file that SQLite has made for the log. Raises StorageError."""
+        """Track the new file that SQLite has made for the log. Raises StorageError."""
         if self._log >= 0:
             os.close(self._log)
             self._log = -1
@@ -250,7 +250,7 @@ class FilePair:
         self._log_place = _place(self._log)
 
     def began(self, generation: int) -> None:
-        """Take a generation whose first transaction is on the disk. A VACUUM is one too: it counts up by itself."""
+        """Record a generation whose first transaction is on the disk. A VACUUM is one too: it counts up by itself."""
         self._latest = generation
         self._log_header = os.pread(self._log, HEADER_BYTES, 0)
         with suppress(OSError):

@@ -20,10 +20,10 @@ from storage.kv.leases import LEASES_MAX, Lease
 from storage.kv.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
 
 SWEEPS_MAX = 1_024
-"""Large deletes that the store goes on with. The caller of one more takes the steps itself."""
+"""How many large deletes the store continues by itself.  Beyond that, the caller drives the steps."""
 LISTED_LEASE_KEYS_MAX = 131_072
 _CHOSEN_IDS_FROM: Final = 1 << 52
-"""Far from the small ids that people choose, and still exact as a number of JavaScript."""
+"""Where generated lease ids start: far above those that users choose, yet exact in JavaScript."""
 
 
 class EtcdKv:
@@ -186,7 +186,7 @@ class EtcdKv:
         return etcd.RangePage(keys.revision, kvs, 0 if query.start else keys.count((start, end), revision), following)
 
     def _check_read(self, key: bytes, revision: int, *, has_begun: bool = False) -> None:
-        """A compaction does not stop a read that has begun."""
+        """Check the revision of a read.  A compaction does not stop a read that has begun."""
         rules.check_key(key)
         if revision > 0 and not (has_begun and revision in self.keys.history.views):
             if not has_begun or revision > self.keys.revision:

@@ -248,7 +248,7 @@ class LeaseRevokeResponse(_Message, tag="e.revoke"):
 
 
 class LeaseKeepAliveRequest(_Message, tag="e.renew"):
-    """Let a lease begin anew."""
+    """Renew a lease."""
 
     ID: int = 0
 
@@ -435,7 +435,7 @@ Command: TypeAlias = (
 Query: TypeAlias = (
     RangeRequest | RangeFrom | TxnRequest | LeaseTimeToLiveRequest | LeaseLeasesRequest | RevisionsRequest
 )
-"""Those that may be long have "list" in their tag (kv_protocol.LONG_MARK)."""
+"""All queries.  The potentially long ones have "list" in their tag (LONG_MARK in protocol.py)."""
 Result: TypeAlias = (
     RangeResponse
     | RangePage

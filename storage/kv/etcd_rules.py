@@ -145,7 +145,7 @@ def passes(request: RangeRequest, kv: KeyValue) -> bool:
 
 
 def best(request: RangeRequest, kvs: list[KeyValue]) -> list[KeyValue]:
-    """These keys sorted, up to one beyond the limit. Equal ones stay in their order."""
+    """Sort these keys stably, and keep up to one more than the limit."""
     kvs.sort(key=_SORTED_BY[request.sort_target], reverse=request.sort_order == SortOrder.DESCEND)
     return kvs[: request.limit + 1] if request.limit > 0 else kvs
 

@@ -55,7 +55,7 @@ def value_and_lease(put: etcd.PutRequest, before: KeyValue | None) -> tuple[byte
 
 
 class Transaction:
-    """It changes the records at once. Revision, history and leases follow when it commits."""
+    """A transaction in progress.  It changes records at once; revision, history and leases follow at its commit."""
 
     def __init__(self, keys: Keyspace) -> None:
         self._keys = keys

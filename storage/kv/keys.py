@@ -12,10 +12,10 @@ from os.path import commonprefix
 from typing import Final, TypeAlias
 
 KEY_BYTES_MAX = 2 << 10
-"""Of a key's text."""
+"""The size limit of a key's text form."""
 
 Span: TypeAlias = tuple[bytes, bytes]
-"""The keys from the first up to, but without, the second."""
+"""A half-open range of keys: [start, end)."""
 
 _ABOVE_ALL: Final = b"\xff" * (KEY_BYTES_MAX + 1)
 ALL_KEYS: Final[Span] = b"", _ABOVE_ALL
@@ -70,7 +70,7 @@ def prefix_span(prefix: bytes) -> Span:
 
 
 def is_one_key(span: Span) -> bool:
-    """Whether a span has room for its first key alone."""
+    """Whether a span can contain only its first key."""
     return span[1] == span[0] + b"\0"
 
 

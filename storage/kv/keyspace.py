@@ -42,7 +42,7 @@ _IS_FULL: Final = 0x81
 _IS_WIDE: Final = 0x82
 _SHORT_MAX: Final = (1 << 32) - 1
 _HEAD_BYTES: Final = (_FIRST.size,) * _IS_SHORT + (_SHORT.size, _FULL.size, _WIDE.size)
-"""By a record's first byte, as the next."""
+"""The length of a record's head, indexed by the record's first byte."""
 _READ_REVISION: Final = tuple(Struct(form).unpack_from for form in (">Q",) * _IS_SHORT + ("<xI", "<xQ", "<xQ"))
 
 first_head = _FIRST.pack
@@ -115,7 +115,7 @@ def leases_in(keys: Sequence[bytes], records: Sequence[bytes]) -> dict[bytes, in
 
 
 def is_lock(key: bytes, lease: int) -> bool:
-    """The locks and elections of both APIs name a key after its lease."""
+    """Whether this is the key of a lock or an election: both APIs name it after its lease."""
     return key.endswith((b"/%x" % lease, b"/%016x" % lease))
 
 
@@ -186,7 +186,7 @@ class Keyspace:
     has_versions: bool = False
     """Whether the cluster is at level 2 or above."""
     has_wide_records: bool = False
-    """Whether it is at level 3 or above."""
+    """Whether the cluster is at level 3 or above."""
     finishes_steps: bool = False
     """Whether it is at level 3 or above, where a large delete goes on by itself and a lease's locks go last."""
     sweeps: list[Sweep] = field(factory=list)
@@ -329,7 +329,7 @@ class Keyspace:
         return not any(revision < changed <= floor for changed in map(revision_of, records))
 
     def count(self, span: Span, revision: int = 0) -> int:
-        """How many keys `pairs` has, without a look at each."""
+        """How many keys `pairs` would yield, without visiting each."""
         if is_one_key(span):
             return int(self.record(span[0], revision) is not None)
         return self.records.count(*span) - (self.history.growth(span, revision) if revision > 0 else 0)

@@ -1,4 +1,4 @@
-"""The leases of the key-value store: which there are, when they end, and which keys hang on them.
+"""The leases of the key-value store: which there are, when they end, and which keys are attached to them.
 
 They end by the log's time (actors/raft/turn.py), so at the same entry on every server.
 """
@@ -82,12 +82,12 @@ class Leases:
         self.next: Lease | None = None
         """The lease that ends next."""
         self.of_key: dict[bytes, Lease] = {}
-        """The lease of each key that hangs on one."""
+        """The lease of each leased key."""
         self.held: Counter[str] = Counter()
         """How many leases each client owns."""
         self._leases: dict[int, Lease] = {}
         self._ends: list[tuple[int, int]] = []
-        """A heap of (when, id). Renewals leave ends in it that no longer hold."""
+        """A heap of (expiry time, id).  Renewals leave stale items in it."""
         for lease_id, ttl_ms, ends_ms, keys in rows:
             self._add(Lease(lease_id, abs(ttl_ms), ends_ms, is_retired=ttl_ms < 0))
             for key in keys:
@@ -128,7 +128,7 @@ class Leases:
         self.held[owner.client] += 1
 
     def renew(self, lease: Lease, now_ms: int) -> None:
-        """Have a lease begin anew."""
+        """Restart the TTL of a lease."""
         lease.ends_ms = now_ms + lease.ttl_ms
         heapq.heappush(self._ends, (lease.ends_ms, lease.id))
         if len(self._ends) > 2 * len(self._leases) + 64:
@@ -146,7 +146,7 @@ class Leases:
         self.renew(lease, now_ms)
 
     def add_retired(self, lease_id: int, ttl_ms: int, now_ms: int, keys: list[bytes]) -> None:
-        """Add a lease of a backup, as `retire` leaves it. Its id is free, and its keys hang on no other."""
+        """Add a lease of a backup, as `retire` leaves it. Its id is free, and its keys have no other lease."""
         lease = self._add(Lease(lease_id, ttl_ms, now_ms + ttl_ms, dict.fromkeys(keys), is_retired=True))
         self.of_key.update(dict.fromkeys(lease.keys, lease))
 
@@ -171,7 +171,7 @@ class Leases:
         return keys
 
     def attach(self, key: bytes, lease_id: int) -> None:
-        """Have a key that was written hang on this lease; 0: on none."""
+        """Attach a written key to this lease; 0 for none."""
         self.detach(key)
         lease = self._leases.get(lease_id)
         if lease is not None:
@@ -180,13 +180,13 @@ class Leases:
             self.of_key[key] = lease
 
     def detach_all(self, keys: Iterable[bytes]) -> None:
-        """Have keys that were written hang on no lease."""
+        """Detach written keys from their leases."""
         if self.of_key:
             for key in keys:
                 self.detach(key)
 
     def detach(self, key: bytes) -> None:
-        """Have a key hang on no lease."""
+        """Detach a key from its lease."""
         lease = self.of_key.pop(key, None)
         if lease is not None:
             del lease.keys[key]

@@ -15,7 +15,7 @@ DEPTH_MAX: Final = 512
 """The deepest transaction that etcd allows has under 400 levels. Each level takes at least one byte."""
 
 FLAT: Final = (b"\x93\xa3put", b"\x94\xa3put", b"\x93\xa8put_many", b"\x97\xa5e.put")
-"""How puts begin that have no unknown field, in which anything could be nested."""
+"""The byte prefixes of puts without unknown fields, in which nothing can be nested."""
 _CONTAINERS: Final = (list, tuple, dict)
 _NO_CONTAINERS: Final = bytes(byte for byte in range(256) if not (0x80 <= byte <= 0x9F or 0xDC <= byte <= 0xDF))
 """The bytes that begin no array or map of MessagePack."""

@@ -10,9 +10,9 @@ from attrs import define
 from storage.kv.sorted_map import SortedMap
 
 VIEWS_MAX = 40
-"""One more replaces the view that was unread for longest."""
+"""The limit on open views.  One more evicts the least recently read."""
 LIST_VIEWS_MAX = 4
-"""A list of Quorate's own API gets no view beside so many: its client may never ask for a second page."""
+"""A native list gets no view once this many are open: its client may never ask for a second page."""
 UNREAD_MS = 15_000
 """A view that is not read for so long, by the log's time, is dropped."""
 
@@ -52,7 +52,7 @@ class ReadViews:
         return view.records
 
     def close(self, revision: int) -> None:
-        """A reader has its last page."""
+        """Release a view for a reader that has its last page."""
         if view := self._views.get(revision):
             view.readers -= 1
             if not view.readers:

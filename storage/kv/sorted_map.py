@@ -37,7 +37,7 @@ class SortedMap:
 
     @classmethod
     def of_sorted(cls, pairs: Iterator[tuple[bytes, bytes]]) -> Self:
-        """A map of pairs whose keys rise."""
+        """Build a map from pairs in ascending key order."""
         made = cls()
         while block := dict(islice(pairs, BLOCK_PAIRS_MAX)):
             made._count += len(block)
@@ -93,13 +93,13 @@ class SortedMap:
                 yield key, block[key]
 
     def count(self, start: bytes, end: bytes) -> int:
-        """How many these pairs are. Only the keys of the outer blocks are looked at."""
+        """The number of pairs in a range.  Only the first and the last block are scanned."""
         blocks = self._blocks_of(start, end)
         outer = blocks if len(blocks) < 2 else (blocks[0], blocks[-1])
         return sum(map(len, blocks[1:-1])) + len([key for block in outer for key in block if start <= key < end])
 
     def size(self) -> int:
-        """The bytes of all keys and values, by a look at each."""
+        """The bytes of all keys and values, computed by a full scan."""
         return sum(sum(map(len, block)) + sum(map(len, block.values())) for block in self._blocks)
 
     def copy(self) -> SortedMap:
@@ -111,7 +111,7 @@ class SortedMap:
         return made
 
     def update(self, keys: Sequence[bytes], values: Sequence[bytes]) -> int:
-        """Put one or more pairs whose keys rise; returns by how much `size` has grown. Appending is quickest."""
+        """Put one or more pairs in ascending key order; returns by how much `size` has grown. Appending is quickest."""
         size = sum(map(len, keys)) + sum(map(len, values))
         if len(keys) < _MERGE_PAIRS or keys[0] <= max(self._blocks[-1], default=self._firsts[-1]):
             replaced = zip(keys, map(self.put, keys, values), strict=True)
@@ -163,7 +163,7 @@ class SortedMap:
         return home
 
     def _merge(self, number: int) -> None:
-        """Join a block with the one behind it, if they fit into one with room to grow."""
+        """Join a block with the next one, if they fit into one with room to grow."""
         both = self._blocks[number : number + 2]
         if len(both) == 2 and sum(map(len, both)) <= BLOCK_PAIRS_MAX - _MERGE_PAIRS:
             self._blocks[number] = both[0] | both[1]

@@ -54,7 +54,7 @@ class Tombstones(Struct, array_like=True, frozen=True):
 
 
 def _joined(rows: list[_Row]) -> list[_Row]:
-    """Half as many rows as are allowed, parted where neighbours differ soonest."""
+    """Merge the rows to half the limit, keeping the gaps where neighbours share the shortest prefix."""
     width = max(len(row[0]) for row in rows)
     numbers = [int.from_bytes(row[0].ljust(width, b"\0")) for row in rows]
     gaps = [0, *((one ^ other).bit_length() for one, other in pairwise(numbers))]

@@ -49,13 +49,13 @@ class Change(Struct, frozen=True):
     details: Mapping[str, object] = {}
 
     def fields(self, outcome: str, error: str = "") -> dict[str, str]:
-        """The fields of its line, but for empty ones."""
+        """The non-empty fields of the audit line."""
         head = {"action": self.action, "outcome": outcome, "error": error, "who": self.who, "via": self.via}
         fields = {**head, "from": self.host, **self.details}
         return {name: _cut(str(value)) for name, value in fields.items() if value}
 
     def log(self, outcome: str, error: str = "") -> None:
-        """Write its line."""
+        """Write the audit line."""
         counts[outcome] += 1
         fields = self.fields(outcome, error)
         if outcome == DENIED:
@@ -65,7 +65,7 @@ class Change(Struct, frozen=True):
 
     @contextmanager
     def logged(self) -> Iterator[None]:
-        """Write its line at the end of a block, which raises an exception to refuse it."""
+        """Write the audit line when the block ends.  An exception in the block records a refusal."""
         outcome = UNKNOWN
         try:
             yield

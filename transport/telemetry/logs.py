@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 BURST: Final = 64
 PERIOD_S: Final = 30.0
 KINDS_MAX: Final = 1_000
-"""Quorate has far fewer; other libraries may make up formats. With more, all counts begin anew."""
+"""The limit on tracked kinds of lines, beyond which all counts reset.  Only other libraries reach it."""
 
 _OWN: Final = frozenset({"actors", "commands", "quorate", "storage", "transport"})
 _ASYNCIO: Final = "asyncio"
@@ -79,7 +79,7 @@ class Rate:
         """By kind: how many may be reported at once, since when, and how many were left out since the last report."""
 
     def take(self, kind: Hashable) -> int | None:
-        """How many were left out before this one, which is to be reported; None when it is left out itself."""
+        """Count an event.  Returns how many were suppressed before it, or None if it is suppressed too."""
         if len(self._kinds) >= KINDS_MAX and kind not in self._kinds:
             self.forget()
         left, now, missed = self._now(kind)
@@ -87,13 +87,13 @@ class Rate:
         return None if left < 1 else missed
 
     def settle(self, kind: Hashable) -> int:
-        """How many were left out since the last report. To report that now takes the place of the next one."""
+        """Take the count of suppressed events.  Reporting it uses up the next allowed report."""
         left, now, missed = self._now(kind)
         self._kinds[kind] = (left - 1, now, 0)
         return missed
 
     def forget(self) -> None:
-        """Begin anew with every kind."""
+        """Reset the counts of all kinds."""
         self._kinds.clear()
 
     def missed(self, kind: Hashable) -> int:
@@ -191,6 +191,6 @@ def _earlier(error: BaseException) -> BaseException | None:
 
 
 def _place(error: BaseException) -> str:
-    """Where it was raised, if it was."""
+    """The place where the exception was raised, if it has a traceback."""
     frames = extract_tb(error.__traceback__)
     return f" ({Path(frames[-1].filename).name}, line {frames[-1].lineno})" if frames else ""

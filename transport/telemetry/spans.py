@@ -20,7 +20,7 @@ _w3c = TraceContextTextMapPropagator()
 
 
 def begin_call(operation: str) -> Span:
-    """A client's span, below the present one of its program."""
+    """Start a client span as a child of the program's current span."""
     attributes = {"db.system.name": "quorate", "db.operation.name": operation}
     return _tracer.start_span(f"quorate {operation}", kind=SpanKind.CLIENT, attributes=attributes)
 
@@ -34,7 +34,7 @@ def begin(name: str, parent: str, attributes: Mapping[str, str]) -> Span:
 
 
 def begin_in(context: Context, name: str, attributes: Mapping[str, str]) -> Span:
-    """A server's span, below that of the context."""
+    """Start a server span as a child of the context's span."""
     return _tracer.start_span(name, context, SpanKind.SERVER, attributes)
 
 
@@ -45,7 +45,7 @@ def fail(span: Span, error: str) -> None:
 
 
 def as_parents(*spans: Span) -> Parents:
-    """The spans as they travel."""
+    """The spans as W3C traceparents."""
     found = []
     for span in spans:
         headers: dict[str, str] = {}
@@ -59,7 +59,7 @@ def as_parents(*spans: Span) -> Parents:
 
 
 def present() -> Parents:
-    """The span in which the program is, if any."""
+    """The program's current span, if any."""
     return as_parents(get_current_span())
 
 

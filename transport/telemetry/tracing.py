@@ -14,10 +14,10 @@ STATE_AT: Final = 128
 """A tracestate follows its traceparent at this offset, behind spaces.  Release 0.2.0 reads no further."""
 
 PARENTS_MAX: Final = 64
-"""For one request: a server makes a span for each, within one turn."""
+"""The limit on parents per request: a server makes a span for each, within one turn."""
 
 parents: ContextVar[Parents] = ContextVar("parents", default=())
-"""Those of the present task, for what it asks the gateway."""
+"""The current task's parent spans, for its requests to the gateway."""
 
 
 def is_on() -> bool:
@@ -27,6 +27,6 @@ def is_on() -> bool:
 
 
 def chosen(given: Parents) -> Parents:
-    """Those that travel: the sampled ones.  If none is, one of the others keeps the server from beginning a trace."""
+    """The parents to send: the sampled ones, or else one unsampled, so that the server starts no trace."""
     sampled = tuple(one for one in given if one[:STATE_AT].rstrip().endswith(tuple("13579bdf")))
     return sampled[:PARENTS_MAX] or given[:1]

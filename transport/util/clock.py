@@ -2,9 +2,9 @@
 
 What is measured by it, and what is not:
 
-- Promises are: a lease that a client holds, the age of a stale read, the time in which a server may carry out a
+- Guarantees are: a lease that a client holds, the age of a stale read, the time in which a server may carry out a
   request. The others have not slept.
-- Patience is not, before a member is taken for dead, a leader for gone or an answer for lost: a process that has slept
+- Timeouts are not, before a member is taken for dead, a leader for gone or an answer for lost: a process that has slept
   has heard from nobody, and that proves nothing.
 - The log's time, by which leases end, is not: a server that leads again after a sleep gives their holders time to
   renew.

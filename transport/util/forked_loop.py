@@ -21,7 +21,7 @@ from transport.util.greenlets import original
 
 
 def part(loop: Any) -> None:
-    """Have a loop watch only what the child still has open. A closed loop, or another library's, is left alone."""
+    """Detach the child's loop from its parent's.  A closed loop, or another library's, is left alone."""
     selector = getattr(loop, "_selector", None)
     if loop.is_closed() or not isinstance(selector, original("selectors", "EpollSelector")):
         return

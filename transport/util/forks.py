@@ -36,7 +36,7 @@ class Owner(Protocol):
     """An object with something that a child must not use: a lock, a file, a connection."""
 
     def forked(self) -> None:
-        """Let go of it: this process is a child."""
+        """Release the inherited resource.  Called in the child after a fork."""
 
 
 _owners: weakref.WeakSet[Owner] = weakref.WeakSet()
@@ -55,7 +55,7 @@ def keep_for_ever(thing: object) -> None:
 
 
 def cover(descriptors: Iterable[int]) -> None:
-    """Have these descriptors stand for /dev/null."""
+    """Redirect these descriptors to /dev/null."""
     null = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
     for descriptor in descriptors:
         os.dup2(null, descriptor, inheritable=False)
@@ -63,7 +63,7 @@ def cover(descriptors: Iterable[int]) -> None:
 
 
 def cover_files(path: Path) -> None:
-    """Cover a file, and the files beside it whose names begin with its name."""
+    """Redirect the descriptors of a file to /dev/null, and those of files whose paths start with its path."""
     beginning = str(path.resolve())
     cover([descriptor for descriptor, name in _opened() if name.startswith(beginning)])
 

@@ -1,4 +1,4 @@
-"""What differs in a program whose threads gevent has made greenlets: they share one thread, and take turns in it."""
+"""Support for programs in which gevent has replaced threads by greenlets."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ T = TypeVar("T")
 
 
 def original(module: str, name: str) -> Any:
-    """What a module of the standard library has under a name: a real thread, lock or epoll, and not gevent's."""
+    """An attribute of a standard library module as it was before gevent's monkey-patching."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey.get_original(module, name) if monkey else getattr(import_module(module), name)
 
 
 def make_signal() -> Any:
-    """What one thread waits for with `acquire`, and another one gives with `release`."""
+    """A signal that one thread waits for with `acquire`, and another sets with `release`."""
     if _are_threads_green():
         return _GreenSignal()
     signal = Lock()
@@ -27,7 +27,7 @@ def make_signal() -> Any:
 
 
 def run_apart(function: Callable[[], T]) -> T:
-    """The result of a function that holds its thread up: with gevent that is another one than the greenlets'."""
+    """Call a blocking function.  Under gevent it runs in a real thread, so that greenlets keep running."""
     if not _are_threads_green():
         return function()
     gevent: Any = import_module("gevent")
@@ -41,7 +41,7 @@ def _are_threads_green() -> bool:
 
 
 class _GreenSignal:
-    """Comes from a real thread, and a greenlet waits for it.
+    """A signal that a real thread sets and a greenlet waits for.
 
     gevent's own locks do not do: a program that waits for nothing else is taken for one that waits for ever.
     """
@@ -54,7 +54,7 @@ class _GreenSignal:
         self._watcher.start(self._waiter.switch, None)
 
     def acquire(self) -> None:
-        """Let other greenlets run until it comes."""
+        """Wait for the signal while other greenlets run."""
         try:
             self._waiter.get()
         finally:
@@ -62,5 +62,5 @@ class _GreenSignal:
             self._watcher.close()
 
     def release(self) -> None:
-        """Give it, from any thread."""
+        """Set the signal, from any thread."""
         self._watcher.send()

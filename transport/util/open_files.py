@@ -16,7 +16,7 @@ FILES_MIN: Final = 256
 FILES_MAX: Final = 65_536
 
 _first_limit: int | None = None
-"""None unless it was raised."""
+"""The original open-file limit; None unless it was raised."""
 
 
 def raise_open_files() -> None:
@@ -34,7 +34,7 @@ def raise_open_files() -> None:
 
 
 def with_first_limit(command: Sequence[str]) -> Sequence[str]:
-    """The command behind a program that sets the limit back, and then becomes the command.
+    """Wrap the command to restore the original open-file limit.
 
     `preexec_fn` would fork the server with all its memory, which holds up the event loop.
     """

@@ -1,4 +1,4 @@
-"""Paths as people write them, and what became of them on their way."""
+"""Paths as users write them: a leading ~, stray quotes, and detecting that a file has changed."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import os
 
 
 def expand_home(path: str) -> str:
-    """The path with the home folder for ~.
+    """Expand a leading ~ to the home directory.
 
-    Shells put it in, but not behind = as in --data-dir=~/shop, and neither in files nor in programs.
+    A shell does not expand it after =, as in --data-dir=~/shop, and never sees paths in files or programs.
     """
     # Earlier releases made a folder named ~, and a server may have its data there.
     return os.path.expanduser(path) if lacks_home(path) else path

@@ -1,4 +1,4 @@
-"""Text from outside, made safe to print on one line, and text files as people save them."""
+"""Escaping untrusted text for one-line output, and reading text files in the common encodings."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def content_of(file: BinaryIO) -> bytes:
 
 
 def encoding_of(data: bytes) -> str:
-    """UTF-8, UTF-16 or UTF-32, as people call it."""
+    """The common name of the encoding: UTF-8, UTF-16 or UTF-32."""
     return detect_encoding(data).upper()[:6].removesuffix("-")
 
 
@@ -175,7 +175,7 @@ def odd_character(text: str) -> str:
 
 
 def amount(size: float) -> str:
-    """A number of bytes for people."""
+    """A byte count in human-readable form."""
     for unit in ("bytes", "KiB", "MiB"):
         if size < 1024:
             return f"{size:.0f} {unit}" if unit == "bytes" else f"{size:.1f} {unit}"

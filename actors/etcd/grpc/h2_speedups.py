@@ -43,7 +43,7 @@ class ServerH2(H2Connection):
 
     @property
     def open_inbound_streams(self) -> int:
-        """Too high, unless the limit is near.  h2 asks for each new stream, and would visit all others to count."""
+        """An upper bound, exact near the limit.  h2 asks for each new stream, and would scan all the others."""
         if len(self.streams) >= self._count_at:
             # Counting also drops the closed ones.
             self._count_at = min(2 * super().open_inbound_streams + 8, self.local_settings.max_concurrent_streams)
@@ -58,14 +58,14 @@ class _CachingEncoder(Encoder):
 
 @lru_cache(maxsize=64)
 def _without_table(headers: tuple[tuple[bytes, bytes], ...]) -> bytes:
-    """A block that refers to no earlier one, and so serves every connection."""
+    """An HPACK block that uses no dynamic table, and so is valid on every connection."""
     encoder = Encoder()
     encoder.header_table_size = 0
     return encoder.encode(headers, huffman=False)
 
 
 class _CachingDecoder(Decoder):
-    """The same block means the same headers until a block changes the table."""
+    """An HPACK decoder that caches decoded blocks until one changes the dynamic table."""
 
     def __init__(self) -> None:
         super().__init__()

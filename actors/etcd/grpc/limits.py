@@ -10,7 +10,7 @@ HEADER_BYTES_MAX: Final = 16 << 10
 CALL_WINDOW_BYTES: Final = 64 << 10
 """What HTTP/2 lets a client send on a call before the server reads it."""
 CALLS_PER_CONNECTION_MAX: Final = 1_024
-"""Clients are told, and hold further calls back."""
+"""The advertised limit on concurrent streams.  Clients hold further calls back."""
 CALLS_MAX: Final = 16_384
 WAITING_CALLS_MAX: Final = 8_192
-"""Watches, locks and elections leave room for other calls."""
+"""The limit on watches, locks and elections, which leaves room for other calls."""

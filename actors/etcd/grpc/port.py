@@ -16,7 +16,7 @@ _HEAD_BYTES: Final = 9
 
 
 class Undecided(asyncio.BufferedProtocol):
-    """A connection until its client has spoken.  http, grpc: make the protocol that goes on with it."""
+    """A connection before its first bytes.  http, grpc: factories of the protocol that takes it over."""
 
     def __init__(self, http: Callable[[], asyncio.BaseProtocol], grpc: Callable[[], asyncio.BaseProtocol]) -> None:
         self._http, self._grpc = http, grpc

@@ -22,6 +22,7 @@ from actors.gossip.tags import fault_of_tags
 from transport.address import PORT_MAX, Address, parse_address
 from transport.errors import QuorateError
 from transport.util.paths import expand_home, lacks_home
+from transport.util.public import public
 from transport.util.text import escaped, is_utf8, shortened
 
 DEFAULT_PORT = 7946
@@ -38,6 +39,7 @@ DEAD_SERVER_TIMEOUT_DEFAULT_S = 72 * 3600.0
 """As long as gossip tries to reach a failed member (Consul's reconnect timeout)."""
 
 
+@public
 class ConfigError(QuorateError):
     """A setting that cannot work; the message names it and says what to try."""
 
@@ -119,6 +121,7 @@ _SETTING_TYPES: Mapping[Any, tuple[str, tuple[type, ...]]] = {
 """For each type of a setting its name in errors, and the types that a program may give."""
 
 
+@public
 @frozen
 class NodeConfig:
     """One server's settings; the names are those of the command line.

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from quorate.version import __version__
 
 if TYPE_CHECKING:
-    from actors.config import NodeConfig
+    from actors.config import ConfigError, NodeConfig
     from actors.server.node import Node
     from actors.server.node_status import Member, Status
     from quorate.client import Client
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from quorate.lock import Lock
     from quorate.sync_client import SyncClient, SyncKeyValue, SyncLease, SyncLock, SyncWatch
     from quorate.watch import Update, Watch
-    from storage.kv.protocol import Answered, Change, Compare, Delete, Found, Get, Leased, Page, Put
+    from storage.kv.protocol import Answered, Change, Compare, Delete, Found, Get, Leased, Op, Page, Put
     from storage.state_machine import StateMachine, Timed, frozen_view
     from transport.client.errors import (
         BadRequest,
@@ -42,25 +42,33 @@ if TYPE_CHECKING:
         RequestFailed,
         SessionExpired,
         TooLarge,
+        TurnedAway,
         Unreachable,
     )
-    from transport.errors import QuorateError
+    from transport.client.requests import CallLimits
+    from transport.errors import AddressError, KeyFileError, QuorateError
+    from transport.keys import ClusterKey
     from transport.protocol import Stale
 
 __all__ = [
+    "AddressError",
     "Answered",
     "BadRequest",
+    "CallLimits",
     "Change",
     "Client",
     "ClientError",
+    "ClusterKey",
     "ClusterReplaced",
     "Compacted",
     "Compare",
+    "ConfigError",
     "Conflict",
     "Delete",
     "Diverged",
     "Found",
     "Get",
+    "KeyFileError",
     "KeyValue",
     "Lease",
     "LeaseLost",
@@ -72,6 +80,7 @@ __all__ = [
     "Node",
     "NodeConfig",
     "NotFound",
+    "Op",
     "OutcomeUnknown",
     "Overloaded",
     "Page",
@@ -91,6 +100,7 @@ __all__ = [
     "SyncWatch",
     "Timed",
     "TooLarge",
+    "TurnedAway",
     "Unreachable",
     "Update",
     "Watch",
@@ -112,13 +122,13 @@ def __dir__() -> list[str]:
     return sorted(__all__)
 
 
-def _home(name: str) -> ModuleType:
+def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports so that the wheel can rewrite them
     """The module that a public name is in."""
     if name in ("Member", "Node", "Status"):
         from actors.server import node
 
         return node
-    if name == "NodeConfig":
+    if name in ("ConfigError", "NodeConfig"):
         from actors import config
 
         return config
@@ -142,7 +152,7 @@ def _home(name: str) -> ModuleType:
         from quorate import errors
 
         return errors
-    if name in ("Answered", "Change", "Compare", "Delete", "Found", "Get", "Leased", "Page", "Put"):
+    if name in ("Answered", "Change", "Compare", "Delete", "Found", "Get", "Leased", "Op", "Page", "Put"):
         from storage.kv import protocol as kv_protocol
 
         return kv_protocol
@@ -150,7 +160,15 @@ def _home(name: str) -> ModuleType:
         from transport import protocol as stale
 
         return stale
-    if name == "QuorateError":
+    if name == "CallLimits":
+        from transport.client import requests
+
+        return requests
+    if name == "ClusterKey":
+        from transport import keys
+
+        return keys
+    if name in ("AddressError", "KeyFileError", "QuorateError"):
         from transport import errors as transport_errors
 
         return transport_errors

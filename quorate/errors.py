@@ -3,41 +3,47 @@
 from __future__ import annotations
 
 from transport.client.errors import ClientError
+from transport.util.public import public
 
 
+@public
 class Conflict(ClientError):  # noqa: N818 - named by what is the case, as the store's codes are
     """The key has another revision or value than the call expected.  Nothing was changed.
 
     revision: that of the key, 0 if it does not exist.
     """
 
-    def __init__(self, text: str, revision: int) -> None:
+    def __init__(self, text: str, revision: int = 0) -> None:  # pickle passes only the text
         super().__init__(text)
         self.revision = revision
 
 
+@public
 class Compacted(ClientError):  # noqa: N818 - as above
     """The servers have dropped the changes of the revision that was asked for.
 
     revision: the oldest one that they still have.
     """
 
-    def __init__(self, text: str, revision: int) -> None:
+    def __init__(self, text: str, revision: int = 0) -> None:  # pickle passes only the text
         super().__init__(text)
         self.revision = revision
 
 
+@public
 class StoreFull(ClientError):  # noqa: N818 - as above
     """The store has reached its quota, and takes no puts or new leases.  Nothing was changed."""
 
     exit_code = 6
 
 
+@public
 class LockBusy(ClientError, TimeoutError):  # noqa: N818 - as above
     """Another one holds the lock, and did so for as long as this call was to wait."""
 
     exit_code = 122
 
 
+@public
 class LeaseLost(ClientError):  # noqa: N818 - as above
     """The lease has ended too early: it was not renewed in time, or somebody revoked it."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from inspect import isasyncgenfunction, isgeneratorfunction
 from typing import Final, Protocol, TypeVar, runtime_checkable
 
+from transport.util.public import public
 from transport.util.text import text_of
 
 SNAPSHOT_CHUNK_BYTES_MAX = 256 << 10
@@ -20,6 +21,7 @@ _SHORTAGES: Final = frozenset(
 Method = TypeVar("Method", bound=Callable[..., Iterable[bytes]])
 
 
+@public
 class StateMachine(Protocol):
     """The methods of a state machine. Pass a class with them to `Node`, or to `start --app`.
 
@@ -51,6 +53,7 @@ class StateMachine(Protocol):
         """Replace the whole state by that of a snapshot. Raise an exception if the chunks are not one."""
 
 
+@public
 def frozen_view(snapshot: Method) -> Method:
     """Decorator for the `snapshot` of a large state: the server applies commands while it takes the chunks.
 
@@ -112,6 +115,7 @@ class Levelled(Protocol):
         """From now on do as every release does that knows this level. Before the first call the level is 1."""
 
 
+@public
 @runtime_checkable
 class Timed(Protocol):
     """The base class of a state machine that needs a clock: the log's, which is the same on every server.

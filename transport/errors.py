@@ -6,7 +6,10 @@ frame that does not decode, a full mailbox) stand beside the code that raises th
 
 from __future__ import annotations
 
+from transport.util.public import public
 
+
+@public
 class QuorateError(Exception):
     """Something failed that a user can act on. `exit_code` is the process's exit code when it ends a command."""
 
@@ -19,12 +22,14 @@ class LinkError(QuorateError):
     """A server's address cannot be served: it is in use, is not an address of this machine, or may not be exposed."""
 
 
+@public
 class AddressError(QuorateError, ValueError):
     """A text is not an address of the form HOST:PORT."""
 
     exit_code = 2
 
 
+@public
 class KeyFileError(QuorateError):
     """A key file cannot be read, or what it holds is not a key."""
 

@@ -30,6 +30,7 @@ from zmq.utils import z85
 from transport.errors import KeyFileError, KeySaveError
 from transport.telemetry.logs import logger
 from transport.util.paths import expand_home
+from transport.util.public import public
 from transport.util.text import content_of, toml_of
 
 _log = logger("quorate.keys")
@@ -90,6 +91,7 @@ class KeyPair:
     secret: bytes = field(repr=False)
 
 
+@public
 class ClusterKey(Struct, frozen=True):
     """What a key file holds. `server` is None in a client's file, and only a limited client's has a `grant`."""
 

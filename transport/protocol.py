@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from transport.keys import Grant
 from transport.util.decoding import UNDECODABLE, Decode, array_length, decoder
+from transport.util.public import public
 from transport.wire import (
     CLIENT,
     NO_ACTOR,
@@ -253,6 +254,7 @@ T = TypeVar("T")
 AGE_UNKNOWN_MS: Final = -1
 
 
+@public
 class Stale(Struct, Generic[T], frozen=True):
     """An answer from one server's own copy.
 

@@ -54,6 +54,7 @@ from transport.telemetry.logs import logger
 from transport.util.clock import boot_time
 from transport.util.forked_loop import drop_tasks, part
 from transport.util.forks import tell_forks
+from transport.util.public import public
 
 if TYPE_CHECKING:
     from actors.gateway.tokens import Tokens
@@ -73,6 +74,7 @@ _DESCRIPTORS = 64
 _log = logger("quorate.node")
 
 
+@public
 class Node:
     """One server inside this process and event loop: `async with Node(config) as node` starts and stops it.
 

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from msgspec import Struct, field
 
+from transport.util.public import public
 
+
+@public
 class Member(Struct, frozen=True):
     """A server of the cluster, as this one sees it."""
 
@@ -18,6 +21,7 @@ class Member(Struct, frozen=True):
     tags: dict[str, str]
 
 
+@public
 class Status(Struct, frozen=True):
     """A server's view of itself and its cluster.  It may be out of date: work for one server alone needs a lock."""
 

@@ -20,6 +20,7 @@ from storage.kv.keys import Span, key_bytes, prefix_span, span_of
 from storage.kv.leases import Rights
 from transport.limits import COMMAND_BYTES_MAX
 from transport.util.decoding import UNDECODABLE, Decode, decoder
+from transport.util.public import public
 
 NUMBER_MAX = (1 << 63) - 1
 """The largest revision, and the largest id of a lease."""
@@ -41,6 +42,7 @@ Test = Literal["==", "!=", "<", ">"]
 # --- commands ---------------------------------------------------------------------------------------------------------
 
 
+@public
 class Put(msgspec.Struct, tag="put", array_like=True, frozen=True, gc=False):
     """Set a key, whatever its value. lease: the key is removed when this lease ends; 0: it stays."""
 
@@ -59,6 +61,7 @@ class PutMany(msgspec.Struct, tag="put_many", array_like=True, frozen=True, gc=F
     values: list[bytes]
 
 
+@public
 class Delete(msgspec.Struct, tag="delete", array_like=True, frozen=True, gc=False):
     """Remove a key; "not_found" when it is not there."""
 
@@ -88,6 +91,7 @@ class DeleteIf(msgspec.Struct, tag="delete_if", array_like=True, frozen=True, gc
     revision: int
 
 
+@public
 class Get(msgspec.Struct, tag="get", array_like=True, frozen=True, gc=False):
     """Ask for a key, as it was at a revision (0: as it is; in a transaction no other can be asked for)."""
 
@@ -95,6 +99,7 @@ class Get(msgspec.Struct, tag="get", array_like=True, frozen=True, gc=False):
     revision: int = 0
 
 
+@public
 class Compare(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A condition of a transaction.
 
@@ -215,6 +220,7 @@ class Changed(msgspec.Struct, tag="changed", array_like=True, frozen=True, gc=Fa
     revision: int
 
 
+@public
 class Found(msgspec.Struct, tag="found", array_like=True, frozen=True, gc=False):
     """A key that was asked for. revision: that of its last change."""
 
@@ -223,6 +229,7 @@ class Found(msgspec.Struct, tag="found", array_like=True, frozen=True, gc=False)
     revision: int
 
 
+@public
 class Leased(msgspec.Struct, tag="leased", array_like=True, frozen=True):
     """A lease as it is. left_ms: until it ends, by the log's time; keys: how many hang on it."""
 
@@ -232,6 +239,7 @@ class Leased(msgspec.Struct, tag="leased", array_like=True, frozen=True):
     keys: int
 
 
+@public
 class Answered(msgspec.Struct, tag="answered", array_like=True, frozen=True):
     """What a transaction did."""
 
@@ -243,6 +251,7 @@ class Answered(msgspec.Struct, tag="answered", array_like=True, frozen=True):
     """One for each operation that was done: None for a put, whether it was there for a delete, the key or None."""
 
 
+@public
 class Page(msgspec.Struct, tag="page", array_like=True, frozen=True):
     """Some of the keys that were asked for."""
 
@@ -253,6 +262,7 @@ class Page(msgspec.Struct, tag="page", array_like=True, frozen=True):
     """The state that it shows: the revision asked for, else that of the store's last change."""
 
 
+@public
 class Change(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """One key of a change. value: None when it was removed."""
 

@@ -10,8 +10,10 @@ from typing import ClassVar
 from transport.errors import QuorateError
 from transport.limits import COMMAND_BYTES_MAX, PAYLOAD_BYTES_MAX
 from transport.protocol import NO_GATEWAY, Code, Response
+from transport.util.public import public
 
 
+@public
 class ClientError(QuorateError):
     """A request failed; the text says why, in one line.
 
@@ -21,26 +23,31 @@ class ClientError(QuorateError):
     certainly_not_applied: ClassVar[bool] = True
 
 
+@public
 class Unreachable(ClientError):  # noqa: N818 - these are named by what is the case, as the codes of the protocol are
     """No server answers at the addresses that the client knows."""
 
     exit_code = 3
 
 
+@public
 class TurnedAway(Unreachable):
     """A server refuses the connection, mostly because of its key. Trying again does not help."""
 
 
+@public
 class NoLeader(ClientError):  # noqa: N818
     """The cluster had no leader or no quorum until the time was over. Nothing was changed."""
 
     exit_code = 4
 
 
+@public
 class Diverged(NoLeader):
     """The server's log contradicts that of its cluster, so it answers no reads. Ask another server."""
 
 
+@public
 class ClusterReplaced(NoLeader):
     """Only servers of another cluster answer, as after `recover` or a restore into a new cluster. Nothing was changed.
 
@@ -48,6 +55,7 @@ class ClusterReplaced(NoLeader):
     """
 
 
+@public
 class OutcomeUnknown(ClientError):  # noqa: N818
     """The request was sent, and no answer came: it may have been carried out or not.
 
@@ -58,6 +66,7 @@ class OutcomeUnknown(ClientError):  # noqa: N818
     certainly_not_applied = False
 
 
+@public
 class SessionExpired(OutcomeUnknown):
     """A command was sent again, but its session had expired: an earlier attempt may have been applied or not.
 
@@ -65,26 +74,32 @@ class SessionExpired(OutcomeUnknown):
     """
 
 
+@public
 class Overloaded(ClientError):  # noqa: N818
     """The server is too busy. Nothing was changed; try again later."""
 
 
+@public
 class TooLarge(ClientError):  # noqa: N818
     """The request is larger than a limit of the cluster. Nothing was changed."""
 
 
+@public
 class NotFound(ClientError):  # noqa: N818
     """The key, lease, member or the like does not exist."""
 
 
+@public
 class Refused(ClientError):  # noqa: N818
     """The server refuses the request; the text says why."""
 
 
+@public
 class BadRequest(ClientError):  # noqa: N818
     """The arguments are wrong, or the server is of a release that does not know the request."""
 
 
+@public
 class RequestFailed(ClientError):  # noqa: N818
     """The request failed in the server, or took too long there. It may have been carried out."""
 

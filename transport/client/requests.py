@@ -73,6 +73,7 @@ from transport.protocol import (
 )
 from transport.telemetry import tracing
 from transport.util.decoding import decoder
+from transport.util.public import public
 from transport.util.text import shortened
 from transport.wire import CLIENT, Origin, WireError
 
@@ -130,6 +131,7 @@ _PACE_KEPT: Final = 0.8
 """How much of the pace a quick answer leaves."""
 
 
+@public
 @frozen
 class CallLimits:
     """batch_commands_max, batch_bytes_max: commands or queries in one request.

@@ -15,7 +15,7 @@ from transport import wire
 from transport.wire import WireError, decode_body, encode_body, pack, unpack
 
 ROOT = Path(__file__).parents[3]
-PACKAGES = ("actors", "storage", "transport")
+PACKAGES = ("actors", "quorate", "storage", "transport")
 
 
 def _kinds() -> dict[str, type]:

@@ -1,29 +1,123 @@
-"""What a program writes down as a type, it can import from quorate."""
+"""A program can import every type that it meets from `quorate`, and sees it under that name."""
 
 from __future__ import annotations
 
-import collections.abc
+import ast
+import importlib
 import inspect
+import pickle
+import pydoc
+import subprocess
+import sys
 import typing
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
 import quorate
+from tests.unit.project.sources import PACKAGES, ROOT
 
 PUBLIC = {name: getattr(quorate, name) for name in quorate.__all__}
-GIVEN = ("Compare", "Node", "NodeConfig")
-"""A program makes these itself, and a node has parts for its own actors."""
-CLASSES = {name: value for name, value in PUBLIC.items() if inspect.isclass(value) and name not in GIVEN}
-COMMON = {**vars(collections.abc), **vars(typing)}
+DEFINED = {name: one for name, one in PUBLIC.items() if inspect.isclass(one) or inspect.isfunction(one)}
+ERRORS = [name for name, one in DEFINED.items() if inspect.isclass(one) and issubclass(one, quorate.QuorateError)]
+INTERNAL = {
+    # A client makes these objects.
+    "KeyValue.__init__",
+    "SyncKeyValue.__init__",
+    "SyncLease.__init__",
+    "SyncLock.__init__",
+    "SyncWatch.__init__",
+    "Watch.__init__",
+    # Only the server's actors read these.
+    "Node.faults",
+    "NodeConfig.handlers",
+    "NodeConfig.raft_timing",
+    # A key is opaque to programs.
+    "ClusterKey",
+    "ClusterKey.limited",
+}
 
 
-@pytest.mark.parametrize("name", CLASSES)
-def test_every_type_that_a_call_returns_can_be_imported(name: str) -> None:
-    """Also those of attributes, such as the changes of an update."""
-    for one in (part for part in dir(CLASSES[name]) if part[0] != "_"):
-        member = inspect.getattr_static(CLASSES[name], one)
-        function = getattr(member, "fget", None) or getattr(member, "func", None) or member
-        if inspect.isfunction(function):
-            eval(str(function.__annotations__.get("return")), COMMON, PUBLIC)  # noqa: S307 - our own source
-    for annotation in getattr(CLASSES[name], "__annotations__", {}).values():
-        eval(str(annotation), COMMON, PUBLIC)  # noqa: S307
+def is_ours(one: object) -> bool:
+    """Whether Quorate defines a class or function."""
+    return str(getattr(one, "__module__", "")).partition(".")[0] in (*PACKAGES, "quorate")
+
+
+def annotated(name: str) -> Iterator[tuple[str, Any]]:
+    """A public class or function, and its methods and properties, inherited ones too."""
+    yield name, DEFINED[name]
+    for attribute, member in inspect.getmembers(DEFINED[name]):
+        function = getattr(member, "fget", None) or getattr(member, "func", member)
+        is_private = attribute.startswith("_") and not attribute.endswith("__")
+        if inspect.isroutine(function) and is_ours(function) and not is_private:
+            yield f"{name}.{attribute}", function
+
+
+def imported_for_typing(module: str) -> dict[str, Any]:
+    """The names that a module imports under `if TYPE_CHECKING`."""
+    return {
+        alias.asname or alias.name: getattr(importlib.import_module(str(node.module)), alias.name)
+        for block in ast.parse(inspect.getsource(sys.modules[module])).body
+        if isinstance(block, ast.If)
+        for node in block.body
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+    }
+
+
+def hints(one: Any) -> list[Any]:
+    """The evaluated annotations, without those of private fields."""
+    try:
+        found = typing.get_type_hints(one)
+    except NameError:
+        found = typing.get_type_hints(one, localns=imported_for_typing(one.__module__))
+    return [hint for name, hint in found.items() if not name.startswith("_")]
+
+
+def classes_in(hint: Any) -> Iterator[type]:
+    """The classes that an annotation names, at any depth."""
+    if inspect.isclass(origin := typing.get_origin(hint) or hint):
+        yield origin
+    for argument in hint if isinstance(hint, list) else typing.get_args(hint):
+        yield from classes_in(argument)
+
+
+@pytest.mark.parametrize("name", DEFINED)
+def test_the_types_of_arguments_results_and_fields_can_be_imported(name: str) -> None:
+    """A typed program has to write them down."""
+    missing = {
+        f"{where}: {kind.__name__}"
+        for where, one in annotated(name)
+        if where not in INTERNAL
+        for kind in classes_in(hints(one))
+        if is_ours(kind) and PUBLIC.get(kind.__name__) is not kind
+    }
+
+    assert missing == set()
+
+
+def test_help_names_the_public_package() -> None:
+    """Internal module names differ between the checkout and the wheel, and may change."""
+    elsewhere = [name for name, one in DEFINED.items() if one.__module__.partition(".")[0] != "quorate"]
+
+    assert elsewhere == [], "mark these with @public"
+    assert "class Found in module quorate\n" in pydoc.render_doc(quorate.Found)
+
+
+def test_a_traceback_names_an_error_that_the_program_never_imported() -> None:
+    """The package imports lazily, so the name cannot depend on its first use."""
+    program = "from quorate import Client; Client('127.0.0.1:port')"
+    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, check=False)
+
+    assert done.stderr.splitlines()[-1].startswith("quorate.AddressError: ")
+
+
+@pytest.mark.parametrize("name", ERRORS)
+def test_an_error_survives_pickling(name: str) -> None:
+    """A process pool sends a worker's error to its parent this way."""
+    error = PUBLIC[name]("why", 7) if name in ("Compacted", "Conflict") else PUBLIC[name]("why")
+
+    copy = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own
+
+    assert (type(copy), str(copy), vars(copy)) == (type(error), "why", vars(error))

@@ -28,7 +28,7 @@ from transport.util.text import escaped, is_utf8, shortened
 DEFAULT_PORT = 7946
 HTTP_PORT_OFFSET = 1
 CONSOLE_PORTS = 3
-"""One for its telnet server, one for its web page, and one for a Python prompt that is off."""
+"""The console's ports: telnet, the web page, and a Python prompt that is disabled."""
 ETCD_TAG = "etcd-url"
 """The tag by which a server tells the others where it serves etcd's API."""
 PROFILES = ("lan", "wan", "local")
@@ -259,7 +259,7 @@ class NodeConfig:
             raise ConfigError(fault)
 
     def _faults(self) -> Iterator[str]:
-        """What cannot work.  A check can rely on those before it."""
+        """The errors in the settings.  Each check can rely on those before it."""
         yield from self._faults_of_types()
         yield from self._faults_of_names()
         yield from self._faults_of_addresses()

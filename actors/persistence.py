@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 # --- how long commits take --------------------------------------------------------------------------------------------
 
 LIMITS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
-"""From a disk with a battery-backed cache to one that fails."""
+"""The bucket bounds for commit times, from a battery-backed cache to a failing disk."""
 
 
 @message("persistence.status")
@@ -104,7 +104,7 @@ SHRINK_PAUSE_S = 0.05
 SHRINK_SHARE = 0.1
 """Steps that shrink raft.db take about this share of the time at most, so that writes go on even on a slow disk."""
 LAST_ANSWERS_S = 0.5
-"""Before the restart for a quarantine, which closes the links: the answer to `verify` is still on its way."""
+"""The delay before a restart for quarantine closes the links, so that the answer to `verify` can leave."""
 _FOR_EVIDENCE = "the store is in quarantine, and its files are copied as evidence"
 
 _log = logger("quorate.persistence")

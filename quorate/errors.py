@@ -39,7 +39,7 @@ class StoreFull(ClientError):  # noqa: N818 - as above
 
 @public
 class LockBusy(ClientError, TimeoutError):  # noqa: N818 - as above
-    """Another one holds the lock, and did so for as long as this call was to wait."""
+    """Another client held the lock for the whole timeout of this call."""
 
     exit_code = 122
 

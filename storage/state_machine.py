@@ -58,7 +58,7 @@ def frozen_view(snapshot: Method) -> Method:
     """Decorator for the `snapshot` of a large state: the server applies commands while it takes the chunks.
 
     The chunks must still show the state at the time of the call, so return a copy, or parts that no command changes.
-    The server then does not stand still meanwhile, and does not hold all chunks in memory.
+    The server then does not pause meanwhile, and does not hold all chunks in memory.
     """
     if isgeneratorfunction(snapshot) or isasyncgenfunction(snapshot):
         raise TypeError(
@@ -112,7 +112,7 @@ class Levelled(Protocol):
     """A state machine of which later releases know more commands (levels.py)."""
 
     def at_cluster_level(self, level: int) -> None:
-        """From now on do as every release does that knows this level. Before the first call the level is 1."""
+        """From now on behave as every release does at this level.  Before the first call the level is 1."""
 
 
 @public

@@ -38,10 +38,10 @@ _log = logger("quorate.keys")
 # --- grants -----------------------------------------------------------------------------------------------------------
 
 Role = Literal["read", "write", "operate"]
-"""Each may do what those before it may, and more."""
+"""A client's role.  Each role includes the rights of those before it."""
 
 PREFIXES_BYTES_MAX: Final = 512
-"""Of all prefixes together, each with two bytes more: they travel with every request (limits.py, PAYLOAD_BYTES_MAX)."""
+"""The size limit of a grant's prefixes, plus two bytes each.  Every request carries them (PAYLOAD_BYTES_MAX)."""
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True):
@@ -61,7 +61,7 @@ class Grant(msgspec.Struct, frozen=True, array_like=True):
         return f"Grant({self.role!r}, {self.prefixes!r})"  # without the proof, which is a secret
 
     def is_proven(self, secret: bytes) -> bool:
-        """Whether it was made with the servers' secret."""
+        """Whether the grant was signed with the servers' secret."""
         return self.proof.isascii() and hmac.compare_digest(self.proof, _proof(secret, self.role, self.prefixes))
 
 
@@ -274,7 +274,7 @@ class Stage(StrEnum):
     """How far a rotation to a new key has come. A server's ring only goes forward."""
 
     SETTLED = "settled"
-    """Before and after one: the server knows one key, and the fingerprints of retired ones."""
+    """Before and after a rotation: the server knows one key, and the fingerprints of retired ones."""
     INSTALLED = "installed"
     """The server accepts both keys, and dials with the old one."""
     USING = "using"
@@ -301,12 +301,12 @@ class Ring(Struct, frozen=True):
 
     @property
     def spare(self) -> ClusterKey | None:
-        """The key to dial with where the used one is turned away: a server that was off knows one of the two."""
+        """The fallback key for dialling: a server that was offline may know only one of the two."""
         return self.key if self.used is self.new else self.new
 
     @property
     def accepted(self) -> tuple[ClusterKey, ...]:
-        """The keys that let in, the used one first."""
+        """The keys accepted from peers, the dialling key first."""
         return (self.used, self.spare) if self.spare is not None else (self.used,)
 
     def installed(self, new: ClusterKey) -> Ring:
@@ -340,7 +340,7 @@ class Ring(Struct, frozen=True):
         return replace(begun, stage=stage)
 
     def joined(self, offered: Ring) -> Ring:
-        """The further of two rings. Raises RingConflictError when neither descends from the other."""
+        """The more advanced of two rings. Raises RingConflictError when neither descends from the other."""
         if offered.new is None:
             return self._joined_settled(offered)
         if self.new is None:

@@ -85,17 +85,17 @@ OF_OTHER_CLUSTER: Final = b"\xc2"
 OVER_RATE: Final = b"\xc3"
 """The payload of "overloaded" if this client is over its rate limit, while the server has room."""
 LEASE_UPKEEP: Final = b"\x92\xa5renew", b"\x92\xa6revoke"
-"""How the commands begin that renew and end a lease. No rate limit holds them up."""
+"""The prefixes of the commands that renew and revoke a lease.  They are exempt from rate limits."""
 
 _Name = Annotated[str, msgspec.Meta(max_length=1_024)]
-"""Names are escaped for the log, which would take seconds for megabytes."""
+"""A name of bounded length: escaping megabytes for the log would take seconds."""
 
 
 @message(REQUEST, retry=False)
 class Request(Struct, frozen=True, array_like=True):
     """A client's request. `payload` is MessagePack; its shape depends on `op`.
 
-    traces: the W3C traceparent of each traced call in it.  user: who typed the command, by its own word.
+    traces: the W3C traceparent of each traced call in it.  user: who typed the command, as the client claims.
     for_store: whether its commands or queries are the key-value store's; None if the client does not say.
     """
 
@@ -292,7 +292,7 @@ LENGTH_BYTES = 2
 
 
 class Word(msgspec.Struct, frozen=True, array_like=True):
-    """What a server says of its term. voters: their ids, if it leads and has committed an entry of its term."""
+    """A server's report of its term.  voters: their ids, if it leads and has committed an entry of its term."""
 
     server: str
     term: int
@@ -303,13 +303,13 @@ _decode_word = decoder(Word)
 
 
 def encode_word(word: Word) -> bytes:
-    """A word as bytes. It is the beginning of an answer; the leader's answer to the query follows."""
+    """Encode a term report.  It starts an answer; the leader's result of the query follows."""
     encoded = _encode(word)
     return len(encoded).to_bytes(LENGTH_BYTES) + encoded
 
 
 def decode_word(answer: bytes) -> tuple[Word, bytes]:
-    """A server's word, and its answer to the query, b"" unless it leads. Raises WireError."""
+    """A server's term report, and its answer to the query, b"" unless it leads. Raises WireError."""
     end = LENGTH_BYTES + int.from_bytes(answer[:LENGTH_BYTES])
     try:
         return _decode_word(answer[LENGTH_BYTES:end]), answer[end:]
@@ -330,7 +330,7 @@ IN_DOUBT: Final = "; what was asked may or may not have been done"
 
 _ERROR_REPLY = "reply.error"
 _UNREAD = {"MailboxFull": Code.OVERLOADED}
-"""Errors before anything was done: another server may do it."""
+"""Errors that come before a request is handled, so it is safe to retry at another server."""
 
 
 def encode_request(request: Request, origin: Origin = CLIENT, grant: Grant | None = None) -> bytes:

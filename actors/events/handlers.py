@@ -135,7 +135,7 @@ def answers(handlers: Iterable[Handler], query: str) -> bool:
 
 
 def member_job(event: MemberEvent, members: Iterable[Member]) -> Job:
-    """For a member event: a line for each member, with name, address, role, tags and id, and tabs between."""
+    """The job of a member event.  Its input has a tab-separated line per member: name, address, role, tags, id."""
     lines = [
         "\t".join((member.name, member.address, member.tags.get("role", ""), _tags(member.tags), member.id))
         for member in members
@@ -144,13 +144,13 @@ def member_job(event: MemberEvent, members: Iterable[Member]) -> Job:
 
 
 def user_job(event: UserEvent) -> Job:
-    """For a user event, whose payload is the input."""
+    """The job of a user event, whose payload is the input."""
     told = {"QUORATE_EVENT": USER, "QUORATE_USER_EVENT": event.name, "QUORATE_USER_LTIME": str(event.ltime)}
     return Job(told, event.payload)
 
 
 def query_job(query: Query) -> Job:
-    """For a query, whose payload is the input; the output is the answer."""
+    """The job of a query, whose payload is the input; the output is the answer."""
     told = {"QUORATE_EVENT": QUERY, "QUORATE_QUERY_NAME": query.name, "QUORATE_QUERY_LTIME": str(query.ltime)}
     return Job(told, query.payload, query.id)
 

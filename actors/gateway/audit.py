@@ -11,7 +11,7 @@ from transport.telemetry.audit import OK, REFUSED, UNKNOWN, VALUE_CHARS_MAX, Cha
 from transport.wire import WireError
 
 _SHOWN: Final = "actor address force member name peers prune replace revision stage target"
-"""Other arguments stay out of the log: that of a rotation is a secret key."""
+"""The arguments that may be logged.  Others may be secret, like the key of a rotation."""
 
 _OUTCOMES: Final[dict[str, str]] = {
     Code.OK: OK,
@@ -30,7 +30,7 @@ def only_stages(step: bytes) -> bool:
 
 
 def details_of(payload: bytes) -> dict[str, object]:
-    """The arguments that may be logged.  Of tags these are their numbers: even a name may be private."""
+    """The arguments to log.  Tags are only counted: even their names may be private."""
     try:
         arguments = decode_payload(payload) if len(payload) < 64 << 10 else None
     except WireError:

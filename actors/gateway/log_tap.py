@@ -72,7 +72,7 @@ class LevelOverride(logging.Handler):
         self._set()
 
     def remove(self, who: object) -> None:
-        """`who` needs them no more."""
+        """Remove the level that `who` asked for."""
         self._wanted.pop(who, None)
         self._set()
 
@@ -110,7 +110,7 @@ class LevelOverride(logging.Handler):
 
 @cache
 def level_override(name: str) -> LevelOverride:
-    """That of the logger with this name."""
+    """The `LevelOverride` of the logger with this name."""
     return LevelOverride(logging.getLogger(name))
 
 
@@ -130,7 +130,7 @@ class LogTap(logging.Handler):
         logging.getLogger(self._name).addHandler(self)
 
     def close(self) -> None:
-        """Keep no more."""
+        """Stop collecting lines."""
         logging.getLogger(self._name).removeHandler(self)
         for level in list(self._leases):
             self._release(level)

@@ -123,7 +123,7 @@ DEFINITIONS: Final = (
 
 
 def raft_samples(raft: Json) -> Samples:
-    """From Raft's status."""
+    """The samples from Raft's status."""
     names = ("term", "commit_index", "applied_index", "last_index", "durable_index", "snapshot_index", "elections")
     peers = raft["peers"]
     return {
@@ -147,7 +147,7 @@ def raft_samples(raft: Json) -> Samples:
 
 
 def gossip_samples(statuses: Iterable[str], gossip: Json) -> Samples:
-    """From the members' statuses and gossip's own."""
+    """The samples from the members' statuses and gossip's own."""
     counts = Counter(statuses)
     counters = gossip["counters"]
     return {
@@ -162,7 +162,7 @@ def gossip_samples(statuses: Iterable[str], gossip: Json) -> Samples:
 
 
 def actor_samples(actors: Iterable[Json], mailboxes: Iterable[Json], dead_letters: Json, loop_lag_s: float) -> Samples:
-    """From the actor system."""
+    """The samples from the actor system."""
     actors, mailboxes = list(actors), list(mailboxes)
     return {
         "actor_restarts": [([row["name"]], row["restarts"]) for row in actors],
@@ -175,7 +175,7 @@ def actor_samples(actors: Iterable[Json], mailboxes: Iterable[Json], dead_letter
 
 
 def storage_samples(storage: Json) -> Samples:
-    """From persistence."""
+    """The samples from the persistence actor."""
     return {
         "storage_commit_seconds": [([file], times) for file, times in sorted(storage["commits"].items())],
         "storage_bytes": [([file], size) for file, size in sorted(storage["bytes"].items())],
@@ -183,12 +183,12 @@ def storage_samples(storage: Json) -> Samples:
 
 
 def tls_samples(tls: Certificates) -> Samples:
-    """From the certificates."""
+    """The samples from the TLS certificates."""
     return {"tls_expiry_timestamp_seconds": _one(tls.expires.timestamp()), "tls_failing": _one(int(bool(tls.fault)))}
 
 
 def gateway_samples(core: GatewayCore, watches: int) -> Samples:
-    """From the gateway itself."""
+    """The gateway's own samples."""
     return {
         **{f"gateway_{name}": _one(count) for name, count in asdict(core.stats).items()},
         "rate_limited": _one(core.rate.refused if core.rate else 0),
@@ -214,7 +214,7 @@ def _known(peers: Iterable[Json], key: str) -> list[Sample]:
 
 
 def reference() -> str:
-    """docs/metrics.md."""
+    """The text of docs/metrics.md."""
     rows = [
         f"| `{PREFIX}{one.name}{_SUFFIX.get(one.kind, '')}` | {one.kind} | {_labels(one)} | {one.help} |"
         for one in DEFINITIONS

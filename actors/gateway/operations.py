@@ -69,13 +69,13 @@ if TYPE_CHECKING:
     from actors.runtime.actor import Context
 
 LOOK_TIMEOUT_S: Final = 1.0
-"""How long an actor of this server may take to say how it is; one that takes longer is as good as gone."""
+"""The timeout for a local actor's status.  A slower actor counts as down."""
 
 ANSWER_MARGIN_S: Final = 1.0
-"""What a wait for events leaves of the time of its request, so that the answer comes in time."""
+"""A wait for events ends this long before its request's deadline, so that the answer arrives in time."""
 
 HOP_MARGIN_S: Final = 0.2
-"""What a hop to the leader leaves of the time, so that the leader's own answer is the one the client hears."""
+"""A forwarded request's timeout is this much shorter, so that the client gets the leader's own answer."""
 
 ASKED_AT_ONCE: Final = 16
 """How many servers are asked for their release at a time."""
@@ -394,7 +394,7 @@ class Operations:
         return page
 
     async def _backup_done(self, _arguments: NoArguments, _timeout_s: float) -> Any:
-        """Only the command knows whether the pages have reached a disk."""
+        """Record a finished backup.  Only the command knows whether the pages have reached a disk."""
         self._backed_up_at = time.time()
         return {}
 

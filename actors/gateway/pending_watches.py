@@ -1,4 +1,4 @@
-"""The questions of watchers (watches.py): which of them a change answers, and the answer in the form of their API."""
+"""Pending watches (watches.py): which of them a change answers, and the response in the form of their API."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _revision = attrgetter("revision")
 
 @define(eq=False)
 class PendingWatch:
-    """What a client asks: which changes of the keys in a span came after a revision?"""
+    """A client's request for the changes of the keys in a span after a revision."""
 
     sender: Sender
     request_id: int
@@ -48,7 +48,7 @@ class PendingWatch:
 
 
 class ChangesFor:
-    """The changes in one span, for all questions about it.  revision: no change up to it is missing."""
+    """The changes in one span, for all watches on it.  revision: no change up to it is missing."""
 
     def __init__(self, changes: Sequence[KeyChange], revision: int) -> None:
         self._changes = changes
@@ -63,7 +63,7 @@ class ChangesFor:
         return sum(len(one.before or b"") + len(one.after or b"") for one in self._changes)
 
     def response(self, question: PendingWatch) -> Response:
-        """The changes after the question's revision.  Most questions have the same one, and get the same bytes."""
+        """The changes after the watch's revision.  Most watches have the same one, and share the encoded bytes."""
         first = bisect_right(self._changes, question.after, key=_revision)
         form = question.is_etcd, question.prev_kv
         if form not in self._encoded or self._encoded[form][0] != first:
@@ -94,7 +94,7 @@ class PendingWatches:
     def __init__(self, questions: Iterable[PendingWatch] = ()) -> None:
         self._groups: dict[Span, dict[PendingWatch, None]] = {}
         self._spans: dict[bytes, dict[Span, None]] = {}
-        """By prefix."""
+        """The spans, by their shared prefix."""
         self._prefix_sizes: dict[int, int] = {}
         """How many of these spans have a prefix of each length."""
         for question in questions:
@@ -110,7 +110,7 @@ class PendingWatches:
         return (question for group in self._groups.values() for question in group)
 
     def add(self, question: PendingWatch) -> None:
-        """Add a question."""
+        """Add a watch."""
         span = question.span
         if span not in self._groups:
             self._groups[span] = {}
@@ -121,7 +121,7 @@ class PendingWatches:
         self._groups[span][question] = None
 
     def remove(self, question: PendingWatch) -> None:
-        """Remove a question that is here."""
+        """Remove a watch, which must be present."""
         span = question.span
         del self._groups[span][question]
         if self._groups[span]:
@@ -137,7 +137,7 @@ class PendingWatches:
                 del self._prefix_sizes[len(prefix)]
 
     def take(self, answer: KeyChanges) -> Iterator[tuple[list[PendingWatch], ChangesFor]]:
-        """Remove the questions that these changes answer; yields them by span, with their changes."""
+        """Remove the watches that these changes answer; yields them by span, with their changes."""
         for span, concerned in self._by_span(answer.changes).items():
             last = concerned[-1].revision
             taken = [question for question in self._groups[span] if question.after < last]
@@ -146,7 +146,7 @@ class PendingWatches:
             yield taken, ChangesFor(concerned, answer.revision)
 
     def take_before(self, revision: float) -> list[PendingWatch]:
-        """Remove and return the questions whose revision is lower than this one."""
+        """Remove and return the watches whose revision is lower than this one."""
         taken = [question for question in self if question.after < revision]
         for question in taken:
             self.remove(question)
@@ -168,7 +168,7 @@ class PendingWatches:
 
 
 def _divided(changes: list[KeyChange], spans: Iterable[Span]) -> Iterator[tuple[Span, list[KeyChange]]]:
-    """The spans that have some of these changes, each with them in their order."""
+    """Group the changes, in order, by the spans that contain them."""
     keys = [change.key for change in changes]
     places = sorted(range(len(keys)), key=keys.__getitem__)
     keys.sort()

@@ -217,7 +217,7 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
     """The answer to `health`: all checks and their results.
 
     healthy: this server works, and its cluster has a leader and a quorum.  ready: it is also a member, is in the Raft
-    configuration, has applied nearly all committed entries, and waits for no vote.  `why_wait` is that of its admission
+    configuration, has applied nearly all committed entries, and waits for no vote.  `why_wait` is from its `Readiness`
     (actors/reconciler/readiness.py).  An argument is None where its actor does not answer.
     """
     healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft)]

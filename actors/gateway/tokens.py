@@ -88,7 +88,7 @@ class Tokens:
         return cls(read_grants(path), path)
 
     def reload(self) -> None:
-        """Make the next look read the file, changed or not."""
+        """Make the next check read the file, changed or not."""
         self._read, self._seen = None, state_of(self._path)
 
     async def look(self) -> None:
@@ -117,7 +117,7 @@ class Tokens:
 
     def _take(self, grants: Iterable[Grant]) -> None:
         self.grants = list(grants)
-        """Those in force.  Each reading of the file makes a new list."""
+        """The current grants.  Each reload of the file makes a new list."""
         self._grants = [(bytes.fromhex(grant.sha256), grant) for grant in self.grants]
         self.on_change()
 
@@ -160,7 +160,7 @@ def read_grants(path: Path) -> list[Grant]:
 
 
 def _with_plain_roles(tables: dict[str, Any]) -> dict[str, Any]:
-    """The tables, with roles in small letters."""
+    """The tables, with roles in lowercase."""
     entries = tables.get("token")
     for entry in entries if isinstance(entries, list) else ():
         if isinstance(entry, dict) and isinstance(entry.get("role"), str):

@@ -25,7 +25,7 @@ FORWARDED_MAX: Final = 256
 
 
 class TracedCore(GatewayCore):
-    """It decides nothing: it looks at the events and effects of the core.  server: the name of this one."""
+    """A core that records spans for its events and effects.  server: this server's name."""
 
     def __init__(self, server: str, limits: GatewayLimits, **arguments: Any) -> None:
         super().__init__(limits, **arguments)

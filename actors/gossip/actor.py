@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 DISK_TIMEOUT_S = 30.0
 DISK_RETRY_S = 1.0
 GATHER_S = 0.2
-"""How long what is only good to know after a restart is gathered before it is written."""
+"""How long non-critical writes to serf.db are batched."""
 LAG_PERIOD_S = 1.0
 FOUND_TIMEOUT_S = 10.0
 FOUND_RETRY_S = 0.5
@@ -98,7 +98,7 @@ class GossipActor(Actor):
     # --- life ---
 
     async def on_start(self) -> None:
-        """Take up where serf.db ends, with an incarnation that has never been used, and look for the others."""
+        """Resume from serf.db with an unused incarnation number, and contact the known members."""
         beginning = await self._serf.begin(self._identity, self._wanted)
         self._swim = Swim(beginning, config=self._config, rng=self.context.rng)
         _log.info("%s", outlook(beginning))
@@ -350,7 +350,7 @@ class SerfWriter:
         self._gathered: list[SerfWrite] = []
 
     async def begin(self, identity: Identity, wanted: Wanted) -> Beginning:
-        """What a run begins with, once its incarnations and Lamport times are reserved.
+        """The initial state of a run, once its incarnations and Lamport times are reserved.
 
         Raises TagsError and IdentityError.
         """
@@ -382,17 +382,17 @@ class SerfWriter:
         return Beginning(own, identity.cluster_id, state.clock, reserved, *heard, known, wanted)
 
     def write(self, write: SerfWrite) -> None:
-        """Write it, and do not wait for it."""
+        """Send a write without waiting for it."""
         self._persistence.tell(write)
 
     async def written(self, write: SerfWrite) -> None:
-        """Write it, however long it takes."""
+        """Send a write, and wait until it is on disk."""
         while refusal := await self.refusal(write):
             _log.warning("serf.db was not written, trying again: %s", refusal)
             await asyncio.sleep(DISK_RETRY_S)
 
     async def refusal(self, write: SerfWrite) -> str:
-        """Try to write it once; returns why it is not on the disk, or "".  Then it is still to be written."""
+        """Try a write once; returns why it is not on disk, or "".  A failed write stays pending."""
         try:
             written: SerfWritten = await self._persistence.ask(write, timeout_s=DISK_TIMEOUT_S)
         except AskError as error:

@@ -78,12 +78,12 @@ class GossipConfig:
     app: str = ""
 
     def suspicion_min_s(self, n: int) -> float:
-        """The shortest suspicion that others had no hand in, in a cluster of n."""
+        """The minimum suspicion timeout in a cluster of n."""
         growth = max(0.0, log10(max(1, n)) - 1) / 2
         return self.suspicion_mult * (1 + growth) * self.probe_interval_s
 
     def suspicion_s(self, n: int, confirmed: int) -> float:
-        """The suspicion that so many have confirmed, in a cluster of n; the shortest if too few are there to do so."""
+        """The suspicion timeout after so many confirmations; the minimum if the cluster is too small to give them."""
         min_s, enough = self.suspicion_min_s(n), self.suspicion_mult - 2
         if not 1 <= enough <= n - 2:
             return min_s
@@ -96,7 +96,7 @@ class GossipConfig:
         return self.retransmit_mult * ceil(log10(n + 1))
 
     def is_new(self, sends: int, n: int) -> bool:
-        """Whether a change that was sent so often is to be told soon, in a cluster of n."""
+        """Whether a broadcast sent this often is still in its first transmissions, in a cluster of n."""
         return 2 * sends < self.retransmit_limit(n)
 
     @property
@@ -105,11 +105,11 @@ class GossipConfig:
         return self.gossip_interval_s / 10
 
     def push_pull_s(self, n: int) -> float:
-        """How far apart full exchanges are in a cluster of n: the load of each does not depend on n above 32."""
+        """The push/pull interval in a cluster of n.  It grows above 32 members, to bound each member's load."""
         return self.push_pull_interval_s * (ceil(log2(n) - 5) + 1 if n > 32 else 1)
 
     def repair_s(self, n: int) -> float:
-        """How far apart exchanges are that a difference leads to, in a cluster of n."""
+        """The minimum interval between state exchanges triggered by a digest mismatch, in a cluster of n."""
         return self.push_pull_s(n) / 10
 
     def query_s(self, n: int) -> float:
@@ -117,7 +117,7 @@ class GossipConfig:
         return self.gossip_interval_s * self.query_mult * ceil(log10(n + 1))
 
     def reconnect_factor(self, n: int) -> float:
-        """What the distance between attempts to reach a failed member is multiplied by: all members try it."""
+        """The factor on the interval of reconnects to a failed member, since all members attempt them."""
         return max(1.0, n / 8)
 
 

@@ -1,4 +1,4 @@
-"""What more than one part of the gossip core needs: `Shared` holds it, beside the small classes it is made of."""
+"""`Shared`, the state that the parts of the gossip core share, and the small classes that it is made of."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ WARNING = 30
 SAID_MAX = 1000
 STEPS_PER_MEMBER = 24
 KEPT_MAX = 16
-"""Servers turned away that are remembered, one an address: one that keeps asking pushes nobody else out."""
+"""How many refused servers are remembered.  Each address counts once, so retries evict no other."""
 
 
 class Source(Struct, frozen=True):
@@ -42,24 +42,24 @@ def _nobody(_query: str) -> bool:
 
 
 class Wanted(Struct, frozen=True):
-    """What the person who starts this server wants of its gossip."""
+    """The gossip options that this server was started with."""
 
     peers: tuple[str, ...] = ()
     expect: int = 0
     """How many servers start a cluster together, if there is none; 0 to wait for one."""
     replay: bool = False
-    """This server, if it is new, wants the user events that were before it."""
+    """Whether a new server asks for the user events from before it joined."""
     answers: Callable[[str], bool] = _nobody
     """Whether a handler here answers queries of a name."""
 
 
 class Beginning(Struct, frozen=True):
-    """What a run begins with: what is left of those before it, and what is wanted."""
+    """The initial state of a run: what earlier runs have stored, and the start options."""
 
     own: Claim
     """This server, with an incarnation never used before."""
     cluster_id: str
-    """"" for none yet."""
+    """The cluster's id; "" for none yet."""
     clock: int
     """The highest Lamport time that an earlier run may have used; CLOCK_RESERVE further ones are on disk for this."""
     reserved: int
@@ -73,10 +73,9 @@ class Beginning(Struct, frozen=True):
 
 
 class Awareness:
-    """How well this server itself is: Lifeguard's local health (arXiv 1707.00788, 3.1), from 0 (well) to `worst`.
+    """Lifeguard's local health score (arXiv 1707.00788, 3.1), from 0 (healthy) to `worst`.
 
-    Under the score lies a floor: as long as the event loop runs late, answers that came in time all the same do not
-    make this server well.
+    The score has a floor while the event loop lags, so timely acks alone do not make this server healthy.
     """
 
     def __init__(self, worst: int) -> None:
@@ -92,11 +91,11 @@ class Awareness:
         self._score = min(self._worst, max(0, self._score + delta))
 
     def hold(self, floor: int) -> None:
-        """From now on it is at least this ill, until told otherwise."""
+        """Set the floor of the health score."""
         self._floor = min(self._worst, max(0, floor))
 
     def scale(self, duration_s: float) -> float:
-        """A duration as an ill server has to take it: longer, because it is slow itself."""
+        """Scale a timeout by the health score: a slow server gives others more time."""
         return duration_s * (self.score + 1)
 
 
@@ -129,7 +128,7 @@ class TurnedAway:
 
 
 class Deadlines:
-    """One time a key; the earliest is found at once, however many there are."""
+    """One deadline per key, with quick access to the earliest."""
 
     def __init__(self) -> None:
         self.times: dict[str, float] = {}
@@ -166,7 +165,7 @@ class Shared:
         self.has_met = False
         """Whether this server has been among others of its cluster in this run."""
         self.stood_still_s = 0.0
-        """For how long this process stood still in this run, see `Swim._wake`."""
+        """For how long this process was paused in this run, see `Swim._wake`."""
         self.config = config
         self.rng = rng
         self.roster = Roster(own, rng)
@@ -185,7 +184,7 @@ class Shared:
         self._sequence = rng.getrandbits(31)
 
     def time(self, now: float) -> float:
-        """The core's own time, which stands still while this process does."""
+        """The core's clock, which excludes pauses of this process."""
         return now - self.stood_still_s
 
     def sequence(self) -> int:

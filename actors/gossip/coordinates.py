@@ -1,13 +1,13 @@
-"""Where this server is on the network: Vivaldi coordinates, from which the round trip between any two is estimated.
+"""Vivaldi network coordinates, which estimate the round-trip time between any two members.
 
 The algebra is that of Dabek et al., "Vivaldi", SIGCOMM 2004, with what Serf adds to it: a height for the way to the
 network itself, an adjustment term (Lee et al., "On Suitability of Euclidean Embedding"), a median filter against single
 late answers and a pull to the origin (Ledlie et al., "Network Coordinates in the Wild"). Constants and formulas are
 those of Serf's coordinate package.
 
-All lengths are seconds. Nothing is kept over a restart: a place that was true yesterday pulls others the wrong way.
-What a peer sends is checked, so that neither a NaN nor a place beyond the moon reaches the arithmetic; should it end in
-nonsense all the same, this server begins anew at the origin.
+All lengths are seconds. Nothing is kept over a restart: a stale coordinate pulls others the wrong way.  What a peer
+sends is checked, so that neither a NaN nor a huge value reaches the arithmetic.  If the result is still invalid, this
+server resets to the origin.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ LATENCY_FILTER: Final = 3
 GRAVITY_RHO_S: Final = 150.0
 RTT_MAX_S: Final = 10.0
 PLACE_MAX_S: Final = 10 * RTT_MAX_S
-"""No component of an honest place is larger: no round trip that counts is longer than RTT_MAX_S."""
+"""The bound on each component of a valid coordinate, since round trips above RTT_MAX_S are ignored."""
 _NEAR_S: Final = 1e-6
 _WIRE: Final = struct.Struct(f"<{DIMENSIONS + 3}f")
 
@@ -40,9 +40,9 @@ Vector = tuple[float, ...]
 
 
 class Coordinate(Struct, frozen=True, gc=False):
-    """A place; no concern of the garbage collector, since three are made of each answer.
+    """A Vivaldi coordinate.  gc=False because each reply creates three.
 
-    error: how far off its estimates are, as a share of the round trip; ERROR_MAX knows nothing yet.
+    error: how far off its estimates are, as a share of the round trip; ERROR_MAX before any sample.
     """
 
     vector: Vector = (0.0,) * DIMENSIONS
@@ -71,12 +71,12 @@ ORIGIN: Final = Coordinate()
 
 
 def pack(coordinate: Coordinate) -> bytes:
-    """44 bytes: single precision is a millionth of a round trip."""
+    """Encode the coordinate in 44 bytes.  Single precision is accurate to a millionth of a round trip."""
     return _WIRE.pack(*coordinate.vector, coordinate.error, coordinate.adjustment, coordinate.height)
 
 
 def unpack(data: bytes) -> Coordinate | None:
-    """The coordinate in a message; None for what is none, or none that a server can have."""
+    """Decode the coordinate in a message; None if it is malformed or out of range."""
     if len(data) != _WIRE.size:
         return None
     *vector, error, adjustment, height = _WIRE.unpack(data)
@@ -85,7 +85,7 @@ def unpack(data: bytes) -> Coordinate | None:
 
 
 class Coordinates:
-    """This server's own place, the places it has heard of, and what it has measured. By the members' ids."""
+    """This server's coordinate, and the other members' coordinates and RTT samples by id."""
 
     def __init__(self, rng: Random) -> None:
         self.own = ORIGIN
@@ -104,7 +104,7 @@ class Coordinates:
         self._round_trips.pop(member_id, None)
 
     def observe(self, member_id: str, data: bytes, rtt_s: float) -> bool:
-        """A member has answered after `rtt_s` and said where it is. False when that cannot be, and nothing changes."""
+        """Update from a member's coordinate and RTT.  Returns False, and changes nothing, if they are invalid."""
         other = unpack(data)
         if other is None or not 0 <= rtt_s <= RTT_MAX_S:
             return False
@@ -119,13 +119,13 @@ class Coordinates:
         return True
 
     def _filtered_s(self, member_id: str, rtt_s: float) -> float:
-        """The median of the last few: one answer that waited for a busy process moves nobody."""
+        """The median of the latest RTT samples, which filters out a single late ack."""
         samples = (*self._round_trips.get(member_id, ())[1 - LATENCY_FILTER :], rtt_s)
         self._round_trips[member_id] = samples
         return sorted(samples)[len(samples) // 2]
 
     def _moved(self, other: Coordinate, rtt_s: float) -> Coordinate:
-        """One step of Vivaldi: nearer or further, and the further the less sure of itself this server is."""
+        """One Vivaldi step.  The higher this server's error estimate, the further its coordinate moves."""
         own = self.own
         rtt_s = max(rtt_s, _NEAR_S)
         distance_s = own.distance_s(other)
@@ -135,17 +135,17 @@ class Coordinates:
         return self._forced(own, other, CC * weight * (rtt_s - distance_s), error)
 
     def _adjusted(self, place: Coordinate, other: Coordinate, rtt_s: float) -> Coordinate:
-        """Half of what the last estimates were off on average: what no place in eight dimensions can express."""
+        """Update the adjustment term: half the mean error of recent estimates, which no Euclidean model captures."""
         self._misses.append(rtt_s - place.raw_distance_s(other))
         adjustment = sum(self._misses) / (2 * ADJUSTMENT_WINDOW)
         return Coordinate(place.vector, place.error, adjustment, place.height)
 
     def _pulled(self, place: Coordinate) -> Coordinate:
-        """Gravity: without it the whole cluster drifts away together."""
+        """Apply gravity towards the origin, without which all coordinates drift away together."""
         return self._forced(place, ORIGIN, -((ORIGIN.distance_s(place) / GRAVITY_RHO_S) ** 2), place.error)
 
     def _forced(self, place: Coordinate, other: Coordinate, force_s: float, error: float) -> Coordinate:
-        """Pushed away from another place, or pulled towards it by a negative force."""
+        """The coordinate pushed away from another one, or pulled towards it by a negative force."""
         apart_s = dist(place.vector, other.vector)
         if apart_s > _NEAR_S:
             share = force_s / apart_s
@@ -158,7 +158,7 @@ class Coordinates:
         return Coordinate(vector, error, place.adjustment, height)
 
     def _any_direction(self) -> Vector:
-        """Two that share a place part in a random direction."""
+        """A random direction, to separate two equal coordinates."""
         parts = [self._rng.random() - 0.5 for _ in range(DIMENSIONS)]
         length = sqrt(sum(part * part for part in parts))
         return tuple(part / length for part in parts) if length > _NEAR_S else (1.0, *(0.0,) * (DIMENSIONS - 1))

@@ -157,7 +157,7 @@ class Swim:
     # --- what this server's own actors say ---
 
     def join(self, now: float, addresses: Iterable[str]) -> list[Effect]:
-        """Join these now; a JoinDone each tells how it went."""
+        """Join these addresses now.  A JoinDone reports the outcome of each."""
         now = self._wake(now)
         for address in addresses:
             self._joiner.join_now(now, address)
@@ -194,14 +194,14 @@ class Swim:
         return self._roster.get(member.id) or member, self._finish(now)
 
     def send_event(self, now: float, name: str, payload: bytes, *, coalesce: bool) -> tuple[UserEvent, list[Effect]]:
-        """Tell all members something. Raises DispatchError."""
+        """Broadcast a user event.  Raises DispatchError."""
         self._must_be_ready()
         now = self._wake(now)
         event = self._user_messages.events.send(name, payload, coalesce=coalesce)
         return event, self._finish(now)
 
     def ask_query(self, now: float, wanted: messages.SendQuery) -> tuple[QueryStarted, list[Effect]]:
-        """Ask the members; QueryReplied and a QueryDone tell what comes of it. Raises DispatchError."""
+        """Broadcast a query.  QueryReplied and QueryDone report the outcome.  Raises DispatchError."""
         self._must_be_ready()
         now = self._wake(now)
         started = self._user_messages.queries.ask(now, wanted)
@@ -224,7 +224,7 @@ class Swim:
         return self._finish(now)
 
     def no_link(self, address: str, reason: str) -> None:
-        """Why the links have none to this address: what is to be said if nobody answers from there."""
+        """Record why there is no link to this address, for the error of a failed join."""
         self._joiner.explain(address, reason)
 
     def undelivered(self, now: float, address: str) -> list[Effect]:
@@ -240,7 +240,7 @@ class Swim:
         return self._finish(now)
 
     def observe_lag(self, lag_s: float) -> None:
-        """How late the event loop runs. A laggard gives others more time, for it is slow itself (Lifeguard)."""
+        """Record the event loop's lag.  A slow server gives others more time (Lifeguard)."""
         self._shared.awareness.hold(int(lag_s / self._config.stall_s))
 
     # --- what can be asked ---
@@ -353,7 +353,7 @@ class Swim:
             self._greet_if_gone(now, claim)
 
     def _greet_if_gone(self, now: float, claim: Claim) -> None:
-        """Others say that its process is gone: see for ourselves, and let it know that it is accused."""
+        """Ping a member whose process others report gone, to confirm that and to let it refute."""
         told = any(accusation.evidence in PROCESS_GONE for accusation in claim.accusers)
         seen = any(accusation.by == self._roster.own_id for accusation in claim.accusers)
         if told and not seen and self._shared.rng.random() * self._roster.live_count < _GREETERS:

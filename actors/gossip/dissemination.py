@@ -1,4 +1,4 @@
-"""Dissemination: what is new goes to a few members at a time; now and then two members exchange all they know.
+"""Dissemination: broadcasts go to a few members at a time, and pairs of members periodically exchange full state.
 
 Two queues hold what is new: `Broadcasts` the members whose claim has changed, `UserBroadcasts` user events and queries.
 The `Gossiper` empties them, at the times that the `GossipTimer` gives. What is missed all the same is found by digests,
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 
 QUEUE_MAX: Final = 1024
 OWN_MAX: Final = QUEUE_MAX // 2
-"""With so many in the queue this server sends nothing of its own: the rest is for what others send."""
+"""The queue length at which this server refuses new events and queries, leaving room for relayed ones."""
 LIGHTEST: Final = 16
-"""No user event or query weighs less."""
+"""The minimum wire size of a user event or query."""
 AHEAD: Final = 5
 """How many rounds of gossip a member may be ahead of one in each interval."""
 CLAIMS_PER_PART: Final = 500
@@ -40,7 +40,7 @@ T = TypeVar("T")
 
 
 class _Queue(Generic[T]):
-    """Items that are each told a limited number of times, those with the fewest sends first (memberlist's order)."""
+    """A queue of broadcasts with limited retransmissions, the least sent first (memberlist's order)."""
 
     def __init__(self, roster: Roster, config: GossipConfig) -> None:
         self._roster = roster
@@ -54,7 +54,7 @@ class _Queue(Generic[T]):
 
     @property
     def has_new(self) -> bool:
-        """Whether something was told to few so far."""
+        """Whether a broadcast is still in its first transmissions."""
         live = self._roster.live_count
         return any(level and self._config.is_new(sends, live) for sends, level in self._levels.items())
 
@@ -73,7 +73,7 @@ class _Queue(Generic[T]):
         self._levels.setdefault(sends, {})[key] = item
 
     def _count(self, key: Hashable) -> None:
-        """An item was sent once more."""
+        """Count one more transmission of an item."""
         sends = self._sends[key]
         if sends + 1 < self._config.retransmit_limit(self._roster.live_count):
             self._put(key, self._levels[sends][key], sends + 1)
@@ -88,11 +88,11 @@ class Broadcasts(_Queue[str]):
     """
 
     def add(self, member_id: str) -> None:
-        """The claim of this member changed: tell it, from the beginning if it was being told already."""
+        """Queue a member's changed claim, resetting its transmission count if it is queued already."""
         self._put(member_id, member_id)
 
     def take(self, now: float, *, first: Iterable[str] = ()) -> list[Claim]:
-        """What goes along with one message: claims about `first`, then the queue's head, within message_bytes."""
+        """The claims to piggyback on one message: about `first`, then from the queue, within message_bytes."""
         wanted = {claim.id: claim for member_id in first if (claim := self._roster.get(member_id)) is not None}
         room = self._config.message_bytes - sum(claim.weight for claim in wanted.values())
         for member_id in self._head():
@@ -119,7 +119,7 @@ class UserBroadcasts(_Queue[UserEvent | Query]):
     """User events and queries to be passed on, the oldest first, so that they are heard in their order."""
 
     dropped = 0
-    """Messages that had to make room before they were told as often as they should."""
+    """How many messages were evicted before their last retransmission."""
 
     @property
     def is_busy(self) -> bool:
@@ -127,7 +127,7 @@ class UserBroadcasts(_Queue[UserEvent | Query]):
         return len(self) >= OWN_MAX
 
     def add(self, message: UserEvent | Query) -> None:
-        """Pass this on. When the queue is full the one that was told most often makes room."""
+        """Queue a message.  A full queue evicts the one that was sent most often."""
         if len(self._roster) == 1:
             # Nobody is there; a server that comes later gets it in an exchange, if it wants it.
             return
@@ -138,7 +138,7 @@ class UserBroadcasts(_Queue[UserEvent | Query]):
         self._put(id(message), message)
 
     def take(self, room: int, *, alone: bool) -> list[UserEvent | Query]:
-        """What goes along with one message that has this much room. alone: nothing else does, so one always fits."""
+        """The broadcasts to piggyback within this room.  alone: the message has nothing else, so one always fits."""
         taken: dict[Hashable, UserEvent | Query] = {}
         for sends in sorted(self._levels):
             for key, message in self._levels[sends].items():
@@ -153,7 +153,7 @@ class UserBroadcasts(_Queue[UserEvent | Query]):
 
 
 class GossipTimer:
-    """When the next round of gossip goes out: news at once, and what was told before at the interval.
+    """Schedules gossip rounds: new broadcasts go out at once, and later retransmissions at the interval.
 
     When each of thirty members has passed on once what is new, one or two have mostly been passed over. So what has had
     few of its sends goes out again after a short while, to the next members. The last of its sends keep their distance,
@@ -172,12 +172,12 @@ class GossipTimer:
         self._paid_until = inf
 
     def start(self, now: float) -> None:
-        """Begin, unless that was done: the first round may go out at once. Before, none does."""
+        """Start the timer, if it is not running.  The first round may go out at once."""
         if self._paid_until == inf:
             self._paid_until = now
 
     def next_at(self, *, is_new: bool) -> float:
-        """When the next round goes out. is_new: something waits that was told to few."""
+        """When the next round goes out.  is_new: a broadcast is still in its first transmissions."""
         if self._paid_until == inf:
             return inf
         if not is_new:
@@ -199,7 +199,7 @@ class StateExchange:
 
     def __init__(self, shared: Shared, states: MemberStates) -> None:
         self.welcomed_by = ""
-        """Id of the server that let this one in when it knew nobody: all that it tells is old news to the others."""
+        """The id of the server that admitted this one.  Its claims are not rebroadcast: the others know them."""
         self._shared = shared
         self._roster = shared.roster
         self._states = states
@@ -224,7 +224,7 @@ class StateExchange:
             self.send_all(now, source.address, reply=False)
 
     def learn(self, now: float, source: Source, claims: list[Claim], *, tell: bool) -> None:
-        """Take the claims of one message. tell: whether what is new of them is passed on."""
+        """Merge the claims of one message.  tell: whether to rebroadcast the new ones."""
         for claim in claims[:CLAIMS_PER_PART]:
             self._states.learn_from_exchange(now, claim, source.id, tell=tell)
 
@@ -234,7 +234,7 @@ class StateExchange:
 
 
 class Gossiper:
-    """Tells others what is new, and begins exchanges, once this server has a cluster.
+    """Sends gossip and starts state exchanges, once this server has a cluster.
 
     Members are told in a shuffled order, all of them before one is told again: drawn anew each time, in a small cluster
     one would now and then be passed over until the next exchange (a joiner of ten was, for up to 16 s of simulated
@@ -255,14 +255,14 @@ class Gossiper:
         self._repair_at = 0.0
 
     def start(self, now: float) -> None:
-        """Begin to tell. The exchanges of servers that start together should not come together."""
+        """Start gossiping, with jitter so that servers started together do not exchange state together."""
         self._timer.start(now)
         if self._exchange_at == inf:
             interval_s = self._config.push_pull_s(self._roster.live_count)
             self._exchange_at = now + self._shared.rng.random() * interval_s
 
     def catch_up(self, now: float) -> None:
-        """This server was away: ask what was said meanwhile, perhaps that it is dead."""
+        """Exchange state after a pause: this server may have been declared dead meanwhile."""
         if self._exchange_at != inf:
             self._exchange_at = now
 
@@ -283,9 +283,9 @@ class Gossiper:
                 self._user_messages.begin_sync(partner.address)
 
     def repair(self, now: float, address: str, ack: Ack) -> None:
-        """Exchange what a member knows that has just answered a probe, if that is something else.
+        """Exchange state with a member whose ack carries a different digest.
 
-        With news in the answer, or news to tell here, a difference means nothing: it is about to go.
+        A mismatch is ignored while either side has pending broadcasts, which are about to resolve it.
         """
         if ack.claims or self._has_news() or now < self._repair_at:
             return
@@ -338,7 +338,7 @@ class Gossiper:
         return list(targets.values())
 
     def _hears_gossip(self, now: float, claim: Claim) -> bool:
-        """The live do, and for a while those that failed: one that lives after all can object then."""
+        """Whether to gossip to a member: it is live, or failed so recently that it may still refute."""
         if claim.status is Status.FAILED:
             return self._roster.age_s(claim.id, now) < self._config.gossip_to_dead_s
         return claim.is_live

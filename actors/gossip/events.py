@@ -110,7 +110,7 @@ class UserEvents:
         return self._recent.clock
 
     def send(self, name: str, payload: bytes, *, coalesce: bool) -> UserEvent:
-        """Tell all members, this one included. Raises DispatchError."""
+        """Broadcast an event to all members, this one included.  Raises DispatchError."""
         event = UserEvent(self.clock + 1, name, payload, coalesce)
         fault = event_fault(event)
         if fault:
@@ -139,7 +139,7 @@ class UserEvents:
             self._recent.forget_before(clock)
 
     def advance_clock(self, clock: int) -> None:
-        """Somebody has heard of this time, perhaps in another run: what this server says from now on is later."""
+        """Witness a Lamport time, so that this server's next event is later."""
         # Not kept: at the next start all up to what is kept is old, and this server may not have heard it yet.
         self._recent.advance_clock(clock)
 
@@ -147,7 +147,7 @@ class UserEvents:
         return EventSync(step, self._recent.floor, _digest(self._recent), events)
 
     def answer(self, teller: str, sync: EventSync) -> EventSync | None:
-        """Take what was missed; what the other side has missed, if it has."""
+        """Merge the events that this server has missed, and answer with those that the peer has missed."""
         self.learn(sync.events, teller)
         mine = [event for event in self._recent if event.ltime > sync.floor]
         if sync.step == 0 and _digest(mine) != sync.digest:
@@ -239,11 +239,11 @@ class Queries:
         self._shared.out.append(StoreEventClocks(queries=clock))
 
     def advance_clock(self, clock: int) -> None:
-        """Somebody has heard of this time, perhaps in another run: what this server asks from now on is later."""
+        """Witness a Lamport time, so that this server's next query is later."""
         self._recent.advance_clock(clock)
 
     def on_reply(self, now: float, source: Source, reply: QueryReply) -> None:
-        """A member, or one that carries for it, says something about a query of this server."""
+        """Handle a direct or relayed reply to a query of this server."""
         self._hear(reply)
 
     def _hear(self, reply: QueryReply) -> None:
@@ -355,8 +355,8 @@ def _is_meant(query: Query, claim: Claim) -> bool:
 class Recent(Generic[T]):
     """The latest items of a kind by Lamport time, so that nothing is heard twice.
 
-    Whatever has to make room takes its Lamport time with it: at or below that floor all is old. So the limits can cost
-    a straggler, and never deliver something again.
+    An eviction raises the floor to the item's Lamport time, and items at or below the floor are ignored.  So the limits
+    can lose a late item, but never deliver one twice.
 
     clock: the highest time heard of in earlier runs; all up to it is old.
     """
@@ -380,7 +380,7 @@ class Recent(Generic[T]):
         self.clock = max(self.clock, ltime)
 
     def forget_before(self, ltime: int) -> None:
-        """All up to this time is old from now on."""
+        """Raise the floor: items up to this Lamport time are ignored from now on."""
         self.floor = max(self.floor, ltime)
 
     def add(self, ltime: int, key: Hashable, item: T, size: int) -> bool:

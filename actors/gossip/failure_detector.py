@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 SILENT = "no answer to a probe"
 RELAYS_MAX = 256
-"""Probes for others at once."""
+"""The limit on concurrent indirect probes for other members."""
 WAIT_S_MAX = 60.0
 # A relay is given this share of the time that is left, so that its nack is back before the probe ends (memberlist).
 _RELAY_SHARE = 0.8
@@ -92,7 +92,7 @@ class Prober:
         return True
 
     def measure(self, now: float, ack: Ack) -> None:
-        """Learn how far away a member is by the time that its own answer took, if the probe still waits for it."""
+        """Update the coordinates from the RTT of a direct ack, if the probe still waits for it."""
         probe = self._probe
         if probe is None or probe.sequence != ack.sequence:
             return
@@ -100,7 +100,7 @@ class Prober:
             self._shared.counts["rejected coordinates"] += 1
 
     def lose_time(self) -> None:
-        """This process stood still: how long an answer takes cannot be told, and is to move no coordinate."""
+        """Discard the probe's RTT sample, because this process was paused."""
         if self._probe is not None:
             self._probe.started = -inf
 
@@ -114,7 +114,7 @@ class Prober:
             self._states.accuse(now, stranger.target, ADDRESS_TAKEN)
 
     def greet(self, now: float, target: Claim) -> None:
-        """Ping out of turn and expect nothing: an accused member learns of it, and links find out if it is gone."""
+        """Ping out of turn, without awaiting an ack.  A suspect learns of the suspicion, or its link fails."""
         claims = self._shared.broadcasts.take(now, first=(target.id,))
         self._shared.send(target.address, Ping(self._shared.sequence(), target.id, claims))
 
@@ -158,7 +158,7 @@ class Prober:
             self._shared.send(relay.address, PingRequest(probe.sequence, target.id, target.address, wait_s))
 
     def _fail(self, now: float, probe: Probe) -> None:
-        """Nobody reached it. Relays that said so are well, and so is our way to them; silent ones are our own fault."""
+        """End a failed probe.  Each relay that sent no nack counts against this server's own health."""
         self._shared.counts["failed probes"] += 1
         silent = sum(not said for said in probe.relays.values())
         self._awareness.add(silent if probe.relays else 1)
@@ -183,7 +183,7 @@ class Relay(Struct):
 
     asker: str
     sequence: int
-    """The asker's number for it."""
+    """The requester's sequence number for the probe."""
     target: str
     until: float
 
@@ -211,7 +211,7 @@ class Relays:
         self._shared.send(request.address, Ping(sequence, request.target, claims))
 
     def acked(self, now: float, ack: Ack) -> bool:
-        """A target answers. False when it is none of these, or too late."""
+        """Handle a target's ack.  Returns False if it matches no indirect probe, or is late."""
         relay = self._take(ack)
         if relay is not None:
             claims = self._shared.broadcasts.take(now, first=(relay.target,))

@@ -59,7 +59,7 @@ class JoinTarget(Struct):
     is_peer: bool = False
     """Named on the command line or by the user: tried again whenever nobody live is there."""
     asked: bool = False
-    """Somebody waits for the outcome."""
+    """Whether a caller waits for the outcome."""
     member_id: str = ""
     """Who is expected there, or has answered from there."""
     nonce: int = 0
@@ -101,7 +101,7 @@ class Joiner:
             self._target(now, address).is_peer = True
 
     def join_now(self, now: float, address: str) -> None:
-        """Somebody wants this address joined; JoinDone tells the outcome."""
+        """Join an address on request.  JoinDone reports the outcome."""
         if address == self._roster.own.address:
             self._shared.out.append(JoinDone(address, "that is this server itself"))
             return
@@ -112,7 +112,7 @@ class Joiner:
             self._deadlines.set(address, now)
 
     def look_for(self, now: float, member: Claim) -> None:
-        """A member has failed: it, or what has taken its place, is looked for at its last address."""
+        """Start reconnecting to a failed member's last address."""
         if member.address not in self._targets and len(self._targets) >= TARGETS_MAX:
             return
         target = self._target(now, member.address)
@@ -128,7 +128,7 @@ class Joiner:
             self._deadlines.set(target.address, now)
 
     def look_for_all(self, now: float, members: list[Claim]) -> None:
-        """All of these, as after a restart: a few at a time, for the first that answers tells of the others."""
+        """Reconnect to these members, as after a restart.  A few at a time: the first to answer reports the rest."""
         self._shared.rng.shuffle(members)
         members.sort(key=lambda member: not member.is_live)
         for number, member in enumerate(members):
@@ -232,7 +232,7 @@ class Joiner:
         self._deadlines.drop(target.address)
 
     def _rest(self, now: float, target: JoinTarget, member_id: str) -> None:
-        """This member has answered from there. Only a peer may be needed again."""
+        """Stop trying an address whose member has answered.  Only a configured peer may be needed again."""
         self._drop(target)
         if target.is_peer:
             again = JoinTarget(target.address, is_peer=True, member_id=member_id)
@@ -462,7 +462,7 @@ class JoinHandshake:
         self._shared.send(source.address, JoinRefused(join.nonce, self._shared.cluster_id, code, reason))
 
     def _decline(self, now: float, source: Source, joined: Joined) -> None:
-        """An answer from a second cluster: it counts this server as a member by now, and must hear that it is none."""
+        """Reject a welcome from a second cluster, which counts this server as a member until it is told."""
         cluster_id = self._shared.cluster_id
         reason = (
             f"{source.address} belongs to cluster {joined.cluster_id} and this server, {self._roster.own.name}, to "

@@ -4,7 +4,7 @@ Claims are the only thing that members tell each other about members. A claim ha
 ever goes up, so the order in which claims arrive does not matter:
 
 1. liveness: a higher incarnation replaces everything (name, address, tags); within one incarnation dead beats suspect
-   beats alive. Only the server itself raises its incarnation, which is how it objects to a suspicion (SWIM, 4.2).
+   beats alive. Only the server itself raises its incarnation, which is how it refutes a suspicion (SWIM, 4.2).
 2. intent: the Lamport time of the last join or leave, and which it was. A later one replaces an earlier one.
 """
 
@@ -64,7 +64,7 @@ class Intent(IntEnum):
 
 
 class Accusation(Struct, frozen=True, array_like=True):
-    """One member's testimony against another."""
+    """One member's report that it suspects another."""
 
     by: str
     evidence: str
@@ -147,7 +147,7 @@ class Member(Struct, frozen=True):
 
 
 def fault_of(claim: Claim) -> str:
-    """Which limit a claim breaks, or "". A claim that breaks one is dropped: no member sends such a thing."""
+    """Which limit a claim breaks, or "".  Such a claim is dropped, since no correct member sends one."""
     if not (0 < len(claim.id) <= ID_CHARS_MAX and 0 < len(claim.name) <= NAME_CHARS_MAX):
         return "id or name has a wrong length"
     if not 0 < len(claim.address) <= ADDRESS_CHARS_MAX:
@@ -166,7 +166,7 @@ def fault_of(claim: Claim) -> str:
 
 
 def merge(known: Claim, claim: Claim) -> Claim:
-    """The one claim that says what both say; `known` itself when the other one adds nothing."""
+    """Merge two claims about a member.  Returns `known` itself if the other adds nothing."""
     if claim.incarnation > known.incarnation:
         merged = replace(claim, lamport=known.lamport, intent=known.intent, age_s=0)
     elif claim.incarnation < known.incarnation:
@@ -190,7 +190,7 @@ def _merge_liveness(known: Claim, claim: Claim) -> Claim:
 
 
 def add_accusers(known: tuple[Accusation, ...], more: tuple[Accusation, ...]) -> tuple[Accusation, ...]:
-    """Both lists without repetition. Evidence that a process is gone replaces an accuser's word for its silence."""
+    """Merge two lists of accusations.  An accuser's evidence of a dead process replaces its report of silence."""
     by = {accusation.by: accusation for accusation in known}
     for accusation in more:
         before = by.get(accusation.by)

@@ -29,7 +29,7 @@ class Roster:
         self.digest = own.digest
         """Sum of the digests of all live members, modulo 2**64: equal for two servers that see the same."""
         self.whole_digest = own.whole_digest
-        """The same of all members and all that is told of them: two for whom it is equal have nothing to exchange."""
+        """The digest of all claims, of dead members too.  Two servers with the same one have nothing to exchange."""
         self._claims: dict[str, Claim] = {own.id: own}
         self._since: dict[str, float] = {}
         self._holders: dict[str, str] = {own.address: own.id}
@@ -52,11 +52,11 @@ class Roster:
         return self._claims.get(member_id)
 
     def shown(self) -> Iterator[Claim]:
-        """All members but those that are to be forgotten."""
+        """All members except pruned ones."""
         return (claim for claim in self if claim.intent is not Intent.PRUNED)
 
     def pruned(self) -> Iterator[Claim]:
-        """Those that are to be forgotten."""
+        """The pruned members."""
         return (claim for claim in self if claim.intent is Intent.PRUNED)
 
     def others(self) -> Iterator[Claim]:

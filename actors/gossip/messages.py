@@ -28,13 +28,13 @@ RELAYS_MAX: Final = 8
 FILTERS_MAX: Final = 64
 
 INTERNAL: Final = "_quorate_"
-"""What begins so is asked and answered by Quorate itself."""
+"""The name prefix of queries that Quorate itself asks and answers."""
 PING: Final = "_quorate_ping"
 """A query that every member acknowledges, and that no handler hears of."""
 
 
 class UserEvent(Struct, frozen=True, array_like=True):
-    """Something a user told all members. Equal ones are one."""
+    """A user's event, broadcast to all members.  Equal events are delivered once."""
 
     ltime: int
     name: str
@@ -59,7 +59,7 @@ class Query(Struct, frozen=True, array_like=True):
 
     ltime: int
     id: int
-    """Random: two members may ask at one Lamport time."""
+    """A random id, since two members may ask at the same Lamport time."""
     origin: str
     """Id of the member that asks; the answers go to it."""
     name: str
@@ -70,7 +70,7 @@ class Query(Struct, frozen=True, array_like=True):
     tags: dict[str, str] = {}
     """Only members whose tags match these patterns."""
     ack: bool = True
-    """Whether each member that is meant says at once that it has the question."""
+    """Whether each matching member acknowledges the query at once."""
     relays: int = 0
     """How many other members carry a second copy of each answer: for networks that lose some."""
 
@@ -83,7 +83,7 @@ class Query(Struct, frozen=True, array_like=True):
 
 @message("gossip.query_reply", urgent=True)
 class QueryReply(Struct, frozen=True):
-    """A member has the question (is_ack) or an answer to it.
+    """A member's acknowledgement of a query (is_ack), or its answer.
 
     answering: of an ack: an answer is to follow. error: why there is no answer although one was to follow.
     """
@@ -171,7 +171,7 @@ LeavePhase = Literal["leaving", "left", "stay"]
 
 @message("gossip.ping", urgent=True)
 class Ping(Struct, frozen=True, array_like=True):
-    """Are you there? target: the id that is meant; another server at that address must not answer for it."""
+    """A direct probe.  target: the intended id; another server at that address must not answer for it."""
 
     sequence: int
     target: str
@@ -180,15 +180,15 @@ class Ping(Struct, frozen=True, array_like=True):
 
 @message("gossip.ack", urgent=True)
 class Ack(Struct, frozen=True, array_like=True):
-    """`target` is there, said by itself or by a relay that has its answer."""
+    """The answer to a probe, from `target` itself or through a relay."""
 
     sequence: int
     target: str
     claims: list[Claim]
     digest: int = 0
-    """The answering server's, see Roster.digest; 0 when the answer comes from a relay."""
+    """The answering server's `Roster.digest`; 0 from a relay."""
     coordinate: bytes = b""
-    """Where the answering server is (coordinates.py); empty when the answer comes from a relay."""
+    """The answering server's Vivaldi coordinate; empty from a relay."""
     event_clock: int = 0
     """The highest Lamport time of a user event that the answering server has heard of; 0 from a relay."""
 
@@ -211,7 +211,7 @@ class Stranger(Struct, frozen=True, array_like=True):
 
 @message("gossip.ping_request", urgent=True)
 class PingRequest(Struct, frozen=True, array_like=True):
-    """Probe `target` in my place and say within `wait_s` whether it answered."""
+    """Asks a relay to probe `target`, and to report within `wait_s` whether it answered."""
 
     sequence: int
     target: str
@@ -224,7 +224,7 @@ class PingRequest(Struct, frozen=True, array_like=True):
 
 @message("gossip.gossip", urgent=True)
 class Gossip(Struct, frozen=True):
-    """What is new."""
+    """A batch of broadcasts."""
 
     claims: list[Claim]
     events: list[UserEvent] = field(default_factory=list)
@@ -233,7 +233,7 @@ class Gossip(Struct, frozen=True):
 
 @message("gossip.compare", urgent=True)
 class Compare(Struct, frozen=True, array_like=True):
-    """Is this what you know too? A member that knows anything else answers with all of it, and asks for the same.
+    """Starts a push/pull.  A member with a different digest sends its full state, and asks for the sender's.
 
     digest: see Roster.whole_digest.
     """
@@ -291,7 +291,7 @@ class NoticeAck(Struct, frozen=True):
 
 @message("gossip.join", urgent=True)
 class Join(Struct, frozen=True):
-    """Let me in, or let us meet again.
+    """A request to join a cluster, or to rejoin it.
 
     cluster_id: "" for a server that has none yet. nonce: names the attempt. app: what the state machine is called.
     has_met: whether it has been among others of its cluster since it was started; then a split has parted us.
@@ -306,7 +306,7 @@ class Join(Struct, frozen=True):
 
 @message("gossip.joined", urgent=True)
 class Joined(Struct, frozen=True):
-    """Welcome: the cluster, and all that the sender knows of it (more parts follow as Sync).
+    """Accepts a join, with the cluster's id and the sender's state (further parts follow as Sync).
 
     event_clock, query_clock: Lamport times of the latest user event and query.
     """
@@ -320,7 +320,7 @@ class Joined(Struct, frozen=True):
 
 @message("gossip.join_refused", urgent=True)
 class JoinRefused(Struct, frozen=True):
-    """No. code: one of the words above; reason: the line for people; cluster_id: the refusing server's."""
+    """Refuses a join. code: one of the words above; reason: the line for people; cluster_id: the refusing server's."""
 
     nonce: int
     cluster_id: str
@@ -349,7 +349,7 @@ class BootstrapStatus(Struct, frozen=True):
 
 @message("gossip.name_ask", urgent=True)
 class NameAsk(Struct, frozen=True):
-    """Which server do you know under this name? The sender has it, and so has another."""
+    """Asks which server holds a name, to resolve the sender's name conflict."""
 
     sequence: int
     name: str
@@ -375,7 +375,7 @@ BETWEEN_SERVERS: Final[tuple[type, ...]] = (
     Ping, Ack, Nack, Stranger, PingRequest, Gossip, Compare, Sync, EventSync, QueryReply, QueryRelay, Notice, NoticeAck,
     Join, Joined, JoinRefused, BootstrapStatus, NameAsk, NameAnswer, SameId,
 )  # fmt: skip
-"""All that servers say to each other. `Swim` has a table of what handles each."""
+"""All gossip messages between servers.  `Swim` has a table of their handlers."""
 
 # --- inside a server: questions and their answers ---
 
@@ -386,7 +386,7 @@ BETWEEN_SERVERS: Final[tuple[type, ...]] = (
 
 @message("gossip.members")
 class MembersRequest(Struct, frozen=True, forbid_unknown_fields=True):
-    """Who is there (an ask, answered by MembersView)? why: a name or an id whose history is wanted too."""
+    """Asks for the members (answered by MembersView).  why: a name or an id whose history is wanted too."""
 
     why: str = ""
 
@@ -429,7 +429,7 @@ class RttRequest(Struct, frozen=True, forbid_unknown_fields=True):
 
 @message("gossip.rtts")
 class RttsRequest(Struct, frozen=True):
-    """How far are the others from this server (an ask, answered by Json {id: ms}, of those whose place is known)?"""
+    """Asks for the estimated RTT to each member with a known coordinate (answered by Json {id: ms})."""
 
 
 @message("gossip.change_tags")
@@ -488,7 +488,7 @@ class SuspectDead(Struct, frozen=True):
 
 @message("gossip.no_link")
 class NoLink(Struct, frozen=True):
-    """The links have none to `address`, and why, for people: no evidence against anybody."""
+    """There is no link to `address`, for this reason.  That is no evidence of a failure."""
 
     address: str
     reason: str
@@ -496,7 +496,7 @@ class NoLink(Struct, frozen=True):
 
 @message("gossip.send_event", retry=False)
 class SendEvent(Struct, frozen=True, forbid_unknown_fields=True):
-    """Tell all members (an ask, answered by Json {"ok": True, "ltime"} or {"ok": False, "reason"})."""
+    """Broadcast a user event (an ask, answered by Json {"ok": True, "ltime"} or {"ok": False, "reason"})."""
 
     name: str
     payload: bytes = b""
@@ -561,7 +561,7 @@ class EventHeard(Heard, frozen=True):
 
 @message("events.query", retry=False)
 class QueryHeard(Heard, frozen=True):
-    """A query came that this server is meant by and may answer. origin: name of the member that asks."""
+    """A query has arrived that matches this server, which may answer it.  origin: the asking member's name."""
 
     query: Query
     origin: str
@@ -614,7 +614,7 @@ class Send(Effect, frozen=True):
 
 
 class Store(Effect, frozen=True):
-    """Something to be found again after a restart."""
+    """The base of the effects that persist state for a restart."""
 
 
 class StoreMember(Store, frozen=True):
@@ -624,7 +624,7 @@ class StoreMember(Store, frozen=True):
 
 
 class DropMember(Store, frozen=True):
-    """Store this member no more."""
+    """Delete this member from serf.db."""
 
     member_id: str
 

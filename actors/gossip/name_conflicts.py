@@ -136,7 +136,7 @@ class NameConflicts:
         return claim.name == own.name and claim.id != own.id and claim.address != own.address
 
     def _rival(self, conflict: NameConflict) -> Claim | None:
-        """The other one; None, and the conflict is over, when it is none any more."""
+        """The other server with this name.  None if there is none any more, which ends the conflict."""
         rival = self._roster.get(conflict.rival)
         if self._is_rival(rival):
             return rival
@@ -225,7 +225,7 @@ class IdConflicts:
         return now + self._shared.stood_still_s - self._began
 
     def challenge(self, now: float, address: str) -> None:
-        """Somebody at this address has this server's id, or had: find out which of the two is to go."""
+        """Challenge the server at this address, which has or had this server's id, to decide which one exits."""
         self._note(now, address)
         self._shared.send(address, SameId(self._ran_s(now)))
 

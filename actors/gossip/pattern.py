@@ -24,11 +24,11 @@ _CLASSES: dict[str, _Test] = {
 
 
 class PatternError(ValueError):
-    """A pattern that is none; the text says what is wrong with it, and what is known."""
+    """An invalid pattern.  The message names the error and the supported syntax."""
 
 
 class _State:
-    """A place in a pattern. test: what the next character must be; None to go on to all of `after` at once."""
+    """A state of the NFA.  test: what the next character must be; None for epsilon moves to all of `after`."""
 
     def __init__(self, test: _Test | None, *after: _State) -> None:
         self.test = test
@@ -43,7 +43,7 @@ class Pattern:
     """A compiled pattern."""
 
     def __init__(self, text: str) -> None:
-        """Raises PatternError."""
+        """Compile the pattern.  Raises PatternError."""
         self._end = _State(None)
         self._start = _Parser(text).whole()(self._end)
 
@@ -56,7 +56,7 @@ class Pattern:
 
 
 def _reached(states: Iterable[_State]) -> set[_State]:
-    """These states and all that are reached from them without a character."""
+    """The epsilon closure of these states."""
     reached: set[_State] = set()
     todo = list(states)
     while todo:

@@ -40,7 +40,7 @@ class Report:
         return sorted(self._views(now, self._roster.shown()), key=lambda member: (member.name, member.id))
 
     def pruned(self, now: float) -> list[Member]:
-        """Those that an operator had forgotten not long ago, as members that have left."""
+        """The recently pruned members, shown as left."""
         return self._views(now, self._roster.pruned())
 
     def named(self, now: float, name: str) -> list[Member]:
@@ -73,7 +73,7 @@ class Report:
         return {"ok": True, "from": ends[0].name, "to": ends[1].name, "rtt_ms": ms}
 
     def rtts(self) -> dict[str, float]:
-        """Id to the estimated round trip from this server in ms, for those whose place is known."""
+        """The estimated RTT in ms to each member with a known coordinate, by id."""
         own = self._shared.coordinates.own
         places = ((claim.id, self._shared.coordinates.of(claim.id)) for claim in self._roster.others())
         return {member_id: _ms(own.distance_s(place)) for member_id, place in places if place is not None}

@@ -1,4 +1,4 @@
-"""Who is alive: claims are weighed and merged, suspicions run out, the dead are declared."""
+"""Member states: merging claims, timing suspicions, and declaring members dead."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ class MemberStates:
     # --- claims ---
 
     def learn(self, now: float, claim: Claim, teller: str, *, tell: bool = True) -> None:
-        """Take a claim from the member `teller`. tell: whether what is new of it is passed on."""
+        """Merge a claim from the member `teller`.  tell: whether to rebroadcast it if it is new."""
         known = self._roster.get(claim.id)
         if claim == known:
             # Most of what a state exchange brings.
@@ -149,7 +149,7 @@ class MemberStates:
     # --- what follows from a claim ---
 
     def _weigh(self, known: Claim, claim: Claim) -> Claim:
-        """The claim as far as it is believed: a death that too few have seen is a suspicion."""
+        """Downgrade a claim of death to a suspicion if it has too few accusers."""
         told_dead = claim.liveness is Liveness.DEAD and claim.incarnation >= known.incarnation
         if not told_dead or known.liveness is Liveness.DEAD or len(claim.accusers) >= ACCUSERS_NEEDED:
             return claim
@@ -206,14 +206,14 @@ class MemberStates:
         return ACCUSERS_NEEDED if unsuspected > 0 else 1
 
     def _review(self, now: float) -> None:
-        """After a death: perhaps no member is left that could confirm what this server sees of the other suspects."""
+        """Recheck the suspicions after a death: no member may be left to confirm them."""
         for member_id, suspicion in self._suspicions.items():
             claim = self._roster.get(member_id)
             if claim is not None:
                 self._update_suspicion(now, claim, suspicion)
 
     def _report(self, now: float, known: Claim | None, claim: Claim) -> None:
-        """Tell the rest of the server, and have it stored for the next start."""
+        """Report a member's change to the other actors, and store it for the next start."""
         if known is not None and known.intent is Intent.PRUNED:
             # Forgotten: should it come back, it is new.
             known = None
@@ -231,7 +231,7 @@ class MemberStates:
             self._shared.out.append(StoreMember(claim))
 
     def _displace(self, now: float, previous: Claim, newcomer: Claim) -> None:
-        """An address belongs to one server, and to the newcomer."""
+        """Displace the former holder of an address that another server now claims."""
         if previous.id == self._roster.own_id:
             self._shared.note_once(
                 WARNING, f"{newcomer.name} ({newcomer.id}) claims this server's own address {newcomer.address}"
@@ -240,7 +240,7 @@ class MemberStates:
             self.accuse(now, previous.id, ADDRESS_TAKEN)
 
     def _declare_dead(self, now: float, member_id: str) -> None:
-        """Nobody has objected in time. From now on this server looks for the member (`Swim._follow_up`)."""
+        """Declare a suspect dead that has not refuted in time.  Reconnects begin then (`Swim._follow_up`)."""
         known = self._roster.get(member_id)
         if known is None:
             self._end_suspicion(member_id)
@@ -302,7 +302,7 @@ def _shown(claim: Claim) -> tuple[object, ...]:
 
 
 class Suspicion:
-    """The time a suspected member has to object: Lifeguard's shrinking timer (arXiv 1707.00788, section 3.2).
+    """The time a suspected member has to refute: Lifeguard's shrinking timer (arXiv 1707.00788, section 3.2).
 
     Two things shorten it. Each independent accuser takes it nearer to its minimum, by a logarithm: silence seen from
     many sides. And evidence that the process itself is gone (a refused connection), seen by two members, leaves only a
@@ -320,7 +320,7 @@ class Suspicion:
 
     @property
     def deadline(self) -> float:
-        """When the member is declared dead unless it objects."""
+        """When the member is declared dead unless it refutes."""
         slow = self.started + self._config.suspicion_s(self._n, self._confirmed)
         return min(slow, self._gone_since + self._config.process_gone_grace_s)
 
@@ -375,7 +375,7 @@ class AddressChanges:
 
 
 class LocalMember:
-    """What this server says of itself, and how it objects to what others say.
+    """This server's own claim, and its refutations of other claims about it.
 
     An incarnation is never used before it is on disk, and a refutation must not wait for a disk. So incarnations are
     reserved in blocks: the disk knows the end of the block, and a restart begins above it. Lamport times are reserved
@@ -425,7 +425,7 @@ class LocalMember:
         self._raise(now, self.claim.incarnation + 1)
 
     def answer(self, now: float, claim: Claim, teller: str) -> None:
-        """Object to a claim about this server that is not what it says of itself."""
+        """Refute a claim about this server that contradicts its own."""
         if claim.incarnation >= self.claim.incarnation:
             self._object(now, claim, teller)
         mine = self.claim

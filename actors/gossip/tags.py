@@ -13,7 +13,7 @@ Tags = dict[str, str]
 
 
 class TagsError(QuorateError):
-    """Tags that cannot be, or a change that cannot be made; one line says why."""
+    """Invalid tags, or an invalid change of them.  The message says why in one line."""
 
     exit_code = 2
 
@@ -33,7 +33,7 @@ def fault_of_tags(tags: Mapping[Any, Any]) -> str:
 
 
 def changed(tags: Mapping[str, str], put: Mapping[str, str], remove: Iterable[str]) -> Tags:
-    """The tags, by name, with some set and some removed: all of it, or TagsError and nothing."""
+    """The tags after setting some and removing others, sorted by name.  Raises TagsError."""
     after = {**tags, **put}
     for key in remove:
         if key not in after:
@@ -47,10 +47,11 @@ def changed(tags: Mapping[str, str], put: Mapping[str, str], remove: Iterable[st
 
 
 def tags_at_start(kept: Mapping[str, str], given_before: Mapping[str, str], given: Mapping[str, str]) -> Tags:
-    """The tags of a server that is started again: of each, the latest word.
+    """The tags of a restarted server.  For each tag, the latest change wins.
 
     What was set or unset while the server ran stands, as long as it is started with the same tags as before: the same
-    command line is right for every start.  A tag that is given anew, with another value, or no longer, is a later word.
+    command line is right for every start.  A tag that is given anew, with another value, or no longer, counts as a
+    later change.
     """
     after = dict(kept)
     for key in given.keys() | given_before.keys():

@@ -69,7 +69,7 @@ class Connections:
         self._is_full = False
         self._recount_at = 0.0
         self._open: dict[asyncio.Transport, socket] = {}
-        """Closed ones are taken out only at the limit."""
+        """The counted connections.  Closed ones are removed only at the limit."""
         self._silent: dict[asyncio.Transport, bool] = {}
         """Connections without a request so far, the oldest first, and whether they are beyond the limit."""
 
@@ -97,7 +97,7 @@ class Connections:
         return transport is not None and self._silent.pop(transport, False)
 
     def transports(self) -> list[asyncio.Transport]:
-        """Those that are open."""
+        """The transports of the open connections."""
         self._forget_closed()
         return [*self._open]
 
@@ -203,7 +203,7 @@ class HttpActor(Actor):
         return self._runner.server()
 
     def _acceptor(self) -> Callable[[], asyncio.BaseProtocol]:
-        """What makes the protocol of each new socket."""
+        """The protocol factory for accepted sockets."""
         if (tls := self._tls) is None:
             return self._connections
         from actors.http.tls import TlsConnection

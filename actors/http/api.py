@@ -252,7 +252,7 @@ class HttpApi:
         return json_response(lease_report(leased) | age)
 
     async def renew_lease(self, request: web.Request) -> web.Response:
-        """Let the time of a lease begin anew."""
+        """Restart the TTL of a lease."""
         return await self._change_lease(request, store.renew(_lease(request)))
 
     async def revoke_lease(self, request: web.Request) -> web.Response:

@@ -114,7 +114,7 @@ def make_app(
 
 
 def _with_methods(handler: Handler) -> Handler:
-    """The same answer for OPTIONS, which some load balancers ask by, with the methods that this asks for."""
+    """Wrap a handler for OPTIONS, which some load balancers probe with: the same answer, plus the methods."""
 
     async def answer(request: web.Request) -> web.StreamResponse:
         response = await handler(request)

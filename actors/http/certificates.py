@@ -105,11 +105,11 @@ class Certificates:
         return "certificate has expired" if datetime.now(UTC) > client.expires else ""
 
     def reload(self) -> None:
-        """Make the next look read the files, changed or not."""
+        """Make the next check read the files, changed or not."""
         self._read, self._seen, self._logged = [], [*map(state_of, self._files)], ""
 
     async def look(self) -> None:
-        """Read the files if they have changed, but not since the last look: a key may be yet to follow."""
+        """Reload changed files once they are stable for two checks: a new key may still follow its certificate."""
         before, self._seen = self._seen, [*map(state_of, self._files)]
         if before == self._seen != self._read:
             self._read = self._seen
@@ -190,13 +190,13 @@ def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext
 
 
 def _of_cas(cas: list[Certificate], file: str) -> list[Validity]:
-    """Their validities.  A renewed CA replaces its earlier certificate."""
+    """The validity periods of the CAs.  A renewed CA replaces its earlier certificate."""
     used = {(ca.subject, ca.key): ca for ca in sorted(cas, key=_preference)}
     return [Validity(f"the CA {shortened(ca.subject)} in {file}", ca.begins, ca.expires) for ca in used.values()]
 
 
 def _preference(one: Certificate | Crl) -> tuple[bool, datetime, datetime]:
-    """Of several editions, the newest valid one counts."""
+    """A sort key that prefers the newest valid version."""
     return one.begins <= datetime.now(UTC) <= one.expires, one.begins, one.expires
 
 
@@ -239,5 +239,5 @@ def _reading(option: str, path: Path, kind: str) -> Iterator[bytes]:
 
 
 def _refuse_password() -> NoReturn:
-    """OpenSSL would ask at the terminal."""
+    """Refuse an encrypted key: OpenSSL would prompt for its password at the terminal."""
     raise ValueError("it is encrypted; `openssl pkey` writes it without its password")

@@ -40,7 +40,7 @@ class ApiError(Exception):
 def check_request(request: web.BaseRequest, bound: Address, names: Collection[str] | None = None) -> None:
     """Raise ApiError for a request for another server, of another site's page, or with a target that is no UTF-8.
 
-    names: those of --http-host, in small letters; None where that option is not meant.
+    names: those of --http-host, in lowercase; None where that option is not meant.
     """
     host = _host(request.headers.get("Host", ""))
     if (

@@ -52,7 +52,7 @@ class HttpCounts:
         self._answered[route, f"{status // 100}xx"] += 1
 
     def samples(self) -> Samples:
-        """For a scrape."""
+        """The counts as metric samples."""
         answered = [([route, status], count) for (route, status), count in sorted(self._answered.items())]
         return {"http_requests": answered, "http_streams": [([], self.streams.used)]}
 

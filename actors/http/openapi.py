@@ -19,7 +19,7 @@ Json = dict[str, Any]
 
 INTEGER_MAX: Final = 10**18 - 1
 TTL_S: Final = 10
-"""Of a lease for which nothing else is said."""
+"""The default TTL of a lease."""
 BODY_TIMEOUT_S: Final = 20.0
 """How long a body, of at most VALUE_BYTES_MAX, may take to arrive before the connection is closed."""
 
@@ -196,7 +196,7 @@ _ERRORS: Final = {
     507: "The store has reached `--quota`: nothing was done.",
 }
 NO_METHOD: Final = (405, "The path has no such method; the header `Allow` names those that it has.")
-"""What no operation answers, and every path does."""
+"""The response to an unsupported method, which belongs to every path and to no operation."""
 
 
 def _parameter(name: str, schema: Json, text: str, place: str = "query") -> Json:

@@ -49,7 +49,7 @@ class Preconditions:
 
     @classmethod
     def of(cls, request: web.Request) -> Preconditions | None:
-        """Read them; None if there are none.  Raises ApiError for a header that is no list of tags."""
+        """Parse the headers; None if there are none.  Raises ApiError for a malformed list of tags."""
         match, none_match = _tags(request, MATCH), _tags(request, NONE_MATCH)
         return None if match is None and none_match is None else cls(match, none_match)
 

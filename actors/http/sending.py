@@ -82,7 +82,7 @@ async def respond(
 
 
 async def reserve(reservation: Reservation, size: int) -> None:
-    """Wait for room, before anything is changed.  Not for ever: a handler goes on when its client has gone."""
+    """Reserve memory before anything is changed.  The wait is bounded, since a handler outlives its client."""
     if reservation.take(size):
         return
     try:

@@ -13,7 +13,7 @@ from transport.telemetry.spans import begin_in, fail, within
 
 @web.middleware
 async def trace(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """The span is named by the route: the path has the key."""
+    """Trace a request.  The span is named by the route, because the path contains the key."""
     resource = request.match_info.route.resource
     route = resource.canonical if resource else ""
     if not route.startswith(("/v1/kv", "/v1/txn", "/v1/leases")):

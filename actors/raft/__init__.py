@@ -1,7 +1,7 @@
 """Consensus: Raft's log, elections and reads. PySyncObj is the engine, and all that reaches it passes a guard.
 
 - actor.py: Raft among the actors of a server; turn.py: what it does after each batch of messages
-- core.py: the guard's one door; engine.py: PySyncObj, with all its private names and messages
+- core.py: the guard's entry point; engine.py: PySyncObj, with all its private names and messages
 - election.py: who leads, and handing it over
 - proposals.py: what clients propose; leader.py, follower.py: the two sides of the log
 - entries.py, journal.py: what an entry is; the log in memory, and its way to the disk

@@ -93,7 +93,7 @@ PEERS_MAX = 1024
 ID_CHARS_SHOWN = 8
 
 _OF_A_WRITE = (Append, AppendReply)
-"""What servers say to each other about a write."""
+"""The message types that replicate a write."""
 
 _log = logger("quorate.raft")
 
@@ -172,12 +172,12 @@ class RaftActor(Actor):
         self._reported: tuple[int, str | None, bool] = (-1, None, False)
         """Of the last LeaderChanged: term, leader, and whether it was this server and ready."""
         self._told: tuple[str, ...] = ("reconciler",)
-        """Who gets it besides the gateway.  Few servers have the actor of etcd's API, so that one asks first."""
+        """Who else gets LeaderChanged besides the gateway.  The optional actor of etcd's API subscribes by asking."""
         self._is_report_due = False
         self._linked_at = -1
         """The index of the configuration whose voters the links know."""
         self._handing_over: list[Sender] = []
-        """They wait to hear whether another server has taken over."""
+        """The callers that wait for the outcome of a leadership transfer."""
         self._followed_from: int | None = None
         """The gateway wants to be told when more than this is applied."""
         self._awaiting: list[tuple[Sender, float, float]] = []
@@ -665,7 +665,7 @@ class RaftActor(Actor):
             self.context.ref(actor).tell(changed)
 
     def _arm(self, deadline: float) -> None:
-        """Have a Tick come when the core wants one. One that comes too early does no harm."""
+        """Set the timer for the core's next deadline.  An early Tick does no harm."""
         self._armed_for = deadline
         if self._timer is not None:
             self._timer.cancel()

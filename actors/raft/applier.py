@@ -55,12 +55,12 @@ LIST_BYTES = READ_BYTES_PER_TURN // 64
 _QUERY_WEIGHT = 32
 """A byte of a transaction counts for so many of an answer: the largest one fills a turn."""
 LARGE_BYTES = READ_BYTES_PER_TURN // 8
-"""From here on an answer is large."""
+"""The size from which an answer counts as large."""
 
 PUT_OFF_MAX = 8
 """Turns that go before a long query while something is written, or others read much."""
 QUIET_TURNS = 3
-"""So many turns without a write say that none is on its way to the others and back."""
+"""After this many turns without a write, none is assumed to be replicating."""
 
 NOT_APPLIED = "not_leader"
 UNKNOWN = "outcome_unknown"
@@ -95,7 +95,7 @@ class Applier:
         self._due: deque[tuple[Query, bytes]] = deque()
         """Short queries whose index is applied, for one of the next turns."""
         self._long: deque[tuple[Query, bytes]] = deque()
-        """The same of long ones."""
+        """Long queries whose index is applied."""
         self._put_off = 0
         self.quiet_turns = QUIET_TURNS
         """How many turns there were since something was written."""
@@ -104,7 +104,7 @@ class Applier:
         self.needs_age = False
         """Whether one of the answers comes with the age of the state. Those of writes and attested reads do not."""
         self._read_bytes = 0
-        """Of this turn's answers to queries."""
+        """The size of this turn's answers to queries."""
         self.next_end_ms = None if self._timed is None else self._timed.next_end_ms
         """When, by the log's time, something in the state machine ends next."""
         self.applied = 0

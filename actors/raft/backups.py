@@ -23,7 +23,7 @@ PAGE_KEYS: Final = 4_096
 PAGE_BYTES: Final = 512 << 10
 """A page of chunks ends once it has passed this, so that it fits into one command of a restore."""
 VIEWS_MAX: Final = 4
-"""Each may come to hold a whole old copy of the store.  One more replaces the view that was unread for longest."""
+"""The limit on views, each of which may pin a whole old store.  One more evicts the least recently read."""
 UNREAD_S: Final = 60.0
 """A view that is not read for so long is dropped."""
 
@@ -31,7 +31,7 @@ _log = logger("quorate.raft")
 
 
 class View:
-    """The keys as they are now."""
+    """A frozen view of the keys."""
 
     def __init__(self, keys: Keyspace) -> None:
         self._revision, self._time_ms = keys.revision, keys.time_ms
@@ -101,7 +101,7 @@ class Views:
         return self._page(now, number, start, lambda: View(keys))
 
     def state_page(self, now: float, asked: BackupRequest, applier: Applier) -> object:
-        """The same for a program's own state, or a refusal if its `snapshot` fails."""
+        """A page of a program's own state, or a refusal if its `snapshot` fails."""
         machine = applier.machine
         if not isinstance(machine, RestorableMachine):
             return None

@@ -41,7 +41,7 @@ ROUND_S: Final = 1.0
 STATE_S: Final = 5.0
 """The shortest period at which a state that changes is compared."""
 IDLE_STATE_S: Final = 600.0
-"""The same for one that no entry changes: memory can go bad by itself."""
+"""The comparison period of an unchanged state: memory can go bad by itself."""
 STATE_SHARE: Final = 0.005
 STEP_SHARE: Final = 0.25
 """The share of the time that a digest takes while it is being made."""
@@ -81,7 +81,7 @@ class Digester:
         """From then on another digest of the state keeps within ``STATE_SHARE``."""
 
     def begin(self, question: Compare) -> None:
-        """Take a question in place of the one before."""
+        """Start on a Compare request, replacing the previous one."""
         self.drop()
         self.question, self.index = question, question.index
         if self._applier.applied == question.index and not self._applier.holds_reads:
@@ -91,7 +91,7 @@ class Digester:
             self._answer(Digests(question.term, question.round))
 
     def drop(self) -> None:
-        """Forget the question."""
+        """Abandon the current request."""
         self.question, self._state, self.index, self.due_at = None, None, -1, inf
 
     def reached(self) -> None:
@@ -157,15 +157,15 @@ class _Leadership:
     round: _Round | None = None
     next_round_at: float = -inf
     reports: list[Report] = field(factory=list)
-    """They wait for the next round."""
+    """The callbacks that wait for the next round."""
     answered: dict[str, int] = field(factory=dict)
     """By server: the index of the last round that it answered."""
     state_index: int = 0
     state_at: float = -inf
     is_state_wanted: bool = False
-    """Compare it as soon as its cost allows."""
+    """Whether to compare the state as soon as its cost allows."""
     is_state_urgent: bool = False
-    """Compare it in the next round, whatever it costs."""
+    """Whether to compare the state in the next round, whatever it costs."""
     refills: dict[str, int] = field(factory=dict)
     """By server in quarantine: the lowest index of a snapshot for it."""
 

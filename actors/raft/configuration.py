@@ -66,12 +66,12 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
         return len(voters.intersection(ids)) * 2 > len(voters)
 
     def encode(self) -> bytes:
-        """As msgpack."""
+        """The configuration as MessagePack."""
         return _encoder.encode(self)
 
     @classmethod
     def decode(cls, data: bytes) -> "Configuration":
-        """From ``encode``'s bytes; b"" is the empty configuration."""
+        """Decode the bytes of ``encode``; b"" is the empty configuration."""
         return _decode(data) if data else cls()
 
     def changed(self, kind: str, server: Server) -> "Configuration":
@@ -140,7 +140,7 @@ class ConfigurationLog:
     """Every configuration that the snapshot and the log still hold."""
 
     latest = Configuration()
-    """The one in force: the newest appended, committed or not (Raft §6)."""
+    """The current configuration: the newest appended, committed or not (Raft §6)."""
     latest_index = 0
     """The index of the entry that holds ``latest``."""
 

@@ -44,7 +44,7 @@ from storage.levels import LEVEL
 UNCOMMITTED_ENTRIES_MAX = 4_096
 
 _WITHOUT_A_WRITE = (Heartbeat, ReadIndex)
-"""What a server whose disk refuses writes still takes."""
+"""The message types that a server still handles while its disk refuses writes."""
 
 
 class Terms:
@@ -232,7 +232,7 @@ class RaftCore:
             self.election.hurry()  # of several that found together only one: all at once would split the votes
 
     def abdicate(self, now: float) -> None:
-        """Lead no longer, and have the fittest other voter stand at once."""
+        """Step down, and have the best other voter campaign at once."""
         self.state.now = now
         if self.state.engine.is_leader:
             self.handover.ask_successor()
@@ -254,7 +254,7 @@ class RaftCore:
         self.state.quarantine = Quarantine(why)
 
     def resume(self, now: float) -> None:
-        """The disk has everything it had refused."""
+        """Resume after ``halt``: all refused writes are now on disk."""
         self.state.now = now
         self.is_halted = self.state.outbox.is_mute = False
         self.election.reset()

@@ -41,7 +41,7 @@ class Election:
         self.deadline = state.now
         self._asked_at = state.now
         self._trip_s = 0.0
-        """How long the latest pre-vote took that was won."""
+        """How long the latest successful pre-vote took."""
         if not state.is_quorum(()):
             self.reset()
 
@@ -58,11 +58,11 @@ class Election:
         self._voters.clear()
 
     def hurry(self) -> None:
-        """Stand at the next tick."""
+        """Campaign at the next tick."""
         self.deadline = self._state.now
 
     def leader_is_gone(self) -> None:
-        """Evidence that the leader's process is dead: stand soon, a little apart from others that know it too."""
+        """Campaign soon, with jitter: there is evidence that the leader's process is dead."""
         state = self._state
         state.leader_gone_until = state.now + state.timing.election_max_s
         self.deadline = min(self.deadline, state.now + state.rng.uniform(0.0, state.timing.heartbeat_s))
@@ -221,7 +221,7 @@ class Transfer:
         return max(self._state.configuration.voters - {self._state.self_id}, key=self._fitness, default=None)
 
     def ask_successor(self) -> None:
-        """Ask the fittest other voter to stand at once. It may lose: its log need not be the longest."""
+        """Ask the best other voter to campaign at once. It may lose: its log need not be the longest."""
         successor = self.successor()
         if successor is not None:
             self._state.outbox.send(successor, TimeoutNow(self._state.engine.term))
@@ -233,7 +233,7 @@ class Transfer:
             self.attempt = None
 
     def drop(self) -> None:
-        """It worked, or leadership was lost some other way."""
+        """End the transfer: it has succeeded, or leadership was lost some other way."""
         self.attempt = None
         self._gone_at.clear()
 
@@ -243,7 +243,7 @@ class Transfer:
             self.attempt = None
 
     def flush(self) -> None:
-        """Ask the target to stand once it has the whole log."""
+        """Ask the target to campaign once it has the whole log."""
         attempt, state = self.attempt, self._state
         if attempt is None or attempt.target not in self._leader.progress:
             return

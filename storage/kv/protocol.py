@@ -134,7 +134,7 @@ class Grant(msgspec.Struct, tag="grant", array_like=True, frozen=True, gc=False)
 
 
 class Renew(msgspec.Struct, tag="renew", array_like=True, frozen=True, gc=False):
-    """Have a lease begin anew."""
+    """Restart the TTL of a lease."""
 
     lease: int
 
@@ -231,7 +231,7 @@ class Found(msgspec.Struct, tag="found", array_like=True, frozen=True, gc=False)
 
 @public
 class Leased(msgspec.Struct, tag="leased", array_like=True, frozen=True):
-    """A lease as it is. left_ms: until it ends, by the log's time; keys: how many hang on it."""
+    """A lease as it is. left_ms: until it ends, by the log's time; keys: how many are attached."""
 
     lease: int
     ttl_ms: int
@@ -246,7 +246,7 @@ class Answered(msgspec.Struct, tag="answered", array_like=True, frozen=True):
     succeeded: bool
     """Whether every comparison held."""
     revision: int
-    """The store's: that of the change, if there was one."""
+    """The store's revision, which is that of the change if there was one."""
     results: list[Found | bool | None]
     """One for each operation that was done: None for a put, whether it was there for a delete, the key or None."""
 
@@ -314,7 +314,7 @@ decode_command = msgspec.msgpack.Decoder(Command | etcd.Command | Limited).decod
 decode_query = msgspec.msgpack.Decoder(Query | etcd.Query | LimitedQuery).decode
 
 decode_result: Decode[KvResult] = decoder(KvResult)
-"""The result of a command or query. Raises ValueError when the bytes are none."""
+"""The result of a command or query. Raises ValueError when the bytes are not a result."""
 
 FOREIGN_LEASE: Final = "has an owner or keys outside the prefixes of this token or key file: use a lease of your own"
 STORE_FULL: Final = "the store is full: delete keys, or raise --quota; nothing was changed"
@@ -325,7 +325,7 @@ change.
 """
 
 LONG_MARK: Final = b"list"
-"""What all queries have in them that may be long, and few others."""
+"""A byte string found in every potentially long query, and in few others."""
 _TAG_BYTES: Final = 16
 _FEW_KEYS: Final = 32
 
@@ -405,7 +405,7 @@ def grant(ttl_ms: int) -> bytes:
 
 
 def renew(lease: int) -> bytes:
-    """A command: have a lease begin anew; "not_found" when it has ended."""
+    """A command: renew a lease; "not_found" when it has ended."""
     return encode(Renew(lease))
 
 
@@ -539,5 +539,5 @@ def conflict(key: str, revision: int, expected: int) -> Failed:
 
 
 def shown(key: str) -> str:
-    """A key in a message."""
+    """A key formatted for an error message."""
     return repr(key if len(key) <= 64 else key[:61] + "...")

@@ -84,16 +84,16 @@ COMMANDS: Final = "propose"
 
 SESSION_COMMANDS: Final = SESSION_PROPOSE
 WATCH: Final = "watch"
-"""A question that its server may keep until there is something to say."""
+"""A long poll: the server holds the request until there is a change."""
 
 _READ: Final = "read"
 _READS: Final = frozenset({LINEARIZABLE, STALE})
-"""Queries are kinds by their consistency."""
+"""The call kind of a query is its consistency level."""
 _BATCHED: Final = _READS | {COMMANDS, SESSION_COMMANDS}
 """Calls of these kinds share requests."""
 _HARMLESS: Final = _READS | {name for name, row in OPERATIONS.items() if row.is_repeatable}
 _REPEATED: Final = _HARMLESS | {SESSION_COMMANDS}
-"""What may be sent again although it may have been carried out."""
+"""The call kinds that are safe to retry after an unknown outcome."""
 _IN_ATTEMPTS: Final = _READS | {SESSION_COMMANDS, SESSION_OPEN}
 
 _NOT_DONE: Final = frozenset({Code.NO_LEADER, Code.DIVERGED, Code.OVERLOADED, NO_GATEWAY})
@@ -101,34 +101,34 @@ _NOT_DONE: Final = frozenset({Code.NO_LEADER, Code.DIVERGED, Code.OVERLOADED, NO
 # --- times ------------------------------------------------------------------------------------------------------------
 
 TIMEOUT_MAX_S: Final = 1e9
-"""Some thirty years: a request has no room for the milliseconds of more."""
+"""About thirty years: a longer timeout in milliseconds does not fit into a request."""
 
 STALL_S: Final = 0.5
 """A server that owes an answer for so long may have been stopped, or may no longer lead: the others are asked."""
 
 WATCH_S: Final = 20.0
-"""The first attempt of a watch, most of which its server may wait for news."""
+"""The timeout of a watch's first attempt.  The server may wait for changes during most of it."""
 _WATCH_MARGIN_S: Final = 1.0
-"""The server gets so much less time for it: at its end it says up to where nothing happened."""
+"""The server's watch timeout is this much shorter, so that its progress report arrives in time."""
 _WATCH_DOUBLINGS_MAX: Final = 3
-"""A watch has no deadline, and a server may never answer."""
+"""Bounds the growth of a watch's attempts: it has no deadline, and a server may never answer."""
 
 _ANSWER_MARGIN_S: Final = 0.1
-"""A server gets so much less time than there is: what it says at its deadline should arrive before ours."""
+"""The server's timeout is this much shorter than ours, so that its answer at the deadline still arrives."""
 _ATTEMPT_GRACE_S: Final = 0.25
-"""How long after the end of an attempt a server is taken for one that stands still."""
+"""How long after the end of an attempt a silent server counts as stalled."""
 
 _OVER_RATE_PAUSE_S: Final = 0.1
-"""Short, since renewals of leases wait for its end too."""
+"""The pause after a rate-limit refusal.  It is short, because it delays lease renewals too."""
 
 _LEGS: Final = 3
 """A command travels to the leader, and from there, by one link, to two others as a rule."""
 _PACE_FACTOR: Final = 2.0
 """An answer may take so many times as long as those before it."""
 _PACE_MAX_S: Final = 10.0
-"""What took longer was stopped, not slow."""
+"""The cap on the latency estimate: a server that took longer was paused, not slow."""
 _PACE_KEPT: Final = 0.8
-"""How much of the pace a quick answer leaves."""
+"""The decay of the latency estimate at each quick answer."""
 
 
 @public
@@ -160,17 +160,17 @@ class ClientSession:
 
     @property
     def room(self) -> int:
-        """How many new sequences the cluster would take now."""
+        """How many new sequence numbers the cluster would accept now."""
         return SEQUENCES_MAX - (self._next - self._first_open)
 
     def claim(self, count: int) -> int:
-        """Take sequences that follow each other; returns the first."""
+        """Reserve consecutive sequence numbers; returns the first."""
         first = self._next
         self._next += count
         return first
 
     def finish(self, sequence: int) -> None:
-        """Nobody waits for the answer to a sequence any more, and it is not sent again."""
+        """Retire a sequence number: its answer is no longer awaited, and it is not sent again."""
         if sequence != self._first_open:
             self._done.add(sequence)
             return
@@ -191,10 +191,10 @@ class Promise(Protocol):
         """Whether it has a result, or its caller has given up."""
 
     def set_result(self, result: Any, /) -> None:
-        """The answer."""
+        """Complete the call with a result."""
 
     def set_exception(self, exception: BaseException, /) -> None:
-        """Why there is none."""
+        """Complete the call with an error."""
 
 
 @define(eq=False, slots=True)
@@ -222,17 +222,17 @@ class Call:
     traces: tracing.Parents = ()
 
     def finish(self) -> None:
-        """Nobody waits for the answer any more."""
+        """Retire the call: its answer is no longer awaited."""
         if self.session is not None:
             self.session.finish(self.sequence)
 
     def fail(self, error: ClientError) -> None:
-        """End it with an error."""
+        """End the call with an error."""
         if not self.promise.done():
             self.promise.set_exception(error)
 
     def refuse(self, error: ClientError) -> None:
-        """End it because the latest attempt was refused, or there was none; an earlier one may have been applied."""
+        """Fail a call that was refused or never sent.  An earlier attempt may have been applied."""
         if self.doubt and self.op == SESSION_COMMANDS and error.certainly_not_applied:
             # The server's text is about the latest attempt alone.
             why = str(error).replace("; nothing was changed", "")
@@ -240,7 +240,7 @@ class Call:
         self.fail(error)
 
     def give_up(self, why: str) -> None:
-        """End it because the latest attempt has no answer."""
+        """Fail a call whose latest attempt has no answer."""
         self.fail(Unreachable(why) if self.op in _HARMLESS else OutcomeUnknown(f"{why}{IN_DOUBT}"))
 
 
@@ -374,7 +374,7 @@ class Calls:
     session_trouble: ClientError | None = field(default=None, init=False)
     """Why there is no session yet."""
     pace_s: float = field(default=0.0, init=False)
-    """How long answers take, by the slowest of late."""
+    """The latency estimate: a decaying maximum of recent response times."""
     _queues: dict[str, deque[Call]] = field(init=False)
     """The calls that share requests, by kind."""
     _questions: deque[Call] = field(factory=deque, init=False)
@@ -398,7 +398,7 @@ class Calls:
 
     @property
     def is_idle(self) -> bool:
-        """Whether nobody waits for anything."""
+        """Whether no call is queued or in flight."""
         return not self._sent and not self.has_queued
 
     @property
@@ -420,7 +420,7 @@ class Calls:
         return self.session is None and any(call.session is None for call in self._queues[SESSION_COMMANDS])
 
     def paused_s(self, now: float) -> float:
-        """For how long nothing is sent, after refusals."""
+        """The remaining backoff after refusals."""
         return max(0.0, self._paused_until - now)
 
     def waits_since(self, address: str) -> float | None:
@@ -578,7 +578,7 @@ class Calls:
         return ""
 
     def _take_sent(self, number: int) -> _Sent | None:
-        """A request that is no longer under way; None when it was not."""
+        """Remove and return a request in flight; None if there is no such request."""
         sent = self._sent.pop(number, None)
         if sent is not None:
             if sent.calls[0].op in _BATCHED:
@@ -614,7 +614,7 @@ class Calls:
             self._retry_later(now, not_now, lambda: Overloaded(too_many))
 
     def _deliver_late(self, now: float, sent: _Sent, payload: bytes) -> None:
-        """Take the results in a late answer. Anything else is for the later attempt to say."""
+        """Deliver the results in a late answer.  Errors are left to the later attempt."""
         self._note_pace(now, sent)
         with suppress(WireError, ValueError):
             for call, value in zip(sent.calls, decode_values(sent.calls, payload), strict=True):
@@ -650,7 +650,7 @@ class Calls:
                     call.give_up(f"{address}: {why} before the answer came")
 
     def leave(self, now: float, address: str) -> None:
-        """Another server leads: ask that one what this one has owed for long.
+        """Requeue this server's overdue calls, because another server leads.
 
         If this one was asked as the leader, it leads no more. From any other, an answer over a slow link is waited for.
         """
@@ -728,7 +728,7 @@ class Calls:
         self._queue_first(calls)
 
     def _queue_first(self, calls: Sequence[Call]) -> None:
-        """Queue calls of one kind again, before all others, but for those that have ended."""
+        """Put unfinished calls of one kind back at the front of their queue."""
         self._queue_of(calls[0]).extendleft(call for call in reversed(calls) if not call.promise.done())
 
     def _queue_of(self, call: Call) -> deque[Call]:

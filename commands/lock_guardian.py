@@ -27,7 +27,7 @@ HEARD: Final = frozenset({signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.
 end the guardian alone."""
 
 FAULT_BYTES_MAX: Final = 16
-"""Of the errno, as text, that says why the command cannot be run."""
+"""The size limit of the errno, as text, that says why the command cannot be run."""
 
 _PR_SET_PDEATHSIG: Final = 1
 _PR_SET_CHILD_SUBREAPER: Final = 36

@@ -79,7 +79,7 @@ def recover(data_dir: Path, servers: tuple[str, ...], undo: bool, yes: bool) -> 
 
 
 def _audit(data_dir: Path, fields: dict[str, str]) -> None:
-    """No server runs that could log the line, so it goes to a file beside the data."""
+    """Write the audit line to a file beside the data, since no running server could log it."""
     line = logfmt({"time": datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"), **fields})
     path = data_dir / "audit.log"
     try:

@@ -67,7 +67,7 @@ class _NoPoller(Poller):
 
 
 class _Peer(str, Node):
-    """Another server. It equals its id, which so finds all that the engine keeps of the server."""
+    """Another server.  It compares equal to its id, so the id is a valid key in the engine's tables."""
 
 
 class _NoTransport(Transport):
@@ -90,7 +90,7 @@ class _NoTransport(Transport):
 
 
 def _kept_as(name: str) -> Any:
-    """A property that reads the engine's own attribute, without a call of Python: a write asks dozens of times."""
+    """A property that reads an engine attribute without a Python-level call: a write reads dozens."""
     return property(attrgetter(f"_SyncObj__{name}"))
 
 

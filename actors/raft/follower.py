@@ -87,7 +87,7 @@ class Follower:
         return True
 
     def _new_entries(self, entries: list[Entry]) -> list[Entry]:
-        """These entries from the first one on that our log does not have."""
+        """The suffix of these entries that starts at the first one that our log lacks."""
         journal = self._state.journal
         for position, entry in enumerate(entries):
             if entry[1] > journal.last_index or not journal.contains(entry):
@@ -111,7 +111,7 @@ class Follower:
         return True
 
     def _refuse(self, leader: str, append: Append) -> None:
-        """Tell the leader where to go on (rule 4)."""
+        """Reject an append, with a conflict hint for the leader (rule 4)."""
         state, at = self._state, append.prev_index
         if at <= state.engine.commit:
             self._diverge(leader, append.term, at)
@@ -135,7 +135,7 @@ class Follower:
 
 
 def _is_run(append: Append) -> bool:
-    """Whether the indexes have no gap, and no term falls."""
+    """Whether the indexes are consecutive and the terms never decrease."""
     expected = append.prev_index
     term = append.prev_term
     for _, index, entry_term in append.entries:

@@ -1,4 +1,4 @@
-"""The leader's side of the log: what is on its way to each peer, and what came back."""
+"""The leader's side of log replication: appends in flight to each peer, and their replies."""
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
@@ -21,18 +21,18 @@ WINDOW_BYTES = 8 * 1024 * 1024
 WINDOW_MESSAGES = 512
 
 QUICK = 0.5
-"""A part of ``spread_s``."""
+"""Entries are delayed only while commits take less than this fraction of ``spread_s``."""
 UNWATCHED = 5
-"""Times ``spread_s``."""
+"""The longest delay for peers without watchers or readers, as a multiple of ``spread_s``."""
 _WEIGHT = 1 / 8
-"""Of the latest time in the smoothed one: a few late answers in a hundred change little."""
+"""The weight of the latest sample in the moving average: a few late answers in a hundred change little."""
 
 _last_ack, _helped_at = attrgetter("last_ack"), attrgetter("helped_at")
 
 
 @define
 class Spread:
-    """Which peers a leader lets wait for a lone entry: those without which it is committed as soon.
+    """Delays a lone entry for the peers that its commit does not need.
 
     A follower spends half a millisecond of a processor on an append, be there one entry in it or ten, and nobody waits
     for an answer that comes after a majority's. So a lone entry goes to a bare majority at once, to the voters whose
@@ -55,7 +55,7 @@ class Spread:
     until: float = inf
     """When they get it at the latest; infinity when none waits."""
     due_at: float = inf
-    """The same, or earlier: ``spread_s`` after the last entry."""
+    """When the delayed entries are due: ``spread_s`` after the last entry, or ``until`` if that is earlier."""
     _commit_s: float = 0.0
     """How long a lone entry takes to be committed, smoothed."""
     _timed: tuple[int, float] = (0, inf)
@@ -94,9 +94,9 @@ class Progress:
     last_ack: float
     """When it last answered anything."""
     sequence: int = 0
-    """Of the last append that was sent."""
+    """The sequence number of the last append sent."""
     resent_at: int = 0
-    """The last append before entries were sent again; a mismatch in answer to one up to there is old news."""
+    """The last sequence number before a resend.  Rejections of appends up to it are stale."""
     matched_at: int = 0
     """The last append that had been sent when the peer acknowledged something new."""
     helped_at: float = -inf
@@ -129,7 +129,7 @@ class Progress:
             self.in_flight_bytes -= self.in_flight.popleft()[1]
 
     def void(self) -> None:
-        """Everything sent so far is to be sent again."""
+        """Forget the appends in flight, so that they are sent again."""
         self.resent_at = self.sequence
         self.in_flight.clear()
         self.in_flight_bytes = 0
@@ -159,7 +159,7 @@ class Leader:
     """
 
     is_established = False
-    """Whether this server leads and an entry of its term is committed: before that, a leader does not know what is."""
+    """Whether this server leads and has committed an entry of its term.  Only then is its commit index current."""
 
     def __init__(self, state: RaftState) -> None:
         self._state = state
@@ -200,7 +200,7 @@ class Leader:
         self.is_replication_due = True
 
     def tick(self) -> None:
-        """Heartbeat and probe when due, and send to those who wait."""
+        """Send the heartbeats, probes and delayed entries that are due."""
         self.is_replication_due |= self._state.now >= self.spread.due_at
         if self._state.now < self.heartbeat_at:
             return
@@ -230,7 +230,7 @@ class Leader:
                 self._replicate(peer, progress)
 
     def hurry(self, peer: str) -> None:
-        """A peer needs all entries soon: let none wait."""
+        """Stop delaying entries, because a peer needs them all soon."""
         if peer in self.progress and self.spread.due_at < inf:
             self.spread.until = self.spread.due_at = self._state.now
             self.is_replication_due = True
@@ -250,7 +250,7 @@ class Leader:
         return configurations.at(configurations.latest_index - 1).voters - configurations.latest.voters
 
     def _choose_waiting(self) -> None:
-        """Let peers wait for a lone entry, or end that. They stay the same until they get what they lack."""
+        """Start or end the delay of a lone entry.  The delayed peers stay the same until they have caught up."""
         state, spread, progress = self._state, self.spread, self.progress
         if not self.is_established or not spread.may_delay():
             spread.wait((), inf)
@@ -322,7 +322,7 @@ class Leader:
         self.is_replication_due |= state.engine.next_index[peer] <= state.journal.last_index
 
     def _forget(self, peer: str, end: int) -> None:
-        """A peer's log can be ours up to ``end`` only: count no more of it (rule 8)."""
+        """Lower a peer's match index to ``end``, because it has lost entries (rule 8)."""
         acknowledged = self._state.engine.match_index[peer]
         if end < acknowledged:
             _log.critical(
@@ -341,7 +341,7 @@ class Leader:
         return self._begin_round(self.progress, wants_reply=wants_reply)
 
     def confirm(self) -> int:
-        """Begin a round of a bare majority: those who were heard last, since they will be heard first."""
+        """Start a heartbeat round to a bare majority: the peers heard most recently, which should answer first."""
         asked = self._bare_majority(_last_ack)
         return self._begin_round(asked, wants_reply=True)
 

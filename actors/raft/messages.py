@@ -209,7 +209,7 @@ class Results(Struct, frozen=True, array_like=True):
 class Follow(Struct, frozen=True):
     """From the gateway: answer with one `AppliedUpTo` once entries after this index are applied, or now if they are.
 
-    It is said, too, when reads are not answered any more.
+    It is also sent when reads are not answered any more.
     """
 
     applied: int
@@ -315,7 +315,7 @@ class TakeSnapshot(Struct, frozen=True, forbid_unknown_fields=True):
     """Ask for a snapshot now; answered with ``Json`` once it is on disk."""
 
     only_if_used: bool = False
-    """Make none of a state machine that is still as it was made."""
+    """Skip the snapshot if the state machine is still in its initial state."""
 
 
 @message("raft.backup")

@@ -145,7 +145,7 @@ class OwnMachines:
         return machine
 
     def empty(self) -> StateMachine:
-        """The same without sessions."""
+        """An empty state machine without sessions."""
         inner = self._factory()
         beginning = _beginnings.get(id(inner))
         if beginning is not None and beginning.is_left:

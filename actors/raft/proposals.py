@@ -61,10 +61,10 @@ class Repeats:
         self._order: deque[tuple[int, bytes]] = deque()
         """(index, session) of every run, as they stand in the log."""
         self._fresh: dict[int, Numbers] = {}
-        """By key: what was sifted last and is to be appended."""
+        """The runs from the last `sift` that are to be appended, by the gateway's key."""
 
     def sift(self, proposals: Sequence[Proposal]) -> tuple[list[Proposal], list[Proposal]]:
-        """Tell the proposals that have to be appended from copies, which are answered in time.
+        """Separate new proposals from duplicates, which are answered once their originals are applied.
 
         Returns (what to append, what to sift again after that: copies of commands among the first).
         """
@@ -131,7 +131,7 @@ class Repeats:
                 del self._sessions[session]
 
     def _look_back(self) -> None:
-        """This server leads a new term: what was on its way under others may be committed yet."""
+        """Scan the inherited log at the start of a leadership: earlier leaders' entries may still commit."""
         state = self._core.state
         self._term = state.engine.term
         self._sessions.clear()
@@ -144,7 +144,7 @@ class Repeats:
 
 
 def _numbers(command: bytes) -> Numbers | None:
-    """The numbers of a session's commands; None for other commands, and for those that make no sense."""
+    """The numbers of a session's commands; None for other commands, and for malformed ones."""
     if command[:1] != SESSION:
         return None
     try:
@@ -157,7 +157,7 @@ class Proposals:
     """Packs commands into entries and has them appended, or refuses them.
 
     A leader proposes an entry of its own, without commands, when something in the state machine ends by time: that
-    entry says how late it is (turn.py). ``now`` tells the time, in seconds of the core's clock.
+    entry advances the log's time (turn.py). ``now`` tells the time, in seconds of the core's clock.
     """
 
     def __init__(

@@ -26,7 +26,7 @@ ASK_ALL_AFTER_HEARTBEATS = 0.1
 
 @define
 class _Waiting:
-    """Reads that wait for the same: tokens of our own, and (peer, request) of followers that asked."""
+    """A batch of waiting reads: local tokens, and (peer, request) of followers."""
 
     tokens: list[int] = field(factory=list)
     asked: list[tuple[str, int]] = field(factory=list)

@@ -27,7 +27,7 @@ class Revokes:
         is_store = isinstance(machine, SessionMachine) and isinstance(machine.inner, KeyValueStore)
         self._sessions = cast("SessionMachine", machine) if is_store else None
         self.held: list[tuple[int, _Answer]] = []
-        """Each with the log's time up to which all leases have to be gone."""
+        """The held answers, each with the log's time up to which all leases have to be gone."""
 
     @property
     def _store(self) -> KeyValueStore | None:

@@ -36,11 +36,11 @@ STAGE_TIMEOUT_S = 60.0
 CHUNK_TIMEOUT_S = 10.0
 
 TAIL_BYTES_MAX = 16 * 1024 * 1024
-"""What stays of the log behind a snapshot, however few entries that are."""
+"""The byte limit of the log tail that is kept after a snapshot."""
 DAY_S = 24 * 3600.0
 """How old the last snapshot may get."""
 PAUSE_AFTER_FAILURE_S = 30.0
-"""A snapshot that found no room would find none at the next entry either."""
+"""The pause after a failed snapshot: a full disk would still be full at the next entry."""
 ENTRY_OVERHEAD_BYTES = 200
 """What an entry of the log costs in memory beside its bytes, about."""
 LOOK_PERIOD_S = 30.0
@@ -340,7 +340,7 @@ class SnapshotMaker:
 
 
 def _next_chunk(view: Iterator[bytes]) -> tuple[bytes | None, str]:
-    """The next chunk, or None behind the last one; and the error, if there is none because of one."""
+    """The next chunk, or None at the end or after an error; and that error, if any."""
     try:
         return next(view, None), ""
     except Exception as fault:

@@ -36,7 +36,7 @@ AHEAD_CHUNKS_MAX = 16
 CHUNKS_MAX = 65_536
 RESEND_AFTER_S = 2.0
 RESEND_AFTER_MAX_S = 16.0
-"""A window has a megabyte: more often it would fill a link of half a megabit."""
+"""The cap of the resend backoff.  Resending a 1 MB window more often would saturate a 0.5 Mbit/s link."""
 ABANDON_AFTER_S = 30.0
 
 
@@ -45,7 +45,7 @@ class TransferProgress(Struct, frozen=True):
 
     index: int
     chunks: int
-    """Arrived, and on the peer's disk."""
+    """How many chunks are on the peer's disk."""
     chunks_total: int
     bytes_total: int
 
@@ -68,7 +68,7 @@ class SnapshotSender:
         self._state = state
         self._leader = leader
         self.outgoing: dict[str, _Outgoing] = {}
-        """By peer."""
+        """The transfers in progress, by peer."""
         self._due: list[tuple[str, SnapshotChunk]] = []
 
     @property
@@ -84,7 +84,7 @@ class SnapshotSender:
         return due
 
     def clear(self) -> None:
-        """This server leads no longer."""
+        """Drop all transfers, because this server no longer leads."""
         self.outgoing.clear()
         self._due.clear()
 

@@ -95,7 +95,7 @@ class Freshness:
     _waiting: tuple[int, float] | None = field(default=None, init=False)
     """The oldest commit index that was heard and is not applied yet, and when it was heard."""
     _latest: tuple[int, float] = field(default=(0, -inf), init=False)
-    """The latest one."""
+    """The latest commit index heard, and when it was heard."""
 
     def heard(self, now: float, commit: int) -> None:
         """A leader said what is committed."""
@@ -133,7 +133,7 @@ class Random(Protocol):
 
 
 class Outbox:
-    """Messages on their way out: first persist, then speak.
+    """Outgoing messages, each held until the state that it depends on is durable.
 
     A promise (a vote, a vote request, an acknowledgement, an installed snapshot) leaves after the write that makes it
     true. What promises nothing (entries, heartbeats, refusals) leaves at once, unless the term it speaks in is not on
@@ -194,7 +194,7 @@ class RaftState:
     leaders_level: int = 0
     """The level that a leader last named. A server that catches up has not reached it in its own log."""
     snapshot: SnapshotSave | None = None
-    """The last one, without its chunks: those are on disk only."""
+    """The last snapshot, without its chunks: those are on disk only."""
     leader: str | None = None
     leader_heard_at: float = -inf
     leader_gone_until: float = -inf

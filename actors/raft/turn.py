@@ -18,7 +18,7 @@ from storage.disk.raft_messages import RaftWrite
 from transport.protocol import ATTESTED, LINEARIZABLE, Word, encode_word
 
 NEWS_S: Final = 2.0
-"""So long after a question clients of a server count as waiting for news; a gateway with watches asks more often."""
+"""How long after a read or watch a server counts as having readers.  Open watches ask more often than this."""
 
 
 def answer_local(read: Read, core: RaftCore, applier: Applier) -> list[Query]:

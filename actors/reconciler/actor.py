@@ -95,7 +95,7 @@ class Reconciler(Actor):
         return Json({"ok": not reason, "reason": reason})
 
     async def _await_readiness(self) -> None:
-        """Ask the leader about this server's vote until the server is admitted."""
+        """Ask the leader about this server's vote until the server is ready."""
         while self._readiness.why_wait:
             if self._leader_address:
                 with suppress(AskError):

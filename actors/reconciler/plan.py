@@ -40,7 +40,7 @@ FRESH_LEADER_FACTOR = 1.1
 """A leader asks for no stability before it has led for this times `stable_s`: it could not know (as in autopilot)."""
 STABILITY_WAIVED_BELOW_VOTERS = 3
 ENOUGH_VOTERS = "standby: there are {} voters"
-"""How the reason of a standby begins whose vote is not needed.  Standbys read it, also those of other releases."""
+"""The prefix of the reason for a standby whose vote is not needed.  Standbys of other releases parse it too."""
 
 _HOUR_S = 3600.0
 _GONE = frozenset((Status.LEFT, Status.LEAVING))
@@ -96,7 +96,7 @@ def is_heard(server: ServerView, within_s: float) -> bool:
 
 @define
 class History:
-    """Since when a leader has seen what, by server id.  Times are seconds of its clock."""
+    """When the leader first observed each condition, by server id, in seconds of its clock."""
 
     leading_since: float
     healthy_since: dict[str, float] = field(factory=dict)

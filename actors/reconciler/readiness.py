@@ -1,7 +1,7 @@
-"""When a server that has started may say that it is ready, as far as votes go.
+"""Decides when a starting server may report ready, as far as votes go.
 
 A platform ends the next server as soon as this one is ready.  So this one waits until it has its vote, or until the
-cluster needs none: the maximum of servers vote, and all of them answer.  From then on it stays admitted, since the
+cluster needs none: the maximum of servers vote, and all of them answer.  From then on it stays ready, since the
 failure of another server must not take this one out of its load balancer.
 """
 
@@ -16,12 +16,12 @@ from actors.reconciler.plan import ENOUGH_VOTERS, Policy, is_heard
 
 @define
 class Readiness:
-    """The wait of one server, in one run."""
+    """Tracks whether a starting server still waits for its vote."""
 
     server_id: str
     policy: Policy
     why_wait: str = "no leader has said yet whether this server votes"
-    """Empty once the server is admitted."""
+    """Why the server is not ready yet; empty once it is."""
     _first_look: float = inf
 
     def look(self, now: float, view: RaftView, reasons: Mapping[str, str]) -> None:

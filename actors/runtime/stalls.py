@@ -141,7 +141,7 @@ class LoopLag:
         self._loop = loop
         self._period_s = period_s
         self._worst_s = 0.0
-        """In the present period."""
+        """The worst lag in the current period."""
         self._recent: deque[float] = deque(maxlen=self._PERIODS)
         """The worst lag of each of the last periods."""
         self._timer = loop.call_later(period_s, self._measure)

@@ -61,7 +61,7 @@ class SystemLimits:
     mailbox_frames: int = 10_000
     """Data frames that wait for one actor; the next one is refused."""
     control_frames: int = 1_000
-    """The same for urgent frames, which have a lane of their own."""
+    """Urgent frames that may wait for one actor, in a lane of their own."""
     turn_messages: int = 256
     """Messages that one actor handles in its turn."""
     scheduler_turns: int = 64
@@ -633,7 +633,7 @@ class Scheduler:
 
 
 class DeadLetter(NamedTuple):
-    """What undeliverable messages have in common that are counted together.
+    """The key under which undeliverable messages are counted together.
 
     `reason` is one of a few texts.  What differs from message to message, an exception's text, is the entry's detail.
     """

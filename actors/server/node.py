@@ -452,7 +452,7 @@ def _is_cancelled() -> bool:
 
 
 def _read_tokens(config: NodeConfig) -> Tokens | None:
-    """Who may use HTTP.  Raises TokenFileError."""
+    """Load the tokens of HTTP.  Raises TokenFileError."""
     if config.http_tokens is None and not config.secure:
         return None
     # Most servers have no tokens, and import this module only after they have joined.
@@ -462,7 +462,7 @@ def _read_tokens(config: NodeConfig) -> Tokens | None:
 
 
 def _read_certificates(config: NodeConfig) -> Certificates | None:
-    """Those for TLS.  Raises ConfigError."""
+    """Load the TLS certificates.  Raises ConfigError."""
     if config.tls_cert is None or config.tls_key is None:
         return None
     from actors.http.certificates import Certificates

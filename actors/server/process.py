@@ -27,7 +27,7 @@ from transport.util.open_files import raise_open_files
 from transport.util.program_name import PROGRAM
 
 PORT_STEP = 10
-"""Between the ports of two servers on one machine, as in `cluster up`."""
+"""The distance between the ports of two servers on one machine, as in `cluster up`."""
 PORTS_TRIED_MAX = 64
 
 _log = logger("quorate.node")
@@ -192,7 +192,7 @@ def _stop_signals() -> list[signal.Signals]:
 
 
 def _as_json_log(text: str) -> str:
-    """Each line as one of the log: with stdout and stderr in one file a program can read every line."""
+    """Format each line as a JSON log record, so that merged stdout and stderr stay parseable."""
     records = [_log.makeRecord(_log.name, INFO, "", 0, line, (), None) for line in text.split("\n")]
     return "\n".join(map(json_line, records))
 

@@ -34,9 +34,9 @@ if TYPE_CHECKING:
     from actors.runtime.system import System
 
 LIMIT_S: Final = 9.0
-"""For all steps together: most systems kill a process ten seconds after they have told it to end."""
+"""The time limit of the whole stop: most platforms send SIGKILL ten seconds after SIGTERM."""
 ANSWERS_S: Final = 3.0
-"""The part of it that is kept for answers, however long the transfer takes."""
+"""The part of LIMIT_S that is reserved for answers, however long the transfer takes."""
 LAST_HANDOVER_S: Final = 1.0
 ASK_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.01

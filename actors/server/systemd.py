@@ -49,7 +49,7 @@ class Systemd:
         return True
 
     async def feed_watchdog(self) -> None:
-        """Show that the event loop turns.  Health does not count: a restart brings no quorum back."""
+        """Ping the watchdog while the event loop runs.  Health is ignored: a restart brings no quorum back."""
         while self._watchdog_s:
             self.notify("WATCHDOG=1")
             await asyncio.sleep(self._watchdog_s / 4)

@@ -198,7 +198,7 @@ class Wiring:
 
     @cached_property
     def _admission(self) -> Admission:
-        """One for all ports, which outlives the restarts of their actors."""
+        """The `Admission` that all ports share.  It outlives the restarts of their actors."""
         from actors.gateway.admission import Admission
         from actors.gateway.rate_limit import RateLimit
 

@@ -36,7 +36,7 @@ class Setting(click.Option):
 
 
 def unknown_variables(options: Iterable[str], likeness: float = 0.6) -> dict[str, str]:
-    """The variables that begin as those of these options do, and are none: each with the nearest one, or ""."""
+    """The variables with Quorate's prefix that match no option, each with the closest valid name, or ""."""
     known = [environment(option).removeprefix(PREFIX) for option in options]
     unknown = {}
     for variable, value in sorted(os.environ.items()):

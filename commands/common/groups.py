@@ -1,4 +1,4 @@
-"""Groups of commands that suggest a command for a word that is none."""
+"""Command groups that suggest the closest command for an unknown one."""
 
 from __future__ import annotations
 

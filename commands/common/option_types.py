@@ -63,7 +63,7 @@ def _host_port(text: str) -> str:
 
 
 class Choice(ChoiceType):
-    """One of some words, in capitals or not."""
+    """A case-insensitive choice of words."""
 
     def __init__(self, words: Iterable[str]) -> None:
         super().__init__(tuple(words), case_sensitive=False)
@@ -93,12 +93,12 @@ class Tags(StringParamType):
         return tags
 
     def split_envvar_value(self, rv: str) -> Sequence[str]:
-        """The texts in an environment variable, with blanks between, and commas if one likes."""
+        """Split an environment variable at blanks, with optional commas."""
         return re.split(r",?\s+", rv.strip())
 
 
 def joined(tags: Iterable[Mapping[str, str]]) -> dict[str, str]:
-    """All tags of an option that was given several times; of two with one name the later."""
+    """Merge the tags of a repeated option.  The last value of a name wins."""
     return {name: value for some in tags for name, value in some.items()}
 
 

@@ -27,7 +27,7 @@ ROUND_S: Final = 0.2
 QUIET_S: Final = 1.0
 PROGRESS_S: Final = 5.0
 _PASSING_LEASE_S: Final = 60
-"""For a lease that will be revoked in a moment."""
+"""The TTL of a lease that will be revoked in a moment."""
 
 
 class Mover:

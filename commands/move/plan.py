@@ -77,7 +77,7 @@ def misfits(keys: Iterable[Key]) -> Iterator[str]:
 
 
 def differences(source: Mapping[bytes, Key], target: Mapping[bytes, Key], *, may_fall: bool = False) -> Iterator[str]:
-    """Where a copy is not true: in keys, values, leases, or revisions that are lower or in another order."""
+    """Where a copy differs: in keys, values, leases, or revisions that are lower or in another order."""
     if source == target:
         return
     for key in sorted(target.keys() - source.keys()):

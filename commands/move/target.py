@@ -26,9 +26,9 @@ from transport.util.text import counted
 MARKER: Final = b"\0quorate-move"
 AGAIN: Final = "run the command again with --replace"
 _COMPACT_EVERY: Final = 50_000
-"""Revisions: the marker's history would fill etcd's quota."""
+"""Compact after this many revisions, or the marker's history would fill etcd's quota."""
 _COUNT_MAX: Final = 500_000_000
-"""Revisions: etcd would count for days.  `restore` and `recover` skip more than that."""
+"""The largest revision gap to replay; more would take etcd days.  `restore` and `recover` exceed it."""
 
 
 class Target(ABC):
@@ -92,7 +92,7 @@ class Target(ABC):
         await self._call_once("lease/revoke", LEASE_NOT_FOUND, ID=lease)
 
     async def renew(self, lease: int) -> None:
-        """Give a lease its whole time again."""
+        """Restart the TTL of a lease."""
         if lease in self.leases:
             self._renewed_at[lease] = time.monotonic()
             # The shortest lease has 2 s, and has to outlast a server that stands still.
@@ -134,7 +134,7 @@ class _Quorate(Target):
             raise QuorateError(f"the source does not fit into Quorate: {faults}. Change that at the source")
 
     def check_gap(self, revisions: int) -> None:
-        """One load sets any revision, and drops the history."""
+        """Accept any gap: one load sets any revision, and drops the history."""
 
     async def write(self, changes: Sequence[Key], revision: int) -> None:
         for batch in batches(sorted(changes, key=lambda one: one.mod_revision), LOAD_KEYS_MAX - 1):
@@ -158,7 +158,7 @@ class _Etcd(Target):
         self._compacted = 0
 
     def check_fit(self, keys: Iterable[Key], lease_count: int) -> None:
-        """The limits of an etcd are its settings, which only a refusal shows."""
+        """Check nothing: etcd's limits are its settings, which only a refusal shows."""
 
     def check_gap(self, revisions: int) -> None:
         if revisions > _COUNT_MAX and not self.renumbers:

@@ -128,7 +128,7 @@ class LogClock:
         return encode_commands(commands, now_ms)
 
     def tick(self, now: float) -> bool:
-        """To be called in each turn while something is to end. Returns whether an entry has to say how late it is."""
+        """Call this each turn while something is to expire.  Returns whether an entry must advance the log's time."""
         if not self._core.state.engine.is_leader:
             self._follow(now)
             return False

@@ -1,4 +1,4 @@
-"""What puts feel of a crowd that lists large pages: python -m bench.readers [--slow 100] [--quick 0] [--seconds 20]
+"""Put latency while clients list large pages: python -m bench.readers [--slow 100] [--quick 0] [--seconds 20]
 
 Three servers hold 8 MiB in keys of 1 KiB.  While a client puts at a steady rate, others list pages of 1 MiB at the
 leader and at a follower (workloads/listers.py).  Prints how long the puts took, how often the leader changed, and the

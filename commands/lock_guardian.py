@@ -69,7 +69,7 @@ class Guardian:
             return 1
         self._command = os.fork()
         if self._command == 0:
-            _become(command, faults)
+            _exec_command(command, faults)
         told = None
         while self._reap() and self._code is None and told is None:
             number = signal.sigwait(self._heard)
@@ -117,7 +117,7 @@ class Guardian:
         return True
 
 
-def _become(command: list[str], faults: int) -> NoReturn:
+def _exec_command(command: list[str], faults: int) -> NoReturn:
     """Run the command in this forked process, with the signal handling from before Python changed it."""
     try:
         # In case the guardian itself is killed.

@@ -50,7 +50,7 @@ def generate(file: Path, name: str, role: str, prefixes: tuple[str, ...]) -> Non
 
     if not name.isprintable():
         raise click.BadParameter("a name must have only printable characters", param_hint="--name")
-    known, gap = (read_grants(file), _gap(file)) if file.exists() else ([], "")
+    known, gap = (read_grants(file), _missing_newline(file)) if file.exists() else ([], "")
     if any(grant.name == name for grant in known):
         raise QuorateError(f"{file} has a token {name} already: choose another name, or remove its entry")
     if len(known) >= TOKENS_MAX:
@@ -79,7 +79,7 @@ def _quoted(text: str) -> str:
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
-def _gap(path: Path) -> str:
+def _missing_newline(path: Path) -> str:
     """The line end that the file lacks before more lines, or "".  Raises QuorateError."""
     data = path.read_bytes()
     if encoding_of(data) != "UTF-8":

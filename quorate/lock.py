@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 PREFIX: Final = "lock/"
 
-_PASSING: Final = (LeaseLost, NotFound, NoLeader, OutcomeUnknown, Overloaded, Unreachable)
+_TRANSIENT: Final = (LeaseLost, NotFound, NoLeader, OutcomeUnknown, Overloaded, Unreachable)
 """Transient errors, after which a waiter queues again.  NotFound: its lease ended before its key was put."""
 
 
@@ -129,7 +129,7 @@ class Lock:
                     await self._wait()
                     self._stack = stack.pop_all()
                     return
-            except _PASSING as error:
+            except _TRANSIENT as error:
                 if isinstance(error, TurnedAway | ClusterReplaced) or not self._may_queue_again():
                     raise
             await asyncio.sleep(RETRY_S)

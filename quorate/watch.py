@@ -23,7 +23,7 @@ from transport.client.requests import TIMEOUT_MAX_S, WATCH
 RETRY_FIRST_S: Final = 0.02
 RETRY_MAX_S: Final = 1.0
 
-_PASSING: Final = (NoLeader, Overloaded, OutcomeUnknown, Unreachable)
+_TRANSIENT: Final = (NoLeader, Overloaded, OutcomeUnknown, Unreachable)
 
 
 class Update(Struct, frozen=True):
@@ -77,12 +77,12 @@ class Watch:
     async def _ask(self) -> Changes:
         try:
             return await self._ask_once()
-        except _PASSING as error:
-            if not self._client.is_open or not _is_passing(error):
+        except _TRANSIENT as error:
+            if not self._client.is_open or not _is_transient(error):
                 raise
         async for attempt in AsyncRetrying(
             sleep=self.sleep,
-            retry=retry_if_exception(_is_passing),
+            retry=retry_if_exception(_is_transient),
             wait=wait_random_exponential(multiplier=RETRY_FIRST_S, max=RETRY_MAX_S),
             stop=lambda _: not self._client.is_open,
             reraise=True,
@@ -97,6 +97,6 @@ class Watch:
         return answer
 
 
-def _is_passing(error: BaseException) -> bool:
+def _is_transient(error: BaseException) -> bool:
     """Whether another attempt may succeed.  A refused key or a replaced cluster does not get better."""
-    return isinstance(error, _PASSING) and not isinstance(error, TurnedAway | ClusterReplaced)
+    return isinstance(error, _TRANSIENT) and not isinstance(error, TurnedAway | ClusterReplaced)

@@ -110,7 +110,7 @@ class Coordinates:
             return False
         self._known[member_id] = data
         rtt_s = self._filtered_s(member_id, rtt_s)
-        place = self._pulled(self._adjusted(self._moved(other, rtt_s), other, rtt_s))
+        place = self._apply_gravity(self._adjusted(self._vivaldi_step(other, rtt_s), other, rtt_s))
         if place.is_sound:
             self.own = place
         else:
@@ -124,7 +124,7 @@ class Coordinates:
         self._round_trips[member_id] = samples
         return sorted(samples)[len(samples) // 2]
 
-    def _moved(self, other: Coordinate, rtt_s: float) -> Coordinate:
+    def _vivaldi_step(self, other: Coordinate, rtt_s: float) -> Coordinate:
         """One Vivaldi step.  The higher this server's error estimate, the further its coordinate moves."""
         own = self.own
         rtt_s = max(rtt_s, _NEAR_S)
@@ -132,7 +132,7 @@ class Coordinates:
         weight = own.error / max(own.error + other.error, _NEAR_S)
         wrongness = abs(distance_s - rtt_s) / rtt_s
         error = min(ERROR_MAX, CE * weight * wrongness + own.error * (1 - CE * weight))
-        return self._forced(own, other, CC * weight * (rtt_s - distance_s), error)
+        return self._apply_force(own, other, CC * weight * (rtt_s - distance_s), error)
 
     def _adjusted(self, place: Coordinate, other: Coordinate, rtt_s: float) -> Coordinate:
         """Update the adjustment term: half the mean error of recent estimates, which no Euclidean model captures."""
@@ -140,11 +140,11 @@ class Coordinates:
         adjustment = sum(self._misses) / (2 * ADJUSTMENT_WINDOW)
         return Coordinate(place.vector, place.error, adjustment, place.height)
 
-    def _pulled(self, place: Coordinate) -> Coordinate:
+    def _apply_gravity(self, place: Coordinate) -> Coordinate:
         """Apply gravity towards the origin, without which all coordinates drift away together."""
-        return self._forced(place, ORIGIN, -((ORIGIN.distance_s(place) / GRAVITY_RHO_S) ** 2), place.error)
+        return self._apply_force(place, ORIGIN, -((ORIGIN.distance_s(place) / GRAVITY_RHO_S) ** 2), place.error)
 
-    def _forced(self, place: Coordinate, other: Coordinate, force_s: float, error: float) -> Coordinate:
+    def _apply_force(self, place: Coordinate, other: Coordinate, force_s: float, error: float) -> Coordinate:
         """The coordinate pushed away from another one, or pulled towards it by a negative force."""
         apart_s = dist(place.vector, other.vector)
         if apart_s > _NEAR_S:
@@ -152,12 +152,12 @@ class Coordinates:
             vector = tuple([mine + (mine - its) * share for mine, its in zip(place.vector, other.vector, strict=True)])
             height = max(HEIGHT_MIN_S, place.height + (place.height + other.height) * share)
         else:
-            away = self._any_direction()
+            away = self._random_direction()
             vector = tuple([mine + along * force_s for mine, along in zip(place.vector, away, strict=True)])
             height = place.height
         return Coordinate(vector, error, place.adjustment, height)
 
-    def _any_direction(self) -> Vector:
+    def _random_direction(self) -> Vector:
         """A random direction, to separate two equal coordinates."""
         parts = [self._rng.random() - 0.5 for _ in range(DIMENSIONS)]
         length = sqrt(sum(part * part for part in parts))

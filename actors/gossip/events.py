@@ -224,7 +224,7 @@ class Queries:
         for node in query.nodes:
             if not self._roster.named(node):
                 raise DispatchError(f"no member is called {node!r}; 'members' lists them")
-        expected = {claim.id for claim in self._roster if claim.is_live and _is_meant(query, claim)}
+        expected = {claim.id for claim in self._roster if claim.is_live and _matches_filters(query, claim)}
         self._asked[query.id] = AskedQuery(query, now + query.timeout_s, expected, set(), set(), set())
         started = QueryStarted(query.id, query.timeout_s, self._roster.names_of(expected))
         self._shared.out.append(started)
@@ -309,7 +309,7 @@ class Queries:
             return
         self._shared.user_broadcasts.add(query)
         self._shared.out.append(StoreEventClocks(queries=query.ltime))
-        if not _is_meant(query, self._roster.own):
+        if not _matches_filters(query, self._roster.own):
             return
         is_internal = query.name.startswith(INTERNAL)
         answering = not is_internal and self._answers(query.name)
@@ -345,7 +345,7 @@ class Queries:
         self._shared.out.append(QueryDone(query_id, self._roster.names_of(missing)))
 
 
-def _is_meant(query: Query, claim: Claim) -> bool:
+def _matches_filters(query: Query, claim: Claim) -> bool:
     """Whether the filters of a query let a member through: any of the names, and all of the tags."""
     if query.nodes and claim.name not in query.nodes and claim.id not in query.nodes:
         return False

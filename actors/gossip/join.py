@@ -172,7 +172,7 @@ class Joiner:
             return False
         if target.asked:
             self._shared.out.append(JoinDone(target.address, ""))
-        self._rest(now, target, member_id)
+        self._mark_reached(now, target, member_id)
         return True
 
     def refused(self, now: float, nonce: int, code: str, reason: str) -> bool:
@@ -187,7 +187,7 @@ class Joiner:
         # A name may stand for this server and for others: it is done with only when one of them is found.
         is_done = code == MYSELF and self._roster.live_count > 1 and not self._may_lead_to_more(target)
         if not target.asked and (is_done or not (target.is_peer or target.member_id)):
-            self._rest(now, target, self._roster.own_id)
+            self._mark_reached(now, target, self._roster.own_id)
         else:
             self._fail(now, target, reason)
         return True
@@ -231,7 +231,7 @@ class Joiner:
         self._recent.pop(target.address, None)
         self._deadlines.drop(target.address)
 
-    def _rest(self, now: float, target: JoinTarget, member_id: str) -> None:
+    def _mark_reached(self, now: float, target: JoinTarget, member_id: str) -> None:
         """Stop trying an address whose member has answered.  Only a configured peer may be needed again."""
         self._drop(target)
         if target.is_peer:

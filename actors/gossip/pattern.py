@@ -49,13 +49,13 @@ class Pattern:
 
     def matches(self, text: str) -> bool:
         """Whether the whole text is what the pattern describes."""
-        states = _reached([self._start])
+        states = _epsilon_closure([self._start])
         for char in text:
-            states = _reached(state.after[0] for state in states if state.test is not None and state.test(char))
+            states = _epsilon_closure(state.after[0] for state in states if state.test is not None and state.test(char))
         return self._end in states
 
 
-def _reached(states: Iterable[_State]) -> set[_State]:
+def _epsilon_closure(states: Iterable[_State]) -> set[_State]:
     """The epsilon closure of these states."""
     reached: set[_State] = set()
     todo = list(states)

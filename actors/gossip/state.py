@@ -142,7 +142,7 @@ class MemberStates:
         for member_id in due:
             self._declare_dead(now, member_id)
         if due:
-            self._review(now)
+            self._recheck_suspicions(now)
         if now >= self._reap_at:
             self._reap(now)
 
@@ -205,7 +205,7 @@ class MemberStates:
         unsuspected = self._roster.live_count - 1 - len(self._suspicions)
         return ACCUSERS_NEEDED if unsuspected > 0 else 1
 
-    def _review(self, now: float) -> None:
+    def _recheck_suspicions(self, now: float) -> None:
         """Recheck the suspicions after a death: no member may be left to confirm them."""
         for member_id, suspicion in self._suspicions.items():
             claim = self._roster.get(member_id)

@@ -159,7 +159,7 @@ def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext
         # Below, OpenSSL would not say which of two files is damaged.
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(cert)
         own, *chain = certificates_in(pem)
-    validities = [Validity(f"--tls-cert {cert}", own.begins, own.expires), *_of_cas(chain, f"--tls-cert {cert}")]
+    validities = [Validity(f"--tls-cert {cert}", own.begins, own.expires), *_ca_validities(chain, f"--tls-cert {cert}")]
     with _reading("--tls-key", key, _KEY):
         try:
             context.load_cert_chain(cert, key, _refuse_password)
@@ -175,7 +175,7 @@ def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext
     if client_ca is not None:
         with _reading("--tls-client-ca", client_ca, _CERTIFICATE) as pem:
             context.load_verify_locations(client_ca)
-            validities += _of_cas(certificates_in(pem), f"--tls-client-ca {client_ca}")
+            validities += _ca_validities(certificates_in(pem), f"--tls-client-ca {client_ca}")
             crls = {crl.issuer: crl for crl in sorted(crls_in(pem), key=_preference)}
         validities += [
             Validity(f"the CRL of {shortened(issuer)} in --tls-client-ca {client_ca}", crl.begins, crl.expires)
@@ -189,7 +189,7 @@ def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext
     return context, validities, crls
 
 
-def _of_cas(cas: list[Certificate], file: str) -> list[Validity]:
+def _ca_validities(cas: list[Certificate], file: str) -> list[Validity]:
     """The validity periods of the CAs.  A renewed CA replaces its earlier certificate."""
     used = {(ca.subject, ca.key): ca for ca in sorted(cas, key=_preference)}
     return [Validity(f"the CA {shortened(ca.subject)} in {file}", ca.begins, ca.expires) for ca in used.values()]

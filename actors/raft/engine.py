@@ -89,7 +89,7 @@ class _NoTransport(Transport):
         return True
 
 
-def _kept_as(name: str) -> Any:
+def _engine_property(name: str) -> Any:
     """A property that reads an engine attribute without a Python-level call: a write reads dozens."""
     return property(attrgetter(f"_SyncObj__{name}"))
 
@@ -116,13 +116,13 @@ class Engine(SyncObj):
 
     is_leader = False
     """Whether this server leads in ``term``."""
-    term: int = _kept_as("raftCurrentTerm")
+    term: int = _engine_property("raftCurrentTerm")
     """The current term."""
-    commit: int = _kept_as("raftCommitIndex")
+    commit: int = _engine_property("raftCommitIndex")
     """The commit index."""
-    next_index: dict[str, int] = _kept_as("raftNextIndex")
+    next_index: dict[str, int] = _engine_property("raftNextIndex")
     """By peer: the index of the next entry to send."""
-    match_index: dict[str, int] = _kept_as("raftMatchIndex")
+    match_index: dict[str, int] = _engine_property("raftMatchIndex")
     """By peer: the last index that it is known to have on disk."""
 
     def __init__(self, self_id: str, journal: Journal) -> None:

@@ -48,7 +48,7 @@ class Follower:
         state = self._state
         if leader in state.divergence.leaders:
             return
-        if not _is_run(append):
+        if not _is_contiguous(append):
             _log.warning("dropped an append of %s whose entries are not a run of indexes", leader)
             return
         end = append.prev_index + len(append.entries)
@@ -134,7 +134,7 @@ class Follower:
         _log.critical("%s", state.divergence.why)
 
 
-def _is_run(append: Append) -> bool:
+def _is_contiguous(append: Append) -> bool:
     """Whether the indexes are consecutive and the terms never decrease."""
     expected = append.prev_index
     term = append.prev_term

@@ -75,7 +75,7 @@ class ReusedMachineError(QuorateError):
     is_final = True
 
 
-class _Beginning:
+class _InitialState:
     """The state of a reused object before its first command."""
 
     def __init__(self, machine: StateMachine) -> None:
@@ -115,7 +115,7 @@ class _Beginning:
         self.is_left = False
 
 
-_beginnings: Final[dict[int, _Beginning]] = {}
+_initial_states: Final[dict[int, _InitialState]] = {}
 """By the id of the object, which may outlive a node and be given to the next one."""
 _pinned: Final[list[StateMachine]] = []
 """Objects that take no weak reference. They are kept so that no other object gets their id."""
@@ -128,10 +128,10 @@ class OwnMachines:
         self._factory = factory
         self._first = first = factory()
         self.is_reused = factory() is first
-        if self.is_reused and id(first) not in _beginnings:
-            _beginnings[id(first)] = _Beginning(first)
+        if self.is_reused and id(first) not in _initial_states:
+            _initial_states[id(first)] = _InitialState(first)
             try:
-                finalize(first, _beginnings.pop, id(first))
+                finalize(first, _initial_states.pop, id(first))
             except TypeError:
                 _pinned.append(first)
 
@@ -140,14 +140,14 @@ class OwnMachines:
         # The plain store must behave as on servers that were given no factory.
         store = self.empty() if type(self._first) is KeyValueStore else None
         machine = RestorableStore(store) if isinstance(store, KeyValueStore) else RestorableMachine(self)
-        if beginning := _beginnings.get(id(machine.inner)):
+        if beginning := _initial_states.get(id(machine.inner)):
             machine.on_use = beginning.leave
         return machine
 
     def empty(self) -> StateMachine:
         """An empty state machine without sessions."""
         inner = self._factory()
-        beginning = _beginnings.get(id(inner))
+        beginning = _initial_states.get(id(inner))
         if beginning is not None and beginning.is_left:
             try:
                 beginning.go_back(inner)
@@ -160,4 +160,4 @@ class OwnMachines:
 
     def empty_snapshot(self) -> Iterable[bytes]:
         """The snapshot of an empty state machine."""
-        return (_beginnings[id(self._first)].chunks or ()) if self.is_reused else self._first.snapshot()
+        return (_initial_states[id(self._first)].chunks or ()) if self.is_reused else self._first.snapshot()

@@ -33,7 +33,7 @@ class _Run(Struct, frozen=True):
 
 
 @define
-class _UnderWay:
+class _InFlight:
     """What the log holds of one session."""
 
     runs: deque[_Run] = field(factory=deque)
@@ -57,7 +57,7 @@ class Repeats:
         self._core = core
         self._applier = applier
         self._term = -1
-        self._sessions: dict[bytes, _UnderWay] = {}
+        self._sessions: dict[bytes, _InFlight] = {}
         self._order: deque[tuple[int, bytes]] = deque()
         """(index, session) of every run, as they stand in the log."""
         self._fresh: dict[int, Numbers] = {}
@@ -69,7 +69,7 @@ class Repeats:
         Returns (what to append, what to sift again after that: copies of commands among the first).
         """
         if self._core.state.engine.term != self._term:
-            self._look_back()
+            self._scan_inherited_log()
         # A copy must not join an applied entry: of an expired session nothing is remembered to answer it with.
         self._forget_applied()
         self._fresh.clear()
@@ -100,7 +100,7 @@ class Repeats:
                 self._add(index, self._fresh[key])
 
     def _add(self, index: int, numbers: Numbers) -> None:
-        under_way = self._sessions.setdefault(numbers.session, _UnderWay())
+        under_way = self._sessions.setdefault(numbers.session, _InFlight())
         under_way.runs.append(_Run(numbers.first, numbers.end, index))
         under_way.end = max(under_way.end, numbers.end)
         self._order.append((index, numbers.session))
@@ -130,7 +130,7 @@ class Repeats:
             if not runs:
                 del self._sessions[session]
 
-    def _look_back(self) -> None:
+    def _scan_inherited_log(self) -> None:
         """Scan the inherited log at the start of a leadership: earlier leaders' entries may still commit."""
         state = self._core.state
         self._term = state.engine.term

@@ -56,7 +56,7 @@ class _Replaced(Exception):  # noqa: N818 - no error: it ends one restore becaus
     """A newer snapshot is in force, and the chunks of the one that is being restored are gone."""
 
 
-class _BrokenOff(Exception):  # noqa: N818 - the same
+class _Aborted(Exception):  # noqa: N818 - the same
     """The actor has ended, and its thread is to end too."""
 
 
@@ -111,7 +111,7 @@ class SnapshotRestorer:
         """The chunks for the thread, each fetched when it is wanted."""
         for number in range(snapshot.total):
             if self._has_ended:
-                raise _BrokenOff
+                raise _Aborted
             piece = asyncio.run_coroutine_threadsafe(self._read(SnapshotRead(snapshot.index, number)), loop).result()
             if piece is None:
                 raise _Replaced

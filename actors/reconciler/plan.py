@@ -346,13 +346,13 @@ def _departures(cluster: Cluster) -> Proposals:
     for server in cluster.view.servers:
         status = cluster.status(server.id)
         if status == Status.LEAVING and cluster.is_needed_despite_stop(server):
-            yield from _make_way(cluster, server)
+            yield from _demote_silent_voters(cluster, server)
         elif status in _GONE and not cluster.is_local(server):
             why = "removing: it has left" if status == Status.LEFT else "removing: it is leaving"
             yield _unless_needed(cluster, "remove", server, why)
 
 
-def _make_way(cluster: Cluster, leaver: ServerView) -> Proposals:
+def _demote_silent_voters(cluster: Cluster, leaver: ServerView) -> Proposals:
     """Take the votes of silent servers, even below `--min-voters`: the leaver ends soon, and the quorum with it."""
     yield None, leaver.id, "waiting: too few of the other voters have answered since it began to stop"
     for voter in filter(cluster.is_silent, cluster.voters):

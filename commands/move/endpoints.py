@@ -34,7 +34,7 @@ NO_SUCH_METHOD: Final = 12
 _NO_GATEWAY: Final = "404 page not found"
 """What etcd answers without its JSON gateway, which is off by default under --config-file."""
 _UNAUTHENTICATED: Final = 16
-_PASSING: Final = {1, 2, 4, 13, 14}
+_TRANSIENT: Final = {1, 2, 4, 13, 14}
 """gRPC's codes for cancelled, unknown, too late, internal and unavailable."""
 
 T = TypeVar("T")
@@ -126,7 +126,7 @@ class Endpoints:
                 code, why = error.why
                 if token and (code == _UNAUTHENTICATED or "auth store is old" in why):
                     self._token = "" if token == self._token else self._token
-                elif code not in _PASSING and "too many requests" not in why:
+                elif code not in _TRANSIENT and "too many requests" not in why:
                     raise
             except aiohttp.ClientConnectorCertificateError as error:
                 why = str(error.certificate_error)
@@ -141,7 +141,7 @@ class Endpoints:
             if time.monotonic() > deadline or not (untried or self.cluster_id):
                 hint = "the address, and http or https" + (f", and --{side}-cert" if url.startswith("https") else "")
                 raise UnreachableError(f"the {side} does not serve at {url}: {why}; check {hint}")
-            self._leave(url)
+            self._fail_over(url)
             await asyncio.sleep(RETRY_S)
 
     async def watch(self, after: int) -> AsyncGenerator[Answer]:
@@ -244,7 +244,7 @@ class Endpoints:
             raise QuorateError(f"{url} belongs to another cluster than the rest of the {side}: check the addresses")
         return answer
 
-    def _leave(self, url: str) -> None:
+    def _fail_over(self, url: str) -> None:
         """Turn to the next server, unless another request has done so."""
         if url == self._url:
             urls = self._access.urls

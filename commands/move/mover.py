@@ -26,7 +26,7 @@ from transport.util.text import counted
 ROUND_S: Final = 0.2
 QUIET_S: Final = 1.0
 PROGRESS_S: Final = 5.0
-_PASSING_LEASE_S: Final = 60
+_TEMPORARY_LEASE_S: Final = 60
 """The TTL of a lease that will be revoked in a moment."""
 
 
@@ -80,7 +80,7 @@ class Mover:
             return False
         # Two etcds with the same settings have the same id.
         lease = secrets.randbits(62) + 1
-        await self._target.grant(lease, _PASSING_LEASE_S)
+        await self._target.grant(lease, _TEMPORARY_LEASE_S)
         is_shared = await self._source.endpoints.granted_s(lease) > 0
         await self._target.revoke(lease)
         return is_shared
@@ -120,7 +120,7 @@ class Mover:
         await for_each(ended, target.revoke)
 
     async def _copy_lease(self, lease: int) -> None:
-        await self._target.grant(lease, await self._source.endpoints.granted_s(lease) or _PASSING_LEASE_S)
+        await self._target.grant(lease, await self._source.endpoints.granted_s(lease) or _TEMPORARY_LEASE_S)
 
     async def _finish(self, revision: int) -> dict[str, Any] | None:
         """The last step.  Returns None unless the source stays at this revision."""

@@ -91,7 +91,7 @@ class SerfWrite(Struct, frozen=True):
     remove: list[str] = field(default_factory=list)
 
 
-_RISING = ("incarnation", "clock", "event_clock", "query_clock")
+_MONOTONIC_FIELDS = ("incarnation", "clock", "event_clock", "query_clock")
 """The fields that never decrease."""
 _REPLACED = ("cluster_id", "left", "name", "tags", "given_tags")
 
@@ -113,10 +113,10 @@ def _outcome(*writes: SerfState | SerfWrite) -> dict[str, Any]:
     """The values that these writes leave in this server's row, by field."""
     outcome: dict[str, Any] = {}
     for write in writes:
-        for name in (*_RISING, *_REPLACED):
+        for name in (*_MONOTONIC_FIELDS, *_REPLACED):
             value = getattr(write, name)
             if value is not None:
-                outcome[name] = max(value, outcome.get(name, value)) if name in _RISING else value
+                outcome[name] = max(value, outcome.get(name, value)) if name in _MONOTONIC_FIELDS else value
     return outcome
 
 

@@ -132,7 +132,7 @@ class _Wal:
         """The first frame of a damaged transaction that provably was on the disk, counted from 1."""
         valid, checksum = self._valid_frames()
         last = self._last_of_this_generation(valid)
-        return valid + 1 if last is not None and self._goes_on(valid, last, checksum) else None
+        return valid + 1 if last is not None and self._continues_a_commit(valid, last, checksum) else None
 
     def _valid_frames(self) -> tuple[int, Checksum]:
         """How many frames SQLite would take, and the checksum of the last one."""
@@ -157,7 +157,7 @@ class _Wal:
                 return number
         return None
 
-    def _goes_on(self, start: int, last: int, checksum: Checksum) -> bool:
+    def _continues_a_commit(self, start: int, last: int, checksum: Checksum) -> bool:
         """Whether a frame continues a commit frame, both from `start` on.
 
         A frame continues another when its checksum does: that one's as stored there or, behind the damaged frame, as

@@ -45,7 +45,7 @@ def lost_voters_keep_their_votes() -> Patch:
 @MUTATIONS.row(14, scenario="platform", seed=7)
 def a_dead_voter_blocks_a_leave_on_stop() -> Patch:
     """a dead voter keeps one of three votes while the cluster is scaled down"""
-    return patch.object(plan, "_make_way", return_value=[])
+    return patch.object(plan, "_demote_silent_voters", return_value=[])
 
 
 @MUTATIONS.row(15, scenario="platform")

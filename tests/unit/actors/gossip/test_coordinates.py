@@ -116,7 +116,7 @@ def test_distances_and_forces_are_serf_s() -> None:
     far_off = axes(-0.5, 1.3, 2.4, height=0, adjustment=-90.0)
     assert far_off.distance_s(two) == pytest.approx(4.104875150354758)
 
-    force = Coordinates(random.Random(1))._forced
+    force = Coordinates(random.Random(1))._apply_force
     above = axes(0.0, 0.0, 2.9, height=0)
     pushed = force(ORIGIN, above, 5.3, ERROR_MAX)
     assert pushed.vector[:3] == pytest.approx((0.0, 0.0, -5.3))

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
-import ctypes
-import os
-import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 from signal import SIGKILL, Signals
 
 from tests.autoscaler.group import Group
-from tests.operating.hosts import NETWORK, Hosts
+from tests.operating.hosts import Hosts
 from tests.support.server import Server
 from transport.address import DEFAULT_PORT
-
-CLONE_NEWNET = 0x40000000
 
 
 class HostGroup(Group):
@@ -22,10 +17,8 @@ class HostGroup(Group):
 
     def __init__(self, folder: Path, stack: ExitStack, *options: str) -> None:
         super().__init__(folder, stack, *options)
-        assert ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0, "cannot make namespaces: run this as root"
         self._hosts = Hosts(folder, stack)
-        self._hosts.switch.sh(f"ip link add name platform up master net type veth peer name eth0 netns {os.getpid()}")
-        subprocess.run(["sh", "-ec", f"ip address add {NETWORK}.1/24 dev eth0; ip link set eth0 up"], check=True)
+        self._hosts.enter()
 
     def _make(self, name: str, *options: str) -> Server:
         host = self._hosts.add(name)

@@ -5,6 +5,8 @@ The namespaces have no names and end with their processes, so the machine keeps 
 
 from __future__ import annotations
 
+import ctypes
+import os
 import subprocess
 from contextlib import ExitStack
 from itertools import count
@@ -15,6 +17,7 @@ from tests.support.command import COMMAND_TIMEOUT_S, PROGRAM, Outcome, environme
 
 NETWORK = "10.77.0"
 HOSTS_FILE_BYTES = 4096
+CLONE_NEWNET = 0x40000000
 
 
 class Host:
@@ -76,6 +79,14 @@ class Hosts:
         self._numbers = count(10)
         self.switch = Host("switch", folder, stack)
         self.switch.sh("ip link add net up type bridge")
+
+    def enter(self):
+        """Move this process into the network, for good.  Returns its address there."""
+        assert ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0, "cannot make namespaces: run this as root"
+        self.switch.sh(f"ip link add name platform up master net type veth peer name eth0 netns {os.getpid()}")
+        script = f"ip address add {NETWORK}.1/24 dev eth0; ip link set eth0 up; ip link set lo up"
+        subprocess.run(["sh", "-ec", script], check=True)
+        return f"{NETWORK}.1"
 
     def add(self, name):
         """One more host.  Its port at the switch has its name."""

@@ -18,40 +18,18 @@ PROGRAMS = "programs.md"
 COMMAND_TIMEOUT_S = 120
 
 
-class Recipe:
-    """One section of a page in docs/, in a folder of its own; `changes` are made to its programs and its command lines.
+class Shell:
+    """A new folder in which command lines are typed."""
 
-    lines: the command lines, each with what the page shows below it.  parts: what the page has to put into the program
-    instead of what it has under the same name.
-    """
-
-    def __init__(self, heading: str, folder: Path, changes: Mapping[str, str], page: str = PROGRAMS) -> None:
-        text = (ROOT / "docs" / page).read_text("utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
-        if example := re.search(r"\.\./examples/(\w+\.py)", text):
-            text += f"\n```python\n# {example[1]}\n{(ROOT / 'examples' / example[1]).read_text('utf-8')}```\n"
-        for old, new in changes.items():
-            assert old in text, f"{heading} has no {old}"
-            text = text.replace(old, new)
-        program, *self.parts = re.findall(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-        (console,) = re.findall(r"^```console\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
-        self.lines = re.findall(r"^\$ (.+)\n((?:[^$].*\n)*)", console, re.MULTILINE)
+    def __init__(self, folder: Path) -> None:
         self._folder = folder
         self._log = folder / "log"
-        self._program = folder / program.split()[1]
         folder.mkdir()
-        self._program.write_text(program, "utf-8")
 
     @property
     def log(self) -> str:
         """What `running` has printed so far."""
         return self._log.read_text("utf-8")
-
-    def put_in(self, part: str) -> None:
-        """Put a function of the page in the place of the program's own."""
-        program = self._program.read_text("utf-8")
-        first, definition, *_ = part.splitlines()
-        own = program[program.index(f"{first}\n{definition}") :].partition("\n\n\n")[0]
-        self._program.write_text(program.replace(own, part.rstrip("\n")), "utf-8")
 
     def said(self, line: str) -> str:
         """What a command line prints, and "" when it fails."""
@@ -103,3 +81,32 @@ class Recipe:
     def _environment(self) -> dict[str, str]:
         programs = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
         return environment({"PATH": programs, "HOME": str(self._folder), "PYTHONUNBUFFERED": "1"})
+
+
+class Recipe(Shell):
+    """One section of a page in docs/, in a folder of its own; `changes` are made to its programs and its command lines.
+
+    lines: the command lines, each with what the page shows below it.  parts: what the page has to put into the program
+    instead of what it has under the same name.
+    """
+
+    def __init__(self, heading: str, folder: Path, changes: Mapping[str, str], page: str = PROGRAMS) -> None:
+        text = (ROOT / "docs" / page).read_text("utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+        if example := re.search(r"\.\./examples/(\w+\.py)", text):
+            text += f"\n```python\n# {example[1]}\n{(ROOT / 'examples' / example[1]).read_text('utf-8')}```\n"
+        for old, new in changes.items():
+            assert old in text, f"{heading} has no {old}"
+            text = text.replace(old, new)
+        program, *self.parts = re.findall(r"^```python\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+        (console,) = re.findall(r"^```console\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+        self.lines = re.findall(r"^\$ (.+)\n((?:[^$].*\n)*)", console, re.MULTILINE)
+        super().__init__(folder)
+        self._program = folder / program.split()[1]
+        self._program.write_text(program, "utf-8")
+
+    def put_in(self, part: str) -> None:
+        """Put a function of the page in the place of the program's own."""
+        program = self._program.read_text("utf-8")
+        first, definition, *_ = part.splitlines()
+        own = program[program.index(f"{first}\n{definition}") :].partition("\n\n\n")[0]
+        self._program.write_text(program.replace(own, part.rstrip("\n")), "utf-8")

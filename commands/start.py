@@ -8,6 +8,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 import click
+from attrs import evolve
+from click.core import ParameterSource
 
 from actors.config import BOOTSTRAP_EXPECT_MAX, DEFAULT_PORT, PROFILES, ConfigError, NodeConfig, RaftTiming
 from actors.gateway.log_tap import NUMBERS, ROOT, level_override
@@ -26,7 +28,7 @@ from commands.common.option_types import (
     joined,
     non_empty,
 )
-from commands.common.options import CLIENT_OPTIONS, Command, config_option
+from commands.common.options import CLIENT_OPTIONS, Command, config_option, name_origin
 from commands.common.trace_setup import configure_traces
 from transport.errors import QuorateError
 from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
@@ -259,6 +261,31 @@ def start(**options: Any) -> None:
 
     context = click.get_current_context()
     context.exit(asyncio.run(run(config, lambda: _reload_settings(context))))
+
+
+def read_settings(given: NodeConfig | str | os.PathLike[str] | None) -> NodeConfig:
+    """The settings of a program's own server: those given, or those of a file, with the environment's over them.
+
+    Raises ConfigError.
+    """
+    arguments = []
+    if isinstance(given, str | os.PathLike) and not os.environ.get(environment("--config")):
+        arguments = ["--config", os.fspath(given)]
+    context = click.Context(start)
+    try:
+        start.parse_args(context, arguments)
+        source = context.get_parameter_source
+        options = {name: value for name, value in context.params.items() if source(name) != ParameterSource.DEFAULT}
+        if "tags" in options:
+            options["tags"] = joined(options["tags"])
+    except (QuorateError, click.UsageError) as error:
+        name_origin(error)
+        raise ConfigError(error.format_message() if isinstance(error, click.UsageError) else str(error)) from None
+    config = evolve(given if isinstance(given, NodeConfig) else DEFAULTS, **options)
+    config.check()
+    for line in _doubts_about_variables(config):
+        _log.warning("%s", line)
+    return config
 
 
 def _reload_settings(started: click.Context) -> None:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from actors.server.node_status import Member, Status
     from quorate.client import Client
     from quorate.errors import Compacted, Conflict, LeaseLost, LockBusy, StoreFull
+    from quorate.hosting.api import Hosted, hosted
     from quorate.key_value import KeyValue
     from quorate.lease import Lease
     from quorate.lock import Lock
@@ -68,6 +69,7 @@ __all__ = [
     "Diverged",
     "Found",
     "Get",
+    "Hosted",
     "KeyFileError",
     "KeyValue",
     "Lease",
@@ -106,6 +108,7 @@ __all__ = [
     "Watch",
     "__version__",
     "frozen_view",
+    "hosted",
 ]
 
 
@@ -140,6 +143,10 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
         from quorate import client
 
         return client
+    if name in ("Hosted", "hosted"):
+        from quorate.hosting import api
+
+        return api
     if name.startswith("Sync"):
         from quorate import sync_client
 

@@ -172,7 +172,7 @@ class DataDir:
         """
         path = path.absolute()
         try:
-            _make(path)
+            make_folder(path)
             lock = DirLock(path)
         except OSError as error:
             reason = error.strerror or str(error)
@@ -315,7 +315,8 @@ def why_not_together(raft: RaftDb, serf: SerfDb) -> Iterator[str]:
         )
 
 
-def _make(path: Path) -> None:
+def make_folder(path: Path) -> None:
+    """Make a data directory, or a folder in one, durably and for this user alone. Raises DataDirError or OSError."""
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     for folder in reversed(missing):
         folder.mkdir(mode=0o700, exist_ok=True)

@@ -1,0 +1,11 @@
+"""`hosted`: one server for all workers of a host, in a process of its own.
+
+No process supervises the others.  Any worker starts the server when it is missing, and the server stops itself when the
+workers have gone.  Both learn this from file locks, which the kernel frees however a process ends.
+
+- api.py: `hosted`, and the client that it gives
+- worker.py: a worker starts the server, restarts it, and waits for its end
+- server.py: the server's process
+- folder.py: the locks and notes that they share in the data directory
+- manager.py: the process that replaces workers, such as gunicorn's master
+"""

@@ -1,0 +1,133 @@
+"""`hosted`, and the client that it gives."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import time
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, ExitStack
+from functools import partial
+from os import PathLike
+from pathlib import Path
+from typing import Any
+
+from attrs import asdict, evolve
+
+from actors.config import NodeConfig
+from commands.start import read_settings
+from quorate.client import Client
+from quorate.hosting.worker import Worker
+from quorate.sync_client import SyncClient
+from transport.address import format_address, parse_address
+from transport.client.blocking import give_back
+
+
+def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s: float = 5.0) -> Hosted:
+    """One server for all workers of this host, in a process of its own, and a client of its cluster.
+
+        async with hosted() as client: ...     # a Client
+        with hosted() as client: ...           # a SyncClient
+        client = hosted().start()              # a SyncClient, until this process ends
+
+    Processes with the same data directory share the server.  It is restarted if it dies, and stops after the last one.
+
+    config: the server's settings, or a TOML file of them.  The QUORATE_… variables of `quorate start` win over both.
+    timeout_s: how long each call of the client may take.
+
+    Entering waits for this host's server, but not for its peers.  It raises QuorateError if the server cannot start.
+    """
+    if not isinstance(config, NodeConfig | str | PathLike | None):
+        raise TypeError(f"hosted takes a NodeConfig or the path of a TOML file, not {type(config).__name__}")
+    return Hosted(config, timeout_s)
+
+
+class Hosted:
+    """What `hosted` returns.  It reads its settings and starts the server when it is entered or started."""
+
+    def __init__(self, config: NodeConfig | str | PathLike[str] | None, timeout_s: float) -> None:
+        self._config = config
+        self._timeout_s = timeout_s
+        self._worker: Worker | None = None
+
+    def start(self) -> SyncClient:
+        """Hold the server until this process ends, for a program with no place for a `with`; returns a client."""
+        client = self.__enter__()
+        atexit.register(self._end_with_process)
+        return client
+
+    def is_ready(self) -> bool:
+        """Whether this host's server is in a cluster with a quorum, and has caught up.  It never waits."""
+        return self._worker is not None and self._worker.is_ready()
+
+    def __enter__(self) -> SyncClient:
+        worker = self._make_worker()
+        with ExitStack() as stack:
+            stack.callback(_run, self._leave())
+            _run(worker.join())
+            client = SyncClient(_address(worker.config), key=worker.config.key_file, timeout_s=self._timeout_s)
+            client._make = partial(_HostedClient, worker, key=client._key, timeout_s=self._timeout_s)
+            stack.enter_context(client)
+            self._stack = stack.pop_all()
+        return client
+
+    def __exit__(self, *_error: object) -> None:
+        self._stack.close()
+
+    async def __aenter__(self) -> Client:
+        worker = self._make_worker()
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(_run_async, self._leave())
+            await _run_async(worker.join())
+            client = _HostedClient(worker, key=worker.config.key_file, timeout_s=self._timeout_s)
+            await stack.enter_async_context(client)
+            self._async_stack = stack.pop_all()
+        return client
+
+    async def __aexit__(self, *_error: object) -> None:
+        await self._async_stack.aclose()
+
+    def _make_worker(self) -> Worker:
+        if self._worker is not None:
+            raise RuntimeError("this hosted() is in use already: share its client, or call hosted() again")
+        config = read_settings(self._config)
+        # The program may change its directory before a restart of the server.
+        paths: dict[str, Any] = {name: one.absolute() for name, one in asdict(config).items() if isinstance(one, Path)}
+        self._worker = Worker(evolve(config, **paths))
+        return self._worker
+
+    def _leave(self) -> Iterator[float]:
+        worker, self._worker = self._worker, None
+        if worker is not None:
+            yield from worker.leave()
+
+    def _end_with_process(self) -> None:
+        give_back()  # Locks and leases need the server for their end.
+        _run(self._leave())
+
+
+class _HostedClient(Client):
+    """A client whose errors say why this host's server is down."""
+
+    def __init__(self, worker: Worker, **options: Any) -> None:
+        super().__init__(_address(worker.config), **options)
+        self._worker = worker
+
+    def _trouble(self) -> str:
+        return "; ".join(filter(None, (self._worker.failure, super()._trouble())))
+
+
+def _address(config: NodeConfig) -> str:
+    """Where this host reaches its server.  The advertised address may work only from outside."""
+    bind = parse_address(config.bind)
+    return format_address("::1" if ":" in bind.host else "127.0.0.1", bind.port) if bind.is_wildcard else config.bind
+
+
+def _run(pauses: Iterator[float]) -> None:
+    for seconds in pauses:
+        time.sleep(seconds)
+
+
+async def _run_async(pauses: Iterator[float]) -> None:
+    for seconds in pauses:
+        await asyncio.sleep(seconds)

@@ -1,0 +1,115 @@
+"""The folder `hosted` in a data directory: locks and notes that the workers and their server share.
+
+Each lock is one byte of the file `locks`.  It is an open file description lock (fcntl(2)): a forked child shares it, it
+can be passed to a new process, and it can be tested without being taken.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import struct
+from contextlib import suppress
+from enum import IntEnum
+from pathlib import Path
+from typing import Final
+
+from quorate.hosting.manager import process_name
+
+_FLOCK: Final = struct.Struct("hhqqi4x")
+
+SETTINGS: Final = "settings"
+"""The note with the settings of the running server."""
+ERROR: Final = "error"
+"""The note that says why the last server has ended."""
+LEFT: Final = "it has left the cluster"
+"""The one reason after which a server is not restarted."""
+MANAGER: Final = "manager-"
+"""With a process's name, a note which says that this process may start more workers."""
+
+
+class Flag(IntEnum):
+    """The locks."""
+
+    WORKERS = 0
+    """All workers share it.  A server that stops after them takes it, so a late worker waits for the end."""
+    ALIVE = 1
+    """The worker that starts the server takes it, and passes it on."""
+    SERVING = 2
+    READY = 3
+
+
+class Locks:
+    """One opening of the lock file.  Its tests see only the locks of other openings."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+
+    def reopen(self) -> Locks:
+        """Another opening of the same file, even if that has been removed."""
+        return Locks(os.open(f"/proc/self/fd/{self.descriptor}", os.O_RDWR))
+
+    def close(self) -> None:
+        """Free the locks, unless another process has this opening too."""
+        os.close(self.descriptor)
+
+    def take(self, flag: Flag, *, shared: bool = False) -> bool:
+        """Take a lock without waiting; returns whether that worked."""
+        try:
+            self._control(fcntl.F_OFD_SETLK, fcntl.F_RDLCK if shared else fcntl.F_WRLCK, flag)
+        except BlockingIOError:
+            return False
+        return True
+
+    def free(self, flag: Flag) -> None:
+        """Free a lock, if this opening has it."""
+        self._control(fcntl.F_OFD_SETLK, fcntl.F_UNLCK, flag)
+
+    def is_taken(self, flag: Flag) -> bool:
+        """Whether another opening has the lock."""
+        return self._control(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, flag) != fcntl.F_UNLCK
+
+    def has_workers(self) -> bool:
+        """Whether any worker needs the server."""
+        return self._control(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, Flag.WORKERS) == fcntl.F_RDLCK
+
+    def _control(self, command: int, kind: int, flag: Flag) -> int:
+        answer = fcntl.fcntl(self.descriptor, command, _FLOCK.pack(kind, os.SEEK_SET, flag, 1, 0))
+        return int(_FLOCK.unpack(answer)[0])
+
+
+class Folder:
+    """The folder.  A note that cannot be written is dropped, since a server has to start on a full disk too."""
+
+    def __init__(self, data_dir: Path) -> None:
+        self.path = data_dir / "hosted"
+
+    def open_locks(self) -> Locks:
+        """Open the lock file.  Raises OSError."""
+        return Locks(os.open(self.path / "locks", os.O_RDWR | os.O_CREAT, 0o600))
+
+    def read(self, note: str) -> str:
+        """The text of a note; "" if there is none."""
+        try:
+            return (self.path / note).read_text("utf-8", "replace")
+        except OSError:
+            return ""
+
+    def write(self, note: str, text: str = "") -> None:
+        """Write a note."""
+        with suppress(OSError):
+            (self.path / note).write_text(text, "utf-8", "replace")
+
+    def remove(self, note: str) -> None:
+        """Remove a note, if it exists."""
+        with suppress(OSError):
+            (self.path / note).unlink()
+
+    def expects_workers(self) -> bool:
+        """Whether a manager runs that may start another worker.  The notes of ended managers are removed."""
+        for note in self.path.glob(f"{MANAGER}*"):
+            name = note.name.removeprefix(MANAGER)
+            if process_name(name.partition("-")[0]) == name:
+                return True
+            self.remove(note.name)
+        return False

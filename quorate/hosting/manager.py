@@ -1,0 +1,89 @@
+"""A worker's manager: the parent process that replaces it, such as gunicorn's master or a reloader.
+
+The last worker has to know why it ends.  If it is being replaced, the server must stay.  If the program ends, the
+worker must wait for the server to stop, since the end of a container's main process kills all others.  Neither WSGI nor
+ASGI gives the reason, so it is read from what gunicorn and uvicorn do.  Under any other manager the server stops when
+the manager has ended.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import signal
+from contextlib import suppress
+from pathlib import Path
+from socket import SO_ACCEPTCONN, SOL_SOCKET
+from typing import Final
+
+from transport.util.greenlets import original
+
+_STATE, _FLAGS, _START_TIME = 0, 6, 19
+"""Fields of /proc/PID/stat, counted from the one after the command."""
+_PF_FORKNOEXEC: Final = 0x40
+_RELOADERS: Final = ("RUN_MAIN", "WERKZEUG_RUN_MAIN")
+"""The development servers of Django and Flask set these variables for their worker."""
+
+
+class Manager:
+    """The manager of this process."""
+
+    def __init__(self, pid: int) -> None:
+        self.name = process_name(pid)
+        self._pid = pid
+        own = _sockets(os.getpid())
+        self._listeners = {name for name in own.keys() & _sockets(pid).keys() if _listens(own[name])}
+
+    def is_stopping(self) -> bool:
+        """Whether it is known to end its workers for good."""
+        # gunicorn's master closes its listening sockets before it stops the workers.
+        if self._listeners - _sockets(self._pid).keys():
+            return True
+        # uvicorn signals its workers.  One that has served its last request ends without `should_exit`.
+        server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
+        config = getattr(server, "config", None)
+        has_workers = getattr(config, "workers", 1) > 1 and not getattr(config, "reload", False)
+        return has_workers and getattr(server, "should_exit", False) is True
+
+
+def find_manager() -> Manager | None:
+    """The manager of this process; None if this is the main process of its program."""
+    parent = os.getppid()
+    is_spawned = multiprocessing.parent_process() is not None or any(map(os.environ.get, _RELOADERS))
+    with suppress(OSError):
+        # A daemon is forked too, but has left the session of its parent.
+        if is_spawned or (int(_stat("self")[_FLAGS]) & _PF_FORKNOEXEC and os.getsid(parent) == os.getsid(0)):
+            return Manager(parent)
+    return None
+
+
+def process_name(pid: int | str) -> str | None:
+    """A process's id with its start time, since ids are used again; None if it has ended."""
+    try:
+        fields = _stat(pid)
+    except OSError:
+        return None
+    return None if fields[_STATE] == "Z" else f"{pid}-{fields[_START_TIME]}"
+
+
+def _stat(pid: int | str) -> list[str]:
+    return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].decode().split()
+
+
+def _sockets(pid: int) -> dict[str, int]:
+    """The descriptors of a process's sockets, by the kernel's name.  Those of another user cannot be seen."""
+    found = {}
+    with suppress(OSError):
+        for entry in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(OSError):
+                if (name := os.readlink(entry)).startswith("socket:"):
+                    found[name] = int(entry.name)
+    return found
+
+
+def _listens(descriptor: int) -> bool:
+    found = original("socket", "socket")(fileno=descriptor)
+    try:
+        return bool(found.getsockopt(SOL_SOCKET, SO_ACCEPTCONN))
+    finally:
+        found.detach()

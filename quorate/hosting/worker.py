@@ -1,0 +1,212 @@
+"""A worker's part: it holds the server, starts it when it is missing, and waits for its end if it is the last one.
+
+`join` and `leave` yield the seconds to sleep, so that threads and coroutines can both run them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Final
+
+from attrs import asdict
+
+from actors.config import ConfigError, NodeConfig
+from quorate.hosting.folder import ERROR, LEFT, MANAGER, SETTINGS, Flag, Folder, Locks
+from quorate.hosting.manager import find_manager
+from storage.disk.data_dir import make_folder
+from transport.errors import QuorateError
+from transport.telemetry.logs import logger
+from transport.util.forks import tell_forks
+from transport.util.greenlets import original
+
+_POLL_S: Final = 0.02
+_WATCH_S: Final = 0.25
+_PAUSES_S: Final = (0, 0, 1, 2, 4, 8)
+"""The pauses before the restarts of a server that fails again and again.  The last one is repeated."""
+_STABLE_S: Final = 10.0
+"""A server that has served for so long is restarted at once again."""
+_LEAVE_S: Final = 25.0
+"""Longer than a server may take to stop."""
+
+# The fork makes the server nobody's child, so no worker has to reap it.  The descriptors include the program's own
+# listening sockets, which must close with the program.
+_LAUNCHER: Final = """\
+import os, sys
+os.setsid()
+if os.fork(): os._exit(0)
+os.closerange(4, max(map(int, os.listdir("/proc/self/fd"))) + 1)
+sys.path[:] = os.environ.pop("_QUORATE_PATH").split(os.pathsep)
+from quorate.hosting.server import main
+main(3, os.environ.pop("_QUORATE_SETTINGS"))
+"""
+
+_log = logger("quorate.hosted")
+
+# A child that is forked while its parent starts the server would keep the lock ALIVE after the server's death.
+_mutex = original("_thread", "RLock")()
+os.register_at_fork(before=_mutex.acquire, after_in_parent=_mutex.release, after_in_child=_mutex.release)
+
+
+class Worker:
+    """This process's hold on the server of a data directory.  Forked children share it."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self.config = config
+        self.failure = ""
+        """Why the server does not serve; "" while it does."""
+        self._settings = json.dumps(asdict(config), default=lambda v: dict(v) if isinstance(v, Mapping) else str(v))
+        self._folder = Folder(config.data_dir)
+        self._manager = find_manager()
+        self._is_watching = False
+        self._restart_at: float | None = None
+        self._restarts = 0
+        self._down_at = 0.0
+        try:
+            make_folder(config.data_dir)
+            make_folder(self._folder.path)
+            self._hold = self._folder.open_locks()
+            self._locks = self._hold.reopen()
+        except OSError as error:
+            raise QuorateError(
+                f"cannot use data directory {config.data_dir}: {error.strerror}; choose another with QUORATE_DATA_DIR"
+            ) from None
+        tell_forks(self)
+
+    def join(self) -> Iterator[float]:
+        """Hold the server, and wait until it answers.  Raises QuorateError if it cannot start."""
+        while not self._hold.take(Flag.WORKERS, shared=True):
+            yield _POLL_S
+        self._note_manager()
+        self._start_server()
+        while not self._locks.is_taken(Flag.SERVING):
+            if not self._locks.is_taken(Flag.ALIVE):
+                raise QuorateError(f"the hosted server cannot start: {self._reason()}")
+            yield _POLL_S
+        self._compare_settings()
+        self._start_watching()
+
+    def leave(self) -> Iterator[float]:
+        """Let go of the server.  If that ends it, wait until it has stopped."""
+        with _mutex:
+            self._is_watching = False
+        if self._manager and self._manager.is_stopping():
+            self._folder.remove(f"{MANAGER}{self._manager.name}")
+        self._hold.close()
+        deadline = time.monotonic() + _LEAVE_S
+        with closing(self._locks) as locks:
+            while locks.is_taken(Flag.ALIVE) and time.monotonic() < deadline:
+                if locks.has_workers() or self._folder.expects_workers():
+                    return
+                yield _POLL_S
+
+    def is_ready(self) -> bool:
+        """Whether the server says that it is ready."""
+        return self._is_watching and self._locks.is_taken(Flag.READY)
+
+    def forked(self) -> None:
+        """In a child: watch the server too, since the parent may end first."""
+        self._manager = None
+        if self._is_watching:
+            self._start_watching()
+
+    def _note_manager(self) -> None:
+        if self._manager and not os.path.exists(self._folder.path / (note := f"{MANAGER}{self._manager.name}")):
+            self._folder.write(note)
+
+    def _reason(self) -> str:
+        return self._folder.read(ERROR) or "its process was killed or has crashed; its log is on stderr"
+
+    def _compare_settings(self) -> None:
+        try:
+            running = json.loads(self._folder.read(SETTINGS))
+        except ValueError:
+            return
+        differing = [name for name, value in json.loads(self._settings).items() if running.get(name, value) != value]
+        line = (
+            f"the server of {self.config.data_dir} runs with other settings ({', '.join(differing)}): give all workers "
+            "the same ones, and restart the whole program to change them"
+        )
+        if {"bind", "key_file", "app"}.intersection(differing):
+            raise ConfigError(line)
+        if differing:
+            _log.warning("%s", line)
+
+    def _start_server(self) -> None:
+        """Start the server, unless it runs or another worker starts it."""
+        try:
+            with _mutex, closing(self._locks.reopen()) as locks:
+                if locks.take(Flag.ALIVE):
+                    self._folder.remove(ERROR)
+                    self._folder.write(SETTINGS, self._settings)
+                    _spawn(locks, self._settings)
+        except OSError as error:
+            raise QuorateError(f"the hosted server cannot start: {error}") from None
+
+    def _start_watching(self) -> None:
+        self._is_watching = True
+        # A real thread under gevent too: it has to run while the worker is blocked.
+        original("_thread", "start_new_thread")(self._watch, ())
+
+    def _watch(self) -> None:
+        sleep = original("time", "sleep")
+        while True:
+            sleep(_WATCH_S)
+            before = self.failure
+            with _mutex:
+                if not self._is_watching:
+                    return
+                # A worker that was signalled alone has taken that for the end of the program.
+                self._note_manager()
+                try:
+                    self._restart_if_due(time.monotonic())
+                except QuorateError as error:
+                    self.failure = str(error)
+            if self.failure not in ("", before):
+                _log.error("%s", self.failure)
+
+    def _restart_if_due(self, now: float) -> None:
+        if self._locks.is_taken(Flag.SERVING):
+            self.failure, self._restart_at = "", None
+            if now > self._down_at + _STABLE_S:
+                self._restarts = 0
+            return
+        self._down_at = now
+        if self._locks.is_taken(Flag.ALIVE):
+            self._restart_at = None
+            return
+        reason = self._reason()
+        if self._restart_at is None:
+            self.failure = f"the hosted server has ended: {reason}"
+            self._restart_at = now + _PAUSES_S[min(self._restarts, len(_PAUSES_S) - 1)]
+            self._restarts += 1
+        if now >= self._restart_at and reason != LEFT:
+            self._restart_at = None
+            self._start_server()
+
+
+def _spawn(locks: Locks, settings: str) -> None:
+    """Start the server's process in a session of its own, so that Ctrl-C reaches only the workers."""
+    python = sys.executable
+    if not Path(python).name.startswith("python"):  # A web server that embeds Python names itself there.
+        python = f"{sys.exec_prefix}/bin/python3"
+    launcher = original("os", "posix_spawn")(
+        python,
+        [python, "-c", _LAUNCHER],
+        {**os.environ, "_QUORATE_PATH": os.pathsep.join(map(str, sys.path)), "_QUORATE_SETTINGS": settings},
+        file_actions=[
+            (os.POSIX_SPAWN_DUP2, locks.descriptor, 3),
+            (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDWR, 0),
+            (os.POSIX_SPAWN_DUP2, 0, 1),
+        ],
+        setsigmask=(),
+        setsigdef=(signal.SIGALRM, signal.SIGCHLD),
+    )
+    with suppress(ChildProcessError):  # gunicorn's master reaps every child.
+        original("os", "waitpid")(launcher, 0)

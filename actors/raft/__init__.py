@@ -2,9 +2,9 @@
 
 - actor.py: Raft among the actors of a server; turn.py: what it does after each batch of messages
 - core.py: the guard's entry point; engine.py: PySyncObj, with all its private names and messages
-- election.py: who leads, and handing it over
+- election.py: who leads; transfer.py: handing leadership over
 - proposals.py: what clients propose; leader.py, follower.py: the two sides of the log
-- entries.py, journal.py: what an entry is; the log in memory, and its way to the disk
+- entries.py, journal.py, disk.py: what an entry is; the log in memory; its way to the disk
 - applier.py: from committed entries to answers; replays.py: what follows when an entry fails half-way
 - loading.py, revokes.py: stale reads that wait for the start; answers that wait for a large lease to end
 - own_machine.py: guards around a program's own state machine

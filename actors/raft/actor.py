@@ -21,7 +21,7 @@ from actors.raft.comparison import Comparison
 from actors.raft.configuration import Configuration, Server
 from actors.raft.core import RaftCore
 from actors.raft.differences import Compare, CompareWanted, Digests, RefillWanted, Verdict, Verify
-from actors.raft.journal import RETRY_S, Disk
+from actors.raft.disk import RETRY_S, Disk
 from actors.raft.loading import Loading
 from actors.raft.messages import (
     Append,

@@ -11,7 +11,7 @@ from typing import Any
 
 from actors.config import RaftTiming
 from actors.raft.configuration import Configuration, ConfigurationLog
-from actors.raft.election import Election, Transfer
+from actors.raft.election import Election
 from actors.raft.engine import Engine
 from actors.raft.entries import check_size
 from actors.raft.follower import Follower
@@ -37,6 +37,7 @@ from actors.raft.messages import (
 from actors.raft.reads import Reads
 from actors.raft.snapshots import SnapshotReceiver, SnapshotSender
 from actors.raft.state import Outbox, Quarantine, RaftState, Random
+from actors.raft.transfer import Transfer
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
 from storage.levels import LEVEL

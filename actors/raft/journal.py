@@ -12,7 +12,6 @@ has put into raft.db, and keeps account of how far the log is durable (row 22). 
 
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable
 from typing import Any, overload
 
 from attrs import define, field
@@ -20,9 +19,8 @@ from pysyncobj.journal import Journal as EngineJournal
 
 from actors.raft.entries import NO_OP
 from storage.disk.log_table import Entry
-from storage.disk.raft_messages import Chunk, HardState, RaftLoaded, RaftWrite, RaftWritten, SnapshotSave
+from storage.disk.raft_messages import Chunk, HardState, RaftLoaded, RaftWrite, SnapshotSave
 from storage.disk.snapshot_table import SnapshotSource
-from transport.telemetry.logs import logger
 
 FRESH_ANCHOR_INDEX = 1
 
@@ -326,76 +324,3 @@ class Journal(EngineJournal):
             self.written_sequence = issued.sequence
             self.durable_index = max(self.durable_index, issued.last_index)
         self.hard_state_is_durable = not self._unsaved.hard_state and self._hard_state_in <= self.written_sequence
-
-
-# --- writes on their way to raft.db -----------------------------------------------------------------------------------
-#
-# The persistence actor does writes in order. When one fails it refuses all behind it, so that none leaves a gap. This
-# side keeps what is not on disk, and sends it again; until it is done this server promises nothing (row 22).
-
-RETRY_S = 0.25
-
-_log = logger("quorate.raft")
-
-
-class Disk:
-    """Writes of one incarnation of the raft actor. ``tell`` hands one to the persistence actor."""
-
-    def __init__(self, incarnation: int, tell: Callable[[RaftWrite], bool]) -> None:
-        self._incarnation = incarnation
-        self._tell = tell
-        self._open: deque[RaftWrite] = deque()
-        """What is not on disk yet."""
-        self._sent = 0
-        """The write that was sent last."""
-        self._stuck_at = 0
-        """While there is an error: the first write that was refused, or did not reach the persistence actor."""
-        self.error = ""
-        """Why the disk takes nothing at present; "" when it does."""
-
-    def write(self, write: RaftWrite) -> None:
-        """Send a write on its way."""
-        self._open.append(write)
-        if not self.error:
-            self._send(write)
-
-    def on_written(self, answer: RaftWritten) -> int | None:
-        """Take an answer; returns the sequence that is now on disk, or None."""
-        if answer.incarnation != self._incarnation or not self._open:
-            return None
-        if answer.error:
-            if not self.error or answer.sequence <= self._stuck_at:
-                self._refused(answer.sequence, answer.error)
-            return None
-        if self.error and answer.sequence >= self._stuck_at:
-            _log.info("raft.db takes writes again")
-            self.error = ""
-        while self._open and self._open[0].sequence <= answer.sequence:
-            self._open.popleft()
-        if self._open and self._open[-1].sequence > self._sent and not self.error:
-            # These came while the disk took nothing, after the others had been tried again.
-            self._send_all(write for write in self._open if write.sequence > self._sent)
-        return answer.sequence
-
-    def retry(self) -> None:
-        """Try everything again that is not on disk."""
-        if self.error:
-            self._send_all(self._open)
-
-    def _send_all(self, writes: Iterable[RaftWrite]) -> None:
-        for write in writes:
-            if not self._send(write):
-                return
-
-    def _send(self, write: RaftWrite) -> bool:
-        sent = self._tell(write)
-        if sent:
-            self._sent = write.sequence
-        else:
-            self._refused(write.sequence, "the persistence actor's mailbox is full")
-        return sent
-
-    def _refused(self, sequence: int, error: str) -> None:
-        if not self.error:
-            _log.error("raft.db takes no writes: %s; trying again every %g s", error, RETRY_S)
-        self._stuck_at, self.error = sequence, error

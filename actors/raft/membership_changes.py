@@ -21,12 +21,12 @@ from collections.abc import Callable
 from math import inf
 
 from actors.raft.configuration import HISTORIES_FROM_LEVEL, Beginning, ChangeRefusedError, Configuration, Server
-from actors.raft.election import Transfer
 from actors.raft.entries import encode_configuration
 from actors.raft.journal import FRESH_ANCHOR_INDEX
 from actors.raft.leader import Leader
 from actors.raft.messages import Configure
 from actors.raft.state import RaftState
+from actors.raft.transfer import Transfer
 from transport.telemetry.logs import logger
 
 FOUNDING_S = 1.0

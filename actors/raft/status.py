@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 from actors.raft.applier import Applier
 from actors.raft.configuration import Server
 from actors.raft.core import RaftCore
-from actors.raft.journal import Disk
+from actors.raft.disk import Disk
 from actors.raft.messages import RaftView, ServerView
 
 BEHIND_MAX_S: Final = 5.0

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from actors.gateway.messages import Forward, Forwarded
 from actors.gateway.requests import PROPOSE, READ
-from actors.raft.journal import RETRY_S, Disk
+from actors.raft.disk import RETRY_S, Disk
 from actors.raft.messages import Configure, LeaderChanged, Propose, Read, Results, SnapshotChunk
 from actors.raft.replays import StateLostError
 from actors.raft.status import raft_status

@@ -9,11 +9,12 @@ from unittest import mock
 import pytest
 
 from actors.raft.core import Terms
-from actors.raft.election import Election, Transfer
+from actors.raft.election import Election
 from actors.raft.engine import Engine
 from actors.raft.leader import Leader, Progress
 from actors.raft.messages import VoteRequest
 from actors.raft.state import RaftState
+from actors.raft.transfer import Transfer
 from tests.simulation.invariants import Invariant
 from tests.simulation.runner import run_seed
 

@@ -5,11 +5,12 @@ from unittest.mock import PropertyMock, patch
 from msgspec.structs import replace
 
 from actors.raft.core import RaftCore
-from actors.raft.election import Election, Transfer
+from actors.raft.election import Election
 from actors.raft.engine import Engine
 from actors.raft.leader import Leader
 from actors.raft.messages import TimeoutNow, VoteReply, VoteRequest
 from actors.raft.state import RaftState
+from actors.raft.transfer import Transfer
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.raft.journal import Disk
+from actors.raft.disk import Disk
 from storage.disk.raft_messages import RaftWrite, RaftWritten, SnapshotSave
 
 

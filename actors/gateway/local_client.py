@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from actors.runtime.actor import ActorDied, MailboxFull, Timeout
 from transport.client.errors import OutcomeUnknown, Overloaded, error_of
-from transport.protocol import IN_DOUBT, Code, ForStore, Request, Response, decode_payload, encode_payload
+from transport.client.frames import IN_DOUBT
+from transport.protocol import Code, ForStore, Request, Response, decode_payload, encode_payload
 from transport.telemetry import tracing
 
 if TYPE_CHECKING:

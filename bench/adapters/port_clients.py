@@ -27,7 +27,8 @@ from bench.harness.ports import HOST
 from storage.kv import etcd_protocol as etcd
 from storage.kv import protocol as kv
 from transport import keys
-from transport.protocol import LINEARIZABLE, Request, decode_answer, decode_payload, encode_request
+from transport.client.frames import decode_answer, encode_request
+from transport.protocol import LINEARIZABLE, Request, decode_payload
 
 Call = tuple[str, bytes]
 """An operation or a path, and the body."""

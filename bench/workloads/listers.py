@@ -20,7 +20,8 @@ import zmq
 from quorate import Client
 from storage.kv.protocol import list_keys
 from transport.client.errors import ClientError
-from transport.protocol import LINEARIZABLE, Request, encode_payload, encode_request
+from transport.client.frames import encode_request
+from transport.protocol import LINEARIZABLE, Request, encode_payload
 
 ASKS_PER_S: Final = 10
 TIMEOUT_MS: Final = 5_000

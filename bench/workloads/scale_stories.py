@@ -19,17 +19,16 @@ from bench.readers import readers
 from quorate import Client, Get, KeyValue, Lock, Put
 from storage.kv.protocol import put
 from transport.client.errors import error_of
+from transport.client.frames import decode_answer, encode_request
 from transport.protocol import (
     NONCE_BYTES,
     SESSION_OPEN,
     SESSION_PROPOSE,
     Request,
     SessionCommands,
-    decode_answer,
     decode_payload,
     encode_commands,
     encode_payload,
-    encode_request,
 )
 
 VALUE: Final = bytes(100)

@@ -14,8 +14,9 @@ from storage.kv.protocol import list_keys
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S, wait_until
+from transport.client.frames import decode_answer, encode_request
 from transport.limits import LinkLimits
-from transport.protocol import LINEARIZABLE, Request, decode_answer, encode_payload, encode_request
+from transport.protocol import LINEARIZABLE, Request, encode_payload
 
 pytestmark = pytest.mark.cluster
 

@@ -3,7 +3,7 @@
 - client.py, requests.py, quorum_reads.py: for asyncio, through any server, trying again
 - blocking.py, entered_loop.py: the same for threads
 - one_server.py: for the command line, asking one server once
-- connection.py, dealer.py, errors.py: what they are made of
+- connection.py, dealer.py, frames.py, errors.py: what they are made of
 - traced.py: spans of OpenTelemetry
 - protocol.py: a former module name, kept for pickles
 """

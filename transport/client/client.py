@@ -34,6 +34,7 @@ from transport.client.errors import (
     TurnedAway,
     Unreachable,
 )
+from transport.client.frames import of_cluster
 from transport.client.quorum_reads import QuorumReads
 from transport.client.requests import (
     COMMANDS,
@@ -58,7 +59,6 @@ from transport.protocol import (
     ForStore,
     Response,
     Stale,
-    of_cluster,
 )
 from transport.telemetry import tracing
 from transport.util.forked_loop import part

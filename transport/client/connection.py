@@ -22,8 +22,9 @@ from transport.client.dealer import (
     make_client_socket,
     read_news,
 )
+from transport.client.frames import decode_answer
 from transport.liveness import Progress
-from transport.protocol import OF_OTHER_CLUSTER, Code, Response, decode_answer
+from transport.protocol import OF_OTHER_CLUSTER, Code, Response
 from transport.wire import WireError
 
 if TYPE_CHECKING:

@@ -36,19 +36,10 @@ from transport.client.errors import (
     check_size,
     error_of,
 )
+from transport.client.frames import IN_DOUBT, decode_answer, encode_request
 from transport.host_names import Answer, probe
 from transport.operations import operation
-from transport.protocol import (
-    IN_DOUBT,
-    Code,
-    Request,
-    Stale,
-    age_s,
-    decode_answer,
-    decode_payload,
-    encode_payload,
-    encode_request,
-)
+from transport.protocol import Code, Request, Stale, age_s, decode_payload, encode_payload
 from transport.util.text import escaped
 from transport.wire import WireError
 

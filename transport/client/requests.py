@@ -41,12 +41,12 @@ from transport.client.errors import (
     check_size,
     error_of,
 )
+from transport.client.frames import IN_DOUBT, encode_request
 from transport.keys import Grant
 from transport.limits import COMMAND_BYTES_MAX, SLOW_BYTES_PER_S
 from transport.operations import OPERATIONS
 from transport.protocol import (
     ATTESTED,
-    IN_DOUBT,
     LEASE_UPKEEP,
     LINEARIZABLE,
     NO_GATEWAY,
@@ -69,7 +69,6 @@ from transport.protocol import (
     decode_payload,
     encode_commands,
     encode_payload,
-    encode_request,
 )
 from transport.telemetry import tracing
 from transport.util.decoding import decoder

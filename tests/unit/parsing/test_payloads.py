@@ -27,9 +27,9 @@ from transport import protocol
 from transport import protocol as attestation
 from transport import protocol as session_protocol
 from transport.client import requests as batches
+from transport.client.frames import decode_answer
 from transport.errors import KeyFileError
 from transport.keys import Ring, Stage, decode_ring, encode_ring, generate, parse
-from transport.protocol import decode_answer
 from transport.util.decoding import UNDECODABLE, decoder
 from transport.wire import PROTOCOL_VERSION, Header, WireError, encode_body, pack
 

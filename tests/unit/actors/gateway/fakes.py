@@ -41,7 +41,8 @@ from actors.runtime.actor import Actor, Context, Sender, handles
 from storage.envelope import RAW
 from storage.kv.store import KeyValueStore
 from tests.unit.actors.runtime.harness import Stage
-from transport.protocol import Request, Response, decode_payload, encode_payload, encode_request
+from transport.client.frames import encode_request
+from transport.protocol import Request, Response, decode_payload, encode_payload
 from transport.wire import CLIENT, ErrorReply, Json, decode_body, unpack
 
 ONE, TWO = "10.0.0.1:7946", "10.0.0.2:7946"

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from transport.client.frames import decode_answer
 from transport.client.requests import SESSION_COMMANDS, Call, CallLimits, Calls, ClientSession
-from transport.protocol import Request, Response, decode_answer, decode_payload, encode_payload
+from transport.protocol import Request, Response, decode_payload, encode_payload
 from transport.wire import (
     NO_ACTOR,
     PROTOCOL_VERSION,

@@ -1,0 +1,75 @@
+"""A client's frames: encoding a request and decoding its response."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from transport.keys import Grant
+from transport.protocol import (
+    GATEWAY,
+    LIMITED_REQUEST,
+    NO_GATEWAY,
+    OF_OTHER_CLUSTER,
+    REQUEST,
+    RESPONSE,
+    Code,
+    LimitedRequest,
+    Request,
+    Response,
+)
+from transport.wire import (
+    CLIENT,
+    NO_ACTOR,
+    OTHER_CLUSTER_ERROR,
+    PROTOCOL_VERSION,
+    ErrorReply,
+    Header,
+    Origin,
+    WireError,
+    decode_body,
+    encode_body,
+    pack,
+    unpack,
+)
+
+IN_DOUBT: Final = "; what was asked may or may not have been done"
+"""The end of an error's text if the outcome is unknown."""
+
+_ERROR_REPLY = "reply.error"
+_UNREAD = {"MailboxFull": Code.OVERLOADED}
+"""Errors that come before a request is handled, so it is safe to retry at another server."""
+
+
+def encode_request(request: Request, origin: Origin = CLIENT, grant: Grant | None = None) -> bytes:
+    """The frame of a request. It is an ask: if the gateway crashes over it, its server answers that.
+
+    origin: from `of_cluster`, if the client knows its cluster. grant: for a client with a limited key file.
+    """
+    kind, body = (REQUEST, request) if grant is None else (LIMITED_REQUEST, LimitedRequest(request, grant))
+    return pack(Header(PROTOCOL_VERSION, GATEWAY, kind, "", 0, request.id, origin), encode_body(body))
+
+
+def of_cluster(cluster_id: str) -> Origin:
+    """The origin of a client of this cluster. A server of another cluster refuses its frames."""
+    return Origin(cluster_id=cluster_id)
+
+
+def decode_answer(frame: bytes) -> Response:
+    """The answer in a frame. Raises WireError for anything else."""
+    header, body = unpack(frame)
+    if header.kind not in (RESPONSE, _ERROR_REPLY):
+        raise WireError(f"a server sent {header.kind!r} to a client")
+    answer = decode_body(header.kind, body)
+    if isinstance(answer, Response):
+        return answer
+    assert isinstance(answer, ErrorReply), "the other kind that was let through"
+    if answer.type == NO_ACTOR:
+        # There is no gateway before it is first started, and after it was stopped for good.
+        why = "the server is starting or stopping: ask another one; nothing was changed"
+        return Response(-header.ask, NO_GATEWAY, b"", why)
+    if answer.type == OTHER_CLUSTER_ERROR:
+        return Response(-header.ask, Code.NO_LEADER, OF_OTHER_CLUSTER, answer.message)
+    # The server's runtime answers in place of the gateway, which has not seen the request, or died over it.
+    code = _UNREAD.get(answer.type, Code.OUTCOME_UNKNOWN)
+    doubt = IN_DOUBT if code == Code.OUTCOME_UNKNOWN else ""
+    return Response(-header.ask, code, b"", answer.message + doubt)

@@ -1,4 +1,4 @@
-"""How much code a lone put and a lone get run through: calls of Python functions, and files.
+"""How much code a lone put and a lone get run through: calls of Python functions.
 
     python -m bench.call_counts [--calls 300] [--functions 40]
 
@@ -34,9 +34,6 @@ from quorate import Client
 SERVERS: Final = 3
 WARM_UP: Final = 200
 ROOT: Final = Path(__file__).resolve().parents[1]
-PACKAGES: Final = ("actors", "quorate", "storage", "transport")
-COUNTED_FROM: Final = 0.5
-"""Calls a request.  What is called less often belongs to timers and heartbeats."""
 _PATIENCE_S: Final = 10.0
 _LOOK_PERIOD_S: Final = 0.02
 
@@ -53,14 +50,6 @@ class Calls(msgspec.Struct, frozen=True):
     def each(self, requests: int) -> float:
         """Calls for one request."""
         return sum(self.counts.values()) / requests
-
-    def files(self, requests: int) -> set[str]:
-        """Quorate's own files that a request runs through."""
-        return {
-            name.partition(":")[0]
-            for name, count in self.counts.items()
-            if count >= COUNTED_FROM * requests and name.startswith(PACKAGES)
-        }
 
 
 class Profile:
@@ -168,9 +157,8 @@ async def _walk(cluster: ProfiledCluster, requests: int, functions: int) -> None
             # A leader may ask one follower more often than the other.
             follower = max((servers[index] for index in followers), key=lambda calls: calls.each(requests))
             parts = {"client": client_calls, "leader": servers[leader], "follower": follower}
-            files = set().union(*(calls.files(requests) for calls in parts.values()))
             counted = ", ".join(f"{part} {calls.each(requests):.0f}" for part, calls in parts.items())
-            print(f"a lone {name}: {counted} Python calls, in {len(files)} files")
+            print(f"a lone {name}: {counted} Python calls")
             for part, calls in parts.items() if functions else ():
                 print(f"\n{name}, {part}:")
                 for function, count in Counter(calls.counts).most_common(functions):

@@ -5,13 +5,19 @@ Connections, sessions and retries are in transport/client/client.py, for which c
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Coroutine
+from contextvars import Context
 from functools import cached_property
+from typing import Any, TypeVar
 
 from quorate.key_value import KeyValue, check_key, value_bytes
 from quorate.lease import Lease
 from quorate.lock import Lock, check_name, holder_of
 from storage.kv.protocol import Found
 from transport.client.client import Client as TransportClient
+
+T = TypeVar("T")
 
 
 class Client(TransportClient):
@@ -66,3 +72,30 @@ class Client(TransportClient):
     async def holder(self, name: str) -> Found | None:
         """The holder of a lock, with its `value` and, as `revision`, its token; None if nobody holds the lock."""
         return await holder_of(self.kv, name)
+
+    async def close(self) -> None:
+        """Close all connections; `async with` does it.  Calls that still wait raise Unreachable."""
+        self._cancel_tasks()
+        await super().close()
+        while self._tasks:
+            self._cancel_tasks()
+            await asyncio.wait(self._tasks)
+
+    def _reset(self) -> None:
+        super()._reset()
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._copies: dict[str, Any] = {}
+        """The local copies of replicated objects, by prefix (replicated/local_copy.py)."""
+
+    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Start a task that `close` cancels.  It outlives its caller, so it does not get the caller's context."""
+        task = self._loop.create_task(work, context=Context())
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def _cancel_tasks(self) -> None:
+        self._forget_closed_loop()
+        for task in self._tasks:
+            if not task.cancelling():
+                task.cancel()

@@ -284,8 +284,7 @@ class KeyValue:
 
     async def grant(self, ttl_s: float, *, timeout_s: float | None = None) -> int:
         """Begin a lease that ends after `ttl_s` unless it is renewed; returns its id.  `Client.lease` renews it."""
-        if not TTL_MIN_MS <= ttl_s * 1000 <= TTL_MAX_MS:
-            raise ValueError(f"ttl_s must be {TTL_MIN_MS // 1000} to {TTL_MAX_MS // 1000} seconds, not {ttl_s!r}")
+        check_ttl(ttl_s)
         command = grant(round(ttl_s * 1000))
         return _result(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Leased).lease
 
@@ -347,6 +346,12 @@ def check_key(key: str) -> None:
     """Check a key or a prefix.  Raises TypeError, BadRequest or TooLarge."""
     _check_utf8(key)
     _refuse(length_fault(key))
+
+
+def check_ttl(ttl_s: float) -> None:
+    """Raise ValueError if no lease can last this long."""
+    if not TTL_MIN_MS <= ttl_s * 1000 <= TTL_MAX_MS:
+        raise ValueError(f"ttl_s must be {TTL_MIN_MS // 1000} to {TTL_MAX_MS // 1000} seconds, not {ttl_s!r}")
 
 
 def _refuse(fault: Failed | None) -> None:

@@ -121,7 +121,7 @@ class Journal(EngineJournal):
         return self._log[max(first - base, 1) : max(last - base + 1, 1)]
 
     def run(self, first: int, bytes_max: int) -> list[Entry]:
-        """Entries from ``first`` on, up to and with the one that reaches so many bytes."""
+        """Entries from ``first`` on, up to and including the one that reaches so many bytes."""
         begin = end = first - self.anchor_index
         while end < len(self._log) and bytes_max > 0:
             bytes_max -= len(self._log[end][0])
@@ -289,7 +289,7 @@ class Journal(EngineJournal):
 
     @property
     def next_promise(self) -> int:
-        """The write after which everything that is true now is on disk."""
+        """The sequence number of the write that makes the current state durable."""
         return self.issued_sequence + self.is_write_due
 
     def take_write(self) -> RaftWrite | None:

@@ -52,7 +52,7 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> dict[str, Any]:
 
 
 def _has_quorum(core: RaftCore) -> bool:
-    """Whether a majority of the voters answers, by a leader's count, or as one must have that another server hears."""
+    """Whether a majority answers.  A leader counts replies; a follower assumes so while it hears a leader."""
     state = core.state
     if not state.configuration.voters:
         # That it hears a leader says nothing: it may have got the address of a voter that is gone.

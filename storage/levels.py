@@ -37,6 +37,7 @@ NEW_AT: Final = {
         "restoring a program's own state",
         "rising revisions after a recovery",
         "leases within prefixes",
+        "replicated classes",
     ),
 }
 """What users gain with each level, as `status` says it."""

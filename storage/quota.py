@@ -15,6 +15,7 @@ from storage.backup.staging import Begin, decode_step
 from storage.envelope import RAW, RESTORE, SESSION
 from storage.kv import etcd_protocol as etcd
 from storage.kv import protocol as kv
+from storage.kv.commit_protocol import Commit
 from storage.kv.keyspace import Keyspace
 from transport.protocol import decode_commands, encode_commands, encode_payload
 from transport.telemetry.logs import logger
@@ -87,6 +88,8 @@ def _adds(command: bytes) -> bool:
         decoded = kv.decode_command(command)
         if isinstance(decoded, kv.Limited):
             decoded = decoded.request
+        if isinstance(decoded, Commit):
+            return bool(decoded.appends) or any(write is not None for write in decoded.writes.values())
         if isinstance(decoded, etcd.TxnRequest):
             return any(isinstance(part, _ADDING) for part in etcd.parts_of(decoded))
     except (etcd.EtcdError, *UNDECODABLE):

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, TypeAlias, Union, get_args
 import msgspec
 
 from storage.kv import etcd_protocol as etcd
+from storage.kv.commit_protocol import Commit, Fetch, Fetched, Retry
 from storage.kv.keys import KEY_BYTES_MAX as KEY_BYTES_MAX
 from storage.kv.keys import Span, key_bytes, prefix_span, span_of
 from storage.kv.leases import Rights
@@ -298,15 +299,15 @@ class Failed(msgspec.Struct, tag="failed", array_like=True, frozen=True, gc=Fals
         return self.code == "bad_request" and self.message.endswith(FOREIGN_LEASE)
 
 
-Command: TypeAlias = Put | PutMany | Delete | Cas | PutIf | DeleteIf | Txn | Grant | Renew | Revoke
+Command: TypeAlias = Put | PutMany | Delete | Cas | PutIf | DeleteIf | Txn | Grant | Renew | Revoke | Commit
 COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     1: (Put, PutMany, Delete, Cas, PutIf, DeleteIf, Txn, Grant, Renew, Revoke),
     2: get_args(etcd.Command),
-    3: (Limited,),
+    3: (Limited, Commit),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (storage/levels.py)."""
-Query: TypeAlias = Get | List | ListDown | Watch | ChangesIn | LeaseOf
-KvResult: TypeAlias = Changed | Found | Leased | Answered | Page | Changes | Failed
+Query: TypeAlias = Get | List | ListDown | Watch | ChangesIn | LeaseOf | Fetch
+KvResult: TypeAlias = Changed | Found | Leased | Answered | Page | Changes | Fetched | Retry | Failed
 
 encode = msgspec.msgpack.Encoder().encode
 # Not wrapped by `decoder`, since every server decodes every write. Callers have to catch all of UNDECODABLE.
@@ -349,6 +350,9 @@ def is_long(query: bytes) -> bool:
     match asked:
         case List() | ListDown():
             return asked.limit > _FEW_KEYS
+        case Fetch():
+            pages = sum(max(limit, _FEW_KEYS) for *_, limit in asked.pages)
+            return len(asked.keys) + pages + _FEW_KEYS * len(asked.counts) > 8 * _FEW_KEYS
         case etcd.RangeFrom(request=request):
             return not 0 < request.limit <= _FEW_KEYS or bool(request.sort_order or request.revision or asked.revision)
         case etcd.TxnRequest():

@@ -12,6 +12,8 @@ from typing import Any, Final
 import msgspec
 
 from storage.kv import etcd_protocol as etcd
+from storage.kv.commit_protocol import Commit, Fetch
+from storage.kv.commits import apply_commit, fetch
 from storage.kv.etcd_commands import EtcdKv
 from storage.kv.history import CHANGE_BYTES, KeyChange, KeyChanges
 from storage.kv.keys import all_key_bytes, key_bytes, key_text, prefix_span
@@ -100,6 +102,8 @@ class KeyValueStore(StateMachine):
             PutIf: self._put_if,
             DeleteIf: self._delete_if,
             Txn: self._txn,
+            Commit: self._commit,
+            Fetch: self._fetch,
             Grant: self._grant,
             Renew: self._renew,
             Revoke: self._revoke,
@@ -202,11 +206,13 @@ class KeyValueStore(StateMachine):
         return encode((self._handlers.get(type(decoded)) or self._etcd.read)(decoded))
 
     def answer_bytes(self, query: bytes) -> int:
-        """The size of the value that a get asks for, as it is now; 0 for other queries."""
+        """The size of the values that a get or a fetch asks for, as it is now; 0 for other queries."""
         try:
             asked = decode_query(query)
         except UNDECODABLE:
             return 0
+        if type(asked) is Fetch:
+            return LIST_BYTES_MAX if asked.pages else sum(len(self._record(key) or b"") for key in asked.keys)
         if type(asked) is etcd.RangeRequest:
             return len(self._keys.record(asked.key) or b"")
         return len(self._record(asked.key) or b"") if type(asked) is Get else 0
@@ -287,6 +293,9 @@ class KeyValueStore(StateMachine):
             return fault
         results = self._carry_out(ops)
         return Answered(succeeded, self._keys.revision, results)
+
+    def _commit(self, command: Commit) -> KvResult:
+        return apply_commit(self._keys, command)
 
     def _holds(self, compare: Compare) -> bool:
         record = self._record(compare.key)
@@ -439,6 +448,11 @@ class KeyValueStore(StateMachine):
         if is_later_page or (query.limit > _FEW_KEYS and len(self._keys.history.views) < LIST_VIEWS_MAX):
             self._keys.note_page(query.revision, is_first=not is_later_page, has_next=bool(following))
         return Page(items, following, query.revision or self._keys.revision)
+
+    def _fetch(self, query: Fetch) -> KvResult:
+        if query.revision is not None and (fault := self._time_fault(query.revision, has_begun=True)):
+            return fault
+        return fetch(self._keys, query)
 
     def _watch(self, query: Watch) -> KvResult:
         answer = self._changes_in(ChangesIn(query.span, query.after))

@@ -66,7 +66,7 @@ class Author:
                 lambda: ["e.renew", self._pick(self._leases)],
                 lambda: ["e.revoke", self._pick(self._leases)],
             ],
-            3: [self._limited] * 4,
+            3: [self._limited, self._commit] * 4,
         }
         self._makers = [make for since, makers in by_level.items() if since <= level for make in makers]
 
@@ -113,6 +113,15 @@ class Author:
         commands = [[name, lease] for name in ("renew", "revoke", "e.renew", "e.revoke")]
         commands += [["grant", 5_000], ["e.grant", 5], ["put", prefix, b"", lease], self._etcd_txn()]
         return ["limited", self._pick(commands), [prefix, [prefix.encode()]]]
+
+    def _commit(self) -> Plain:
+        below = self.rng.randrange
+        keys = [[self._key()] * self._seldom() for _ in range(2)]
+        ranges = [[["a", "c", below(4)]] * self._seldom() for _ in range(2)]
+        writes = {self._key(): self._pick((self._value(), below(3), None))}
+        appends = [["q/", self._value()]] * self._seldom()
+        ticket = ["turns", below(4), self._pick((0, 500, 5_000))]
+        return ["commit_txn", max(self._revisions.values(), default=0), *keys, *ranges, writes, appends, ticket]
 
     def _seldom(self) -> bool:
         return self.rng.random() < 0.2

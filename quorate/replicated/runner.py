@@ -1,0 +1,241 @@
+"""`Runner`: gathers the calls of one client into batches, from tasks and from threads.
+
+Each instance has a lane, in which one batch is under way while later calls wait for the next. On an event loop a task
+drives the lane. Among threads the first caller drives one batch, and then hands over to the next caller. So no method
+runs on a SyncClient's own thread, where it would hold up the renewal of leases.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Coroutine
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+from weakref import WeakKeyDictionary, ref
+
+from quorate.client import Client
+from quorate.replicated.batch import Batch, Cache, Call, Link, is_in_method
+from quorate.replicated.batch import Guard as Guard
+from quorate.replicated.snapshot import Snapshot
+from quorate.replicated.transaction import Transaction
+from quorate.sync_client import SyncClient, _run
+from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Unreachable
+
+T = TypeVar("T")
+
+BATCH_CALLS_MAX: Final = 256
+CACHED_INSTANCES_MAX: Final = 128
+
+_INTERRUPTED: Final = "the thread or task that was committing this call was interrupted"
+
+
+class Outcome(NamedTuple, Generic[T]):
+    """A method's result, the revision at which it holds, and the run that made it."""
+
+    value: T
+    revision: int
+    transaction: Transaction
+
+
+class _Lane:
+    """The calls of one instance that wait for a batch."""
+
+    def __init__(self, scope: str) -> None:
+        self.cache = Cache(scope)
+        self.waiting: deque[Call] = deque()
+        self.driver: Call | asyncio.Task[None] | None = None
+
+    async def run_batch(self, link: Link) -> None:
+        calls: list[Call] = []
+        try:
+            while self.waiting and len(calls) < BATCH_CALLS_MAX:
+                calls.append(self.waiting.popleft())
+            await Batch(link, self.cache, calls).settle()
+        except ClientError as error:
+            unsent = error if error.certainly_not_applied else NoLeader("no answer came in time; nothing was written")
+            now = time.monotonic()
+            for call in calls + [call for call in self.waiting.copy() if call.deadline <= now]:
+                call.end(error=error if call.is_sent else unsent)
+        except BaseException:
+            self.cache.snapshot = Snapshot()  # it may be half updated
+            for call in calls:
+                if call.is_sent:
+                    call.end(error=OutcomeUnknown(f"{_INTERRUPTED}: it may have been applied or not"))
+            self.waiting.extendleft(call for call in reversed(calls) if not call.is_over)
+            raise
+
+    async def drive(self, link: Link) -> None:
+        while self.waiting:
+            await self.run_batch(link)
+            await asyncio.sleep(0)  # lets the callers that were just answered join the next batch
+        self.driver = None
+
+    def driver_ended(self, task: asyncio.Task[None]) -> None:
+        if self.driver is task:
+            self.driver = None
+            error = Unreachable(f"{_INTERRUPTED}; nothing was written") if task.cancelled() else task.exception()
+            while self.waiting:
+                self.waiting.popleft().end(error=error)
+
+    def hand_over(self) -> None:
+        while self.waiting and self.waiting[0].is_over:
+            self.waiting.popleft()
+        self.driver = self.waiting[0] if self.waiting else None
+        if self.driver:
+            self.driver.wake()
+
+
+class _Lanes:
+    """The lanes of one client, for one connection to its cluster in one process."""
+
+    def __init__(self, connection: object) -> None:
+        self.connection = connection
+        self.lock = threading.Lock()
+        self._lanes: dict[tuple[str, object], _Lane] = {}
+
+    def join(self, scope: str, loop: object, call: Call) -> _Lane:
+        lane = self._lanes.pop((scope, loop), None) or _Lane(scope)
+        while len(self._lanes) >= CACHED_INSTANCES_MAX:
+            del self._lanes[next(iter(self._lanes))]  # a busy lane finishes its calls all the same
+        self._lanes[scope, loop] = lane
+        lane.waiting.append(call)
+        return lane
+
+
+_lanes: WeakKeyDictionary[Client | SyncClient, _Lanes] = WeakKeyDictionary()
+
+
+def runner_of(client: Client | SyncClient) -> Runner:
+    """The runner for the next call. After a fork, or with a new connection, it begins with empty caches."""
+    if is_in_method.get():
+        raise RuntimeError("a method cannot begin another transaction: call methods through `self`, or afterwards")
+    inner = client._thread().client if isinstance(client, SyncClient) else client
+    connection = os.getpid(), ref(inner._calls)
+    lanes = _lanes.get(client)
+    if lanes is None or lanes.connection != connection:
+        lanes = _lanes[client] = _Lanes(connection)
+    return Runner(client, lanes)
+
+
+class Runner:
+    """Runs methods as transactions. scope: the prefix of the instance's keys."""
+
+    def __init__(self, client: Client | SyncClient, lanes: _Lanes) -> None:
+        self._client, self._lanes = client, lanes
+
+    def run(self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None) -> Outcome[T]:
+        """Call a method from a thread."""
+        client, lanes = self._client, self._lanes
+        if not isinstance(client, SyncClient):
+            raise TypeError("a Client does not block: write `await method.aio(...)`, or use a SyncClient")
+        signal = threading.Lock()
+        signal.acquire()
+        call = Call(method, guard, client._timeout_s, lambda: _release(signal))
+        link, lane = _BlockingLink(client.read, client.propose), None
+        try:
+            with lanes.lock:
+                lane = lanes.join(scope, None, call)
+                lane.driver = lane.driver or call
+            while not call.is_over:
+                if lane.driver is call:
+                    _run(lane.run_batch(link))
+                else:
+                    signal.acquire()
+        finally:
+            call.is_over = True
+            with lanes.lock:
+                if lane and lane.driver is call:
+                    lane.hand_over()
+        if call.is_long:
+            call = Call(method, guard, client._timeout_s, lambda: None)
+            Batch(link, Cache(scope), [call]).settle_long()
+        return _outcome(call)
+
+    async def run_async(
+        self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None
+    ) -> Outcome[T]:
+        """Call a method from a task. A call that is cancelled after its commit was sent may still take effect."""
+        client, loop = self._client, asyncio.get_running_loop()
+        over: asyncio.Future[None] = loop.create_future()
+        call = Call(method, guard, client._timeout_s, lambda: over.done() or over.set_result(None))
+        with self._lanes.lock:
+            lane = self._lanes.join(scope, loop, call)
+        if lane.driver is None:
+            lane.driver = loop.create_task(lane.drive(_LoopLink(client)), name="quorate calls")
+            lane.driver.add_done_callback(lane.driver_ended)
+        try:
+            await over
+            if call.is_long:
+                call = Call(method, guard, client._timeout_s, lambda: None)
+                await asyncio.to_thread(Batch(_link_for_thread(client, loop), Cache(scope), [call]).settle_long)
+        finally:
+            call.is_over = True
+        return _outcome(call)
+
+
+def _release(signal: threading.Lock) -> None:
+    with suppress(RuntimeError):  # it was given already
+        signal.release()
+
+
+def _outcome(call: Call) -> Outcome[Any]:
+    if call.error is None:
+        return Outcome(call.value, call.revision, call.transaction)
+    try:
+        raise call.error
+    finally:
+        call.error = None  # else the traceback and the call would keep each other
+
+
+class _LoopLink:
+    """A link that never blocks the running loop."""
+
+    def __init__(self, client: Client | SyncClient) -> None:
+        self._client = client
+
+    async def read(self, query: bytes) -> bytes:
+        if isinstance(self._client, SyncClient):
+            return await asyncio.to_thread(self._client.read, query)
+        return await self._client.read(query)
+
+    async def propose(self, command: bytes) -> bytes:
+        if isinstance(self._client, SyncClient):
+            return await asyncio.to_thread(self._client.propose, command)
+        return await self._client.propose(command)
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+
+class _BlockingLink:
+    """A link whose coroutines block their thread, and so end in one step."""
+
+    def __init__(self, read: Callable[[bytes], bytes], propose: Callable[[bytes], bytes]) -> None:
+        self._read, self._propose = read, propose
+
+    async def read(self, query: bytes) -> bytes:
+        return self._read(query)
+
+    async def propose(self, command: bytes) -> bytes:
+        return self._propose(command)
+
+    async def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this
+
+
+def _link_for_thread(client: Client | SyncClient, loop: asyncio.AbstractEventLoop) -> Link:
+    if isinstance(client, SyncClient):
+        return _BlockingLink(client.read, client.propose)
+
+    def wait(request: Coroutine[Any, Any, bytes]) -> bytes:
+        try:
+            return asyncio.run_coroutine_threadsafe(request, loop).result(2 * client._timeout_s + 1)
+        except (TimeoutError, RuntimeError, CancelledError):
+            raise OutcomeUnknown("the event loop of this call has stopped: it may have been applied or not") from None
+
+    return _BlockingLink(lambda query: wait(client.read(query)), lambda command: wait(client.propose(command)))

@@ -1,0 +1,134 @@
+"""`Snapshot`: the part of the store that a client knows, all of it at one revision.
+
+Rows of different revisions are never mixed, so a method sees only states that the store has really had.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
+from typing import Any, Final, TypeAlias
+
+from quorate.key_value import check_key
+from quorate.replicated.transaction import Pending, Restart
+from storage.kv.commit_protocol import RANGES_MAX, ROWS_READ_MAX, Fetch, Fetched, PageRequest, Range, Row, Rows
+from storage.kv.protocol import LIST_LIMIT_MAX
+from transport.limits import COMMAND_BYTES_MAX
+
+Question: TypeAlias = str | PageRequest | Range
+"""A key, a page or a count."""
+
+CACHED_ROWS_MAX: Final = 1_024
+CACHED_BYTES_MAX: Final = 256 << 10
+"""What is kept of one instance between calls."""
+
+
+class Snapshot:
+    """A `Source` that notes what it lacks and raises Restart, unless `on_miss` fetches it."""
+
+    def __init__(self) -> None:
+        self.revision = 0
+        self.used: set[Question] = set()
+        self.missed: list[Question] = []
+        self.on_miss: Callable[[], None] | None = None
+        self._known: dict[Question, Any] = {}
+
+    def row(self, key: str) -> Row:
+        """A key's value and revision."""
+        row: Row = self._answer(key)
+        return row
+
+    def get(self, key: str) -> bytes | None:
+        """The value of a key, or None."""
+        row: Row = self._answer(key)
+        return row[0]
+
+    def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
+        """The first rows of a range, and whether more follow."""
+        question = start, end, reverse, limit
+        rows: Rows = self._answer(question)
+        if is_long_scan(question) and len(self._known) > ROWS_READ_MAX // LIST_LIMIT_MAX:
+            # A query may scan more than fits into memory.
+            del self._known[question]
+            self.used.remove(question)
+        return rows
+
+    def count(self, start: str, end: str) -> int:
+        """How many rows a range has."""
+        count: int = self._answer((start, end))
+        return count
+
+    def prefetch(self, questions: Sequence[Question]) -> None:
+        """Miss all of these at once that are not known."""
+        while questions := [question for question in questions if question not in self._known]:
+            for question in questions:
+                for key in (question,) if isinstance(question, str) else question[:2]:
+                    check_key(key.removesuffix("\0"))  # a range may begin just after the longest key
+            self.missed += questions
+            if self.on_miss is None:
+                raise Restart
+            self.on_miss()
+
+    def _answer(self, question: Question) -> Any:
+        if question not in self._known:
+            self.prefetch([question])
+        self.used.add(question)
+        return self._known[question]
+
+    def learn(self, query: Fetch, answer: Fetched) -> bool:
+        """Take in an answer, and move to its revision; returns whether all that was used is known to be unchanged."""
+        new: dict[Question, Any] = dict(zip(query.keys, answer.rows, strict=False))
+        new.update(zip(query.pages, answer.pages, strict=False))
+        new.update(zip(query.counts, answer.counts, strict=False))
+        self.missed.clear()
+        if answer.revision == self.revision:
+            self._known.update(new)
+            return True
+        old, self._known, self.revision = self._known, new, answer.revision
+        return all(old.get(question) == new.get(question) for question in self.used)
+
+    def committed(self, validated: Iterable[str], pending: Pending, revision: int) -> None:
+        """Move to the revision of a commit. The keys that it has validated or set are known there."""
+        self._known = {key: self._known[key] for key in validated}
+        self.revision = revision
+        for key, write in pending.writes.items():
+            if isinstance(write, int) or key in pending.appended:
+                self._known.pop(key, None)
+            else:
+                self._known[key] = write, 0 if write is None else revision
+
+    def trim(self) -> None:
+        """Keep only the latest single rows, within the limits."""
+        kept: dict[Question, Any] = {}
+        room = CACHED_BYTES_MAX
+        for key in islice(reversed(self._known), CACHED_ROWS_MAX):
+            if isinstance(key, str) and key in self.used:
+                row = self._known[key]
+                room -= len(key) + len(row[0] or b"")
+                if room < 0:
+                    break
+                kept[key] = row
+        self._known, self.used, self.missed = kept, set(), []
+
+
+def is_long_scan(question: Question) -> bool:
+    """Whether a scan has gone on until its pages have the full size."""
+    return not isinstance(question, str) and question[-1] == LIST_LIMIT_MAX
+
+
+def fetch_of(questions: Iterable[Question], revision: int | None) -> Fetch:
+    """A query for as many of the first questions as fit into one."""
+    query, room = Fetch([], [], [], revision), COMMAND_BYTES_MAX // 5  # a character has up to four bytes
+    for question in islice(dict.fromkeys(questions), ROWS_READ_MAX):
+        if isinstance(question, str):
+            query.keys.append(question)
+            room -= len(question)
+        elif len(query.pages) + len(query.counts) < RANGES_MAX:
+            if len(question) == 2:
+                query.counts.append(question)
+            else:
+                query.pages.append(question)
+            room -= len(question[0]) + len(question[1])
+        if room < 0:
+            break
+    return query

@@ -1,0 +1,44 @@
+"""`StoreSource`: transactions on a key-value store in this process, with the servers' rules and limits."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from quorate.key_value import _result
+from quorate.replicated.transaction import Transaction, encode_commit
+from storage.kv.commit_protocol import Rows
+from storage.kv.keys import key_bytes, key_text
+from storage.kv.keyspace import value_of
+from storage.kv.protocol import Changed
+from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
+
+
+class StoreSource:
+    """The present state of a store. The store must not change between a transaction's first read and its commit."""
+
+    def __init__(self, store: KeyValueStore) -> None:
+        self.store = store
+        store.at_cluster_level(LEVEL)
+
+    def get(self, key: str) -> bytes | None:
+        """The value of a key, or None."""
+        record = self.store.keyspace.record(key_bytes(key))
+        return record and value_of(record)
+
+    def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
+        """The first rows of a range, and whether more follow."""
+        pairs = self.store.keyspace.pairs((key_bytes(start), key_bytes(end)), reverse=reverse)
+        rows = [(key_text(key), value_of(record)) for key, record in islice(pairs, limit)]
+        return rows, next(pairs, None) is not None
+
+    def count(self, start: str, end: str) -> int:
+        """How many rows a range has."""
+        return self.store.keyspace.count((key_bytes(start), key_bytes(end)))
+
+    def commit(self, transaction: Transaction) -> int:
+        """Make the writes of a transaction; returns the store's revision."""
+        if not transaction.has_writes:
+            return self.store.revision
+        transaction.keep()
+        return _result(self.store.apply(encode_commit([transaction], self, self.store.revision)), Changed).revision

@@ -1,0 +1,219 @@
+"""`Transaction`: the keys and bytes that one run of a method works on.
+
+It reads from one consistent state, notes what it has read, and keeps its writes until they are committed.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from heapq import merge
+from operator import itemgetter
+from typing import Final, Protocol
+
+from quorate.key_value import _checked_put, _error, _refuse, check_key
+from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, Write, appended_key
+from storage.kv.commits import added, commit_fault
+from storage.kv.protocol import LIST_LIMIT_MAX, NUMBER_MAX, Failed, encode
+from transport.client.errors import TooLarge
+from transport.limits import COMMAND_BYTES_MAX
+
+_FIRST_PAGE_ROWS: Final = 32
+_PAGE_GROWTH: Final = 8
+
+
+class Restart(BaseException):
+    """Ends a run that needs rows which are not here yet. `except Exception` does not catch it."""
+
+
+class Source(Protocol):
+    """One consistent state of the store."""
+
+    def get(self, key: str, /) -> bytes | None:
+        """The value of a key, or None."""
+
+    def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
+        """The first rows of a range, and whether more follow."""
+
+    def count(self, start: str, end: str, /) -> int:
+        """How many rows a range has."""
+
+
+def prefix_end(prefix: str) -> str:
+    """The end of the range of all keys with a prefix, which must not be empty."""
+    stem = prefix.rstrip("\U0010ffff")
+    return stem[:-1] + ("\ue000" if stem[-1] == "\ud7ff" else chr(ord(stem[-1]) + 1))
+
+
+class Pending:
+    """The writes of transactions that will be committed together."""
+
+    def __init__(self) -> None:
+        self.writes: dict[str, Write] = {}
+        self.appended: dict[str, str] = {}
+        """The prefix of each provisional key. These keys sort after all that the store has named."""
+
+
+class Transaction:
+    """Reads see its own writes, then the pending writes of earlier transactions, then the source."""
+
+    def __init__(self, source: Source, pending: Pending | None = None) -> None:
+        self._source = source
+        self.pending = pending or Pending()
+        self.writes: dict[str, Write] = {}
+        self.read_keys: set[str] = set()
+        self.read_spans: list[Range] = []
+        self.counted: list[Range] = []
+        self.scanned: set[str] = set()
+        """The source's keys in `read_spans`, until they are too many for a commit."""
+        self.saw_pending = False
+        """Whether it may have read a write of an earlier transaction."""
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether it needs a commit."""
+        return bool(self.writes)
+
+    def has_read(self, key: str) -> bool:
+        """Whether a change of this key could change what it has read."""
+        return key in self.read_keys or any(start <= key < end for start, end in self.read_spans + self.counted)
+
+    def get(self, key: str) -> bytes | None:
+        """The value of a key, or None."""
+        if key in self.pending.writes:
+            self.saw_pending = True
+        elif key not in self.writes:
+            return self._read(key)
+        write = self._written(key)
+        return _sum(key, self._read(key), write) if isinstance(write, int) else write
+
+    def prefetch(self, keys: Iterable[str]) -> None:
+        """Announce keys that will be read, so that a remote source can get them in one round trip."""
+        if prefetch := getattr(self._source, "prefetch", None):
+            prefetch([key for key in keys if key not in self.writes and key not in self.pending.writes])
+
+    def scan(self, start: str, end: str, reverse: bool = False) -> Iterator[tuple[str, bytes]]:
+        """The rows of a range in order. Only the part that is consumed counts as read."""
+        if start >= end:
+            return
+        rows: Iterable[tuple[str, bytes | None]] = self._stored(start, end, reverse=reverse)
+        if written := sorted(self._written_in(start, end), reverse=reverse):
+            rows = merge(rows, [(key, None) for key in written], key=itemgetter(0), reverse=reverse)
+        place, previous = len(self.read_spans), None
+        self.read_spans.append((start, start))
+        for key, stored in rows:
+            if key == previous:
+                continue
+            previous = key
+            self.read_spans[place] = (key, end) if reverse else (start, key + "\0")
+            if stored is not None and len(self.scanned) <= ROWS_READ_MAX:
+                self.scanned.add(key)
+            value = self.get(key) if key in self.writes or key in self.pending.writes else stored
+            if value is not None:
+                yield key, value
+        self.read_spans[place] = start, end
+
+    def count(self, start: str, end: str) -> int:
+        """How many rows a range has."""
+        if start >= end:
+            return 0
+        count = self._source.count(start, end)
+        self.counted.append((start, end))
+        for key in self._written_in(start, end):
+            existed = key in self.scanned or (key not in self.pending.appended and self._read(key) is not None)
+            count += (self._written(key) is not None) - existed
+        return count
+
+    def put(self, key: str, value: bytes) -> None:
+        """Set a key."""
+        self.writes[key] = _checked_put(key, value)
+
+    def delete(self, key: str) -> None:
+        """Remove a key, if it exists."""
+        check_key(key)
+        self.writes[key] = None
+
+    def add(self, key: str, amount: int) -> None:
+        """Add to a counter without reading it."""
+        check_key(key)
+        self.saw_pending |= key in self.pending.writes
+        write = self._written(key)
+        self.writes[key] = int(_sum(key, None, write + amount)) if isinstance(write, int) else _sum(key, write, amount)
+
+    def append(self, prefix: str, value: bytes) -> str:
+        """Add a row after all that were appended to a prefix, without reading them; returns its provisional key."""
+        key = appended_key(prefix, NUMBER_MAX, len(self.pending.appended))
+        self.put(key, value)
+        self.pending.appended[key] = prefix
+        return key
+
+    def keep(self) -> None:
+        """Add its writes to the pending ones."""
+        self.pending.writes.update(self.writes)
+
+    def _read(self, key: str) -> bytes | None:
+        value = self._source.get(key)
+        self.read_keys.add(key)
+        return value
+
+    def _written(self, key: str) -> Write:
+        """The latest write of a key. No write is the same as adding 0."""
+        return self.writes[key] if key in self.writes else self.pending.writes.get(key, 0)
+
+    def _written_in(self, start: str, end: str) -> set[str]:
+        earlier = {key for key in self.pending.writes if start <= key < end}
+        self.saw_pending |= bool(earlier)
+        return earlier | {key for key in self.writes if start <= key < end}
+
+    def _stored(self, start: str, end: str, *, reverse: bool) -> Iterator[tuple[str, bytes]]:
+        limit = _FIRST_PAGE_ROWS
+        while True:
+            rows, has_more = self._source.page(start, end, reverse, limit)
+            yield from rows
+            if not has_more:
+                return
+            start, end = (start, rows[-1][0]) if reverse else (rows[-1][0] + "\0", end)
+            limit = min(limit * _PAGE_GROWTH, LIST_LIMIT_MAX)
+
+
+def encode_commit(runs: Sequence[Transaction], source: Source, revision: int, ticket: Ticket | None = None) -> bytes:
+    """The command that validates the reads of these runs and makes the writes that they kept. Raises TooLarge."""
+    commit, pending = Commit(revision, ticket=ticket), runs[0].pending
+    scanned = {key for run in runs for key in run.scanned}
+    for key in {key for run in runs for key in run.read_keys} - scanned:
+        (commit.absent if source.get(key) is None else commit.present).append(key)
+    ordered = sorted(scanned)
+    for start, end in _joined([span for run in runs for span in run.read_spans]):
+        commit.scans.append((start, end, bisect_left(ordered, end) - bisect_left(ordered, start)))
+    for start, end in {span for run in runs for span in run.counted}:
+        commit.counts.append((start, end, source.count(start, end)))
+    commit.writes.update(pending.writes)
+    for key, prefix in pending.appended.items():
+        if isinstance(value := commit.writes.pop(key, None), bytes):
+            commit.appends.append((prefix, value))
+    _refuse(commit_fault(commit))
+    command = encode(commit)
+    if len(command) > COMMAND_BYTES_MAX:
+        raise TooLarge(
+            f"a command's keys and new rows have {len(command)} bytes, and the limit is {COMMAND_BYTES_MAX}: split the "
+            "work into several calls; nothing was written"
+        )
+    return command
+
+
+def _joined(spans: list[Range]) -> list[Range]:
+    """The same keys in ranges that do not overlap."""
+    joined: list[Range] = []
+    for start, end in sorted(spans):
+        if joined and start <= joined[-1][1]:
+            joined[-1] = joined[-1][0], max(end, joined[-1][1])
+        elif start < end:
+            joined.append((start, end))
+    return joined
+
+
+def _sum(key: str, value: bytes | None, amount: int) -> bytes:
+    total = added(key, value, amount)
+    if isinstance(total, Failed):
+        raise _error(total)
+    return total

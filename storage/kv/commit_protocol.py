@@ -1,0 +1,102 @@
+"""The messages of optimistic transactions, which replicated classes use.
+
+A client fetches what it needs at one revision and computes its writes. The store commits them if all that was read
+still holds. A range is the keys from its start up to, but without, its end.
+"""
+
+from __future__ import annotations
+
+from typing import Final, TypeAlias
+
+from msgspec import Struct
+
+ROWS_READ_MAX: Final = 10_000
+"""Keys that one commit validates, alone or in ranges."""
+ROWS_WRITTEN_MAX: Final = 5_000
+RANGES_MAX: Final = 1_000
+"""Ranges and counts in one commit or fetch."""
+
+Range: TypeAlias = tuple[str, str]
+PageRequest: TypeAlias = tuple[str, str, bool, int]
+"""A range, whether to read it in falling order, and how many rows."""
+Rows: TypeAlias = tuple[list[tuple[str, bytes]], bool]
+"""A page's keys with their values, and whether more follow."""
+Row: TypeAlias = tuple[bytes | None, int]
+"""A key's value and the revision of its last change; None and 0 if it is absent."""
+Write: TypeAlias = bytes | int | None
+"""A new value, a number to add to a counter, or None to delete the key."""
+
+
+class Fetch(Struct, tag="fetch_list", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Ask for keys, pages and the sizes of ranges at one revision; None: the present one."""
+
+    keys: list[str]
+    pages: list[PageRequest]
+    counts: list[Range]
+    revision: int | None = None
+
+    @property
+    def named_keys(self) -> list[str]:
+        """The keys that a client needs a right to."""
+        return self.keys
+
+    @property
+    def named_spans(self) -> list[Range]:
+        """The ranges that it needs a right to."""
+        return [page[:2] for page in self.pages] + self.counts
+
+
+class Fetched(Struct, tag="fetched", array_like=True, frozen=True):
+    """The answers in the order of the questions. A large answer ends early, but has at least one row or page."""
+
+    rows: list[Row]
+    pages: list[Rows]
+    counts: list[int]
+    revision: int
+
+
+class Ticket(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Makes a commit respect the turns in a key (turns.py). hold_ms: how long a turn to book if it loses; 0: none."""
+
+    key: str
+    owner: int
+    hold_ms: int
+
+
+class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Write at one new revision, if what was read at `revision` still holds. The result is `Changed` or `Retry`."""
+
+    revision: int = 0
+    present: list[str] = []
+    absent: list[str] = []
+    scans: list[tuple[str, str, int]] = []
+    """Ranges whose rows were read, each with their number."""
+    counts: list[tuple[str, str, int]] = []
+    """Ranges of which only the number of rows was read."""
+    writes: dict[str, Write] = {}
+    appends: list[tuple[str, bytes]] = []
+    """Prefixes with values. The store names their keys with `appended_key`."""
+    ticket: Ticket | None = None
+
+    @property
+    def named_keys(self) -> list[str]:
+        """The keys and prefixes that a client needs a right to."""
+        turns = [self.ticket.key] if self.ticket else []
+        return [*self.present, *self.absent, *self.writes, *(prefix for prefix, _ in self.appends), *turns]
+
+    @property
+    def named_spans(self) -> list[Range]:
+        """The ranges that it needs a right to."""
+        return [one[:2] for one in self.scans + self.counts]
+
+
+class Retry(Struct, tag="retry", array_like=True, frozen=True):
+    """A commit has lost, and none of its writes was made. is_blocked: it came during another client's turn."""
+
+    wait_ms: int = 0
+    is_blocked: bool = False
+
+
+def appended_key(prefix: str, revision: int, position: int) -> str:
+    """The key of an appended value. Such keys sort in the order of their commits."""
+    return f"{prefix}{revision:019d}{position:05d}"

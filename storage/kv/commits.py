@@ -1,0 +1,158 @@
+"""Answers fetches and applies commits (commit_protocol.py).
+
+A commit is validated against the present records alone, because servers keep different amounts of history. A range is
+unchanged if it has as many rows as before and none is newer than the read: that also reveals a deleted row.
+"""
+
+from __future__ import annotations
+
+import re
+from itertools import islice
+from typing import Final
+
+from storage.kv.commit_protocol import (
+    RANGES_MAX,
+    ROWS_READ_MAX,
+    ROWS_WRITTEN_MAX,
+    Commit,
+    Fetch,
+    Fetched,
+    Range,
+    Retry,
+    Write,
+    appended_key,
+)
+from storage.kv.keys import key_bytes, key_text
+from storage.kv.keyspace import Keyspace, revision_of, value_of
+from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_fault, shown
+from storage.kv.turns import Turns
+
+_INTEGER: Final = re.compile(rb"-?[0-9]{1,19}\n?")
+_ROW_BYTES: Final = 128
+"""What a row counts beyond its size, so that the limit on an answer's bytes also bounds the work."""
+_PAST_COUNTS: Final = 16
+"""Counts at an earlier revision in one answer. Each one searches the changes since."""
+
+
+def fetch(keys: Keyspace, query: Fetch) -> Fetched | Failed:
+    """The answer at a revision that the history knows."""
+    if len(query.keys) > ROWS_READ_MAX or len(query.pages) + len(query.counts) > RANGES_MAX:
+        return Failed("too_large", f"a fetch may ask for {ROWS_READ_MAX} keys and {RANGES_MAX} ranges: split it")
+    revision = keys.revision if query.revision is None else query.revision
+    if revision == 0:
+        keys = Keyspace()  # to the keyspace, 0 means the present
+    counted = query.counts if revision == keys.revision else query.counts[:_PAST_COUNTS]
+    counts = [keys.count((key_bytes(start), key_bytes(end)), revision) for start, end in counted]
+    answer, room = Fetched([], [], counts, revision), LIST_BYTES_MAX
+    for key in query.keys:
+        record = keys.record(key_bytes(key), revision)
+        answer.rows.append((value_of(record), revision_of(record)) if record else (None, 0))
+        room -= len(record or b"")
+        if room <= 0:
+            return answer
+    for start, end, reverse, limit in query.pages:
+        pairs = keys.page_pairs((key_bytes(start), key_bytes(end)), revision, reverse=reverse)
+        rows = []
+        for raw, record in pairs:
+            rows.append((key_text(raw), value_of(record)))
+            room -= _ROW_BYTES + len(raw) + len(record)
+            if room <= 0 or len(rows) >= limit:
+                break
+        answer.pages.append((rows, next(pairs, None) is not None))
+        if room <= 0:
+            break
+    return answer
+
+
+def apply_commit(keys: Keyspace, commit: Commit) -> Changed | Retry | Failed:
+    """Make all writes of a commit, or none."""
+    if fault := commit_fault(commit):
+        return fault
+    revision = keys.revision + 1
+    writes = commit.writes | {appended_key(one[0], revision, at): one[1] for at, one in enumerate(commit.appends)}
+    turns = Turns(keys, commit.ticket) if commit.ticket else None
+    lost = _outdated(keys, commit)
+    if turns and (blocker := turns.blocker(writes)):
+        lost += [one for one in _reads(commit) if blocker.overlaps(*one)]
+        return Retry(turns.book(lost, blocker), is_blocked=True)
+    if lost:
+        return Retry(turns.book(lost, None) if turns else 0)
+    if fault := _write(keys, writes, revision):
+        return fault
+    if turns:
+        turns.leave(revision)
+    return Changed(keys.revision)
+
+
+def _write(keys: Keyspace, writes: dict[str, Write], revision: int) -> Failed | None:
+    values: dict[bytes, bytes] = {}
+    for key, write in writes.items():
+        if write is None:
+            continue
+        raw = key_bytes(key)
+        if isinstance(write, int):
+            record = keys.record(raw)
+            value = added(key, record and value_of(record), write)
+            if isinstance(value, Failed):
+                return value
+        else:
+            value = write
+        if fault := put_fault(key, value):
+            return fault
+        values[raw] = value
+    if values:
+        keys.put_all([revision] * len(values), [*values], [*values.values()])
+    for key, write in writes.items():
+        if write is None:
+            keys.remove(revision, key_bytes(key))
+    return None
+
+
+def added(key: str, value: bytes | None, amount: int) -> bytes | Failed:
+    """A counter's value after an addition. An absent counter is 0."""
+    if value is not None and not _INTEGER.fullmatch(value):
+        return Failed("bad_request", f"cannot add to key {shown(key)}: its value is no integer; correct or delete it")
+    total = int(value or 0) + amount
+    if abs(total) > NUMBER_MAX:
+        return Failed("too_large", f"cannot add to key {shown(key)}: a counter stays within ±(2**63 - 1)")
+    return b"%d" % total
+
+
+def commit_fault(commit: Commit) -> Failed | None:
+    """Why the store refuses a commit, whatever its state; None if it does not."""
+    if len(commit.writes) + len(commit.appends) > ROWS_WRITTEN_MAX:
+        return _over_limit(f"write at most {ROWS_WRITTEN_MAX} rows")
+    if len(commit.present) + len(commit.absent) + sum(abs(scan[2]) for scan in commit.scans) > ROWS_READ_MAX:
+        return _over_limit(f"read at most {ROWS_READ_MAX} rows")
+    if len(commit.scans) + len(commit.counts) > RANGES_MAX:
+        return _over_limit(f"read at most {RANGES_MAX} ranges")
+    if commit.ticket and commit.ticket.key in commit.writes:
+        return Failed("bad_request", "a commit must not write the key of its turns")
+    return put_fault(commit.ticket.key, b"") if commit.ticket else None
+
+
+def _over_limit(limit: str) -> Failed:
+    return Failed("too_large", f"a command may {limit}: split the work into several calls; nothing was written")
+
+
+def _reads(commit: Commit) -> list[Range]:
+    return [(key, key + "\0") for key in commit.present + commit.absent] + commit.named_spans
+
+
+def _outdated(keys: Keyspace, commit: Commit) -> list[Range]:
+    """The reads of a commit that no longer hold."""
+    revision, records = commit.revision, keys.records
+    # A restore brings back records with old revisions, and counts as a compaction.
+    if not keys.compacted <= revision <= keys.revision:
+        return _reads(commit)
+    changed = [key for key in commit.present if not 0 < revision_of(records.get(key_bytes(key))) <= revision]
+    changed += [key for key in commit.absent if records.get(key_bytes(key))]
+    lost = [(key, key + "\0") for key in changed]
+    for start, end, count in commit.scans:
+        pairs = [*islice(records.pairs(key_bytes(start), key_bytes(end)), abs(count) + 1)]
+        if len(pairs) != count or any(revision_of(record) > revision for _, record in pairs):
+            lost.append((start, end))
+    for start, end, count in commit.counts:
+        if records.count(key_bytes(start), key_bytes(end)) != count:
+            lost.append((start, end))
+    return lost

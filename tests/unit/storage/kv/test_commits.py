@@ -1,0 +1,100 @@
+"""Commits are validated against all that they read, and losers get their turn."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from actors.gateway.permissions import keys_in, missing_right
+from storage.envelope import RAW
+from storage.kv import protocol as kv
+from storage.kv.commit_protocol import Commit, Fetch, Fetched, Retry, Ticket
+from storage.kv.store import KeyValueStore
+from storage.quota import without_additions
+
+
+@pytest.fixture
+def store() -> KeyValueStore:
+    """A store with two keys at revision 1."""
+    made = KeyValueStore()
+    made.at_cluster_level(3)
+    made.apply(kv.put_many({"t/a": b"1", "t/b": b"text"}))
+    return made
+
+
+def apply(store: KeyValueStore, commit: Commit) -> kv.KvResult:
+    """The decoded result of a commit."""
+    return kv.decode_result(store.apply(kv.encode(commit)))
+
+
+@pytest.mark.parametrize(
+    ("read", "change"),
+    [
+        (Commit(1, present=["t/a"]), Commit(writes={"t/a": 1})),
+        (Commit(1, present=["t/a"]), Commit(writes={"t/a": None})),
+        (Commit(1, absent=["t/c"]), Commit(writes={"t/c": b""})),
+        (Commit(1, scans=[("t/", "t0", 2)]), Commit(writes={"t/a": None})),
+        (Commit(1, scans=[("t/", "t0", 2)]), Commit(writes={"t/a": None, "t/c": b""})),
+        (Commit(1, counts=[("t/", "t0", 2)]), Commit(appends=[("t/", b"")])),
+    ],
+)
+def test_a_commit_loses_once_what_it_read_has_changed(store: KeyValueStore, read: Commit, change: Commit) -> None:
+    """Changes of other keys do not matter."""
+    commit = replace(read, writes={"out": 1})
+    assert [apply(store, one) for one in (commit, commit, change, commit)] == [*map(kv.Changed, (2, 3, 4)), Retry()]
+    assert store.revision == 4
+
+
+def test_reads_from_before_a_restore_do_not_hold(store: KeyValueStore) -> None:
+    """A restored record's old revision says nothing about the lost history."""
+    store.keyspace.begin_history(0)
+    assert apply(store, Commit(7, present=["t/a"], writes={"out": 1})) == Retry()
+
+
+@pytest.mark.parametrize("key", ["t/a", "t/b", ""])
+def test_an_impossible_addition_writes_nothing(store: KeyValueStore, key: str) -> None:
+    """The sum overflows, the value is no number, or the key is empty."""
+    assert isinstance(apply(store, Commit(writes={"out": b"", key: kv.NUMBER_MAX})), kv.Failed)
+    assert store.revision == 1
+
+
+def test_a_fetch_shows_an_earlier_revision(store: KeyValueStore) -> None:
+    """Revision 0 is the empty store, not the present."""
+    apply(store, Commit(writes={"t/a": None}))
+    query = Fetch(["t/a"], [("t/", "t0", False, 1)], [("t/", "t0")])
+    first, empty = (kv.decode_result(store.read(kv.encode(replace(query, revision=at)))) for at in (1, 0))
+    assert first == Fetched([(b"1", 1)], [([("t/a", b"1")], True)], [2], 1)
+    assert empty == Fetched([(None, 0)], [([], False)], [0], 0)
+
+
+def test_a_dead_clients_turn_holds_up_only_its_keys_and_runs_out(store: KeyValueStore) -> None:
+    """The next commit removes what is left of it."""
+    assert apply(store, Commit(1, absent=["t/a"], ticket=Ticket("turns", 1, 100))) == Retry()
+    rival = Commit(writes={"t/a": 1}, ticket=Ticket("turns", 2, 100))
+    assert apply(store, rival) == Retry(5, is_blocked=True)
+    assert isinstance(apply(store, replace(rival, writes={"t/b": b""})), kv.Changed)
+    store.advance(100)
+    assert isinstance(apply(store, rival), kv.Changed)
+    assert store.keyspace.record(b"turns") is None
+
+
+def test_each_part_needs_its_right() -> None:
+    """A range must lie within the prefix as a whole."""
+
+    def parts(key: str, end: str) -> list[Commit | Fetch]:
+        return [
+            *(Commit(present=[key]), Commit(absent=[key]), Commit(writes={key: None}), Commit(appends=[(key, b"")])),
+            *(Commit(scans=[("t/", end, 0)]), Commit(counts=[("t/", end, 0)]), Commit(ticket=Ticket(key, 1, 0))),
+            *(Fetch([key], [], []), Fetch([], [("t/", end, False, 1)], []), Fetch([], [], [("t/", end)])),
+        ]
+
+    assert not any(missing_right("write", ["t/"], "write", keys_in(one)) for one in parts("t/a", "t0"))
+    assert all(missing_right("write", ["t/"], "write", keys_in(one)) for one in parts("t", "t1"))
+
+
+def test_a_full_store_takes_only_commits_that_delete() -> None:
+    """Additions and appends count as puts."""
+    for commit in (Commit(writes={"a": b""}), Commit(writes={"a": 0}), Commit(appends=[("a", b"")])):
+        assert without_additions(RAW + kv.encode(commit)) == RAW + kv.OVER_QUOTA
+    deletes = RAW + kv.encode(Commit(writes={"a": None}))
+    assert without_additions(deletes) == deletes

@@ -62,17 +62,17 @@ class ChangesFor:
             return average * len(self._changes)
         return sum(len(one.before or b"") + len(one.after or b"") for one in self._changes)
 
-    def response(self, question: PendingWatch) -> Response:
+    def response(self, pending: PendingWatch) -> Response:
         """The changes after the watch's revision.  Most watches have the same one, and share the encoded bytes."""
-        first = bisect_right(self._changes, question.after, key=_revision)
-        form = question.is_etcd, question.prev_kv
+        first = bisect_right(self._changes, pending.after, key=_revision)
+        form = pending.is_etcd, pending.prev_kv
         if form not in self._encoded or self._encoded[form][0] != first:
-            self._encoded[form] = first, encode_payload(encode(self._answer(question, self._changes[first:])))
-        return Response(question.request_id, Code.OK, self._encoded[form][1])
+            self._encoded[form] = first, encode_payload(encode(self._answer(pending, self._changes[first:])))
+        return Response(pending.request_id, Code.OK, self._encoded[form][1])
 
-    def _answer(self, question: PendingWatch, changes: Sequence[KeyChange]) -> Changes | etcd.Events:
-        if question.is_etcd:
-            return etcd.Events([*_events(changes, prev_kv=question.prev_kv)], self._revision)
+    def _answer(self, pending: PendingWatch, changes: Sequence[KeyChange]) -> Changes | etcd.Events:
+        if pending.is_etcd:
+            return etcd.Events([*_events(changes, prev_kv=pending.prev_kv)], self._revision)
         return Changes([*map(change_of, changes)], self._revision)
 
 
@@ -91,39 +91,39 @@ def _events(changes: Sequence[KeyChange], *, prev_kv: bool) -> Iterator[etcd.Eve
 class PendingWatches:
     """Watches by span.  A span of several keys is found by the prefix that they share."""
 
-    def __init__(self, questions: Iterable[PendingWatch] = ()) -> None:
+    def __init__(self, watches: Iterable[PendingWatch] = ()) -> None:
         self._groups: dict[Span, dict[PendingWatch, None]] = {}
         self._spans: dict[bytes, dict[Span, None]] = {}
         """The spans, by their shared prefix."""
         self._prefix_sizes: dict[int, int] = {}
         """How many of these spans have a prefix of each length."""
-        for question in questions:
-            self.add(question)
+        for pending in watches:
+            self.add(pending)
 
     def __bool__(self) -> bool:
         return bool(self._groups)
 
-    def __contains__(self, question: PendingWatch) -> bool:
-        return question in self._groups.get(question.span, ())
+    def __contains__(self, pending: PendingWatch) -> bool:
+        return pending in self._groups.get(pending.span, ())
 
     def __iter__(self) -> Iterator[PendingWatch]:
-        return (question for group in self._groups.values() for question in group)
+        return (pending for group in self._groups.values() for pending in group)
 
-    def add(self, question: PendingWatch) -> None:
+    def add(self, pending: PendingWatch) -> None:
         """Add a watch."""
-        span = question.span
+        span = pending.span
         if span not in self._groups:
             self._groups[span] = {}
             if not is_one_key(span):
                 prefix = shared_prefix(span)
                 self._spans.setdefault(prefix, {})[span] = None
                 self._prefix_sizes[len(prefix)] = self._prefix_sizes.get(len(prefix), 0) + 1
-        self._groups[span][question] = None
+        self._groups[span][pending] = None
 
-    def remove(self, question: PendingWatch) -> None:
+    def remove(self, pending: PendingWatch) -> None:
         """Remove a watch, which must be present."""
-        span = question.span
-        del self._groups[span][question]
+        span = pending.span
+        del self._groups[span][pending]
         if self._groups[span]:
             return
         del self._groups[span]
@@ -140,16 +140,16 @@ class PendingWatches:
         """Remove the watches that these changes answer; yields them by span, with their changes."""
         for span, concerned in self._by_span(answer.changes).items():
             last = concerned[-1].revision
-            taken = [question for question in self._groups[span] if question.after < last]
-            for question in taken:
-                self.remove(question)
+            taken = [pending for pending in self._groups[span] if pending.after < last]
+            for pending in taken:
+                self.remove(pending)
             yield taken, ChangesFor(concerned, answer.revision)
 
     def take_before(self, revision: float) -> list[PendingWatch]:
         """Remove and return the watches whose revision is lower than this one."""
-        taken = [question for question in self if question.after < revision]
-        for question in taken:
-            self.remove(question)
+        taken = [pending for pending in self if pending.after < revision]
+        for pending in taken:
+            self.remove(pending)
         return taken
 
     def _by_span(self, changes: Iterable[KeyChange]) -> dict[Span, list[KeyChange]]:
@@ -163,11 +163,11 @@ class PendingWatches:
                 if size <= len(key) and key[:size] in self._spans:
                     by_prefix.setdefault(key[:size], []).append(change)
         for prefix, concerned in by_prefix.items():
-            by_span.update(_divided(concerned, self._spans[prefix]))
+            by_span.update(_group_by_span(concerned, self._spans[prefix]))
         return by_span
 
 
-def _divided(changes: list[KeyChange], spans: Iterable[Span]) -> Iterator[tuple[Span, list[KeyChange]]]:
+def _group_by_span(changes: list[KeyChange], spans: Iterable[Span]) -> Iterator[tuple[Span, list[KeyChange]]]:
     """Group the changes, in order, by the spans that contain them."""
     keys = [change.key for change in changes]
     places = sorted(range(len(keys)), key=keys.__getitem__)

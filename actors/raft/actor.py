@@ -92,7 +92,7 @@ TIMER_SLACK_S = 0.01
 PEERS_MAX = 1024
 ID_CHARS_SHOWN = 8
 
-_OF_A_WRITE = (Append, AppendReply)
+_REPLICATION_MESSAGES = (Append, AppendReply)
 """The message types that replicate a write."""
 
 _log = logger("quorate.raft")
@@ -245,7 +245,7 @@ class RaftActor(Actor):
         """Do what follows from a batch of messages."""
         core = self._core
         if self._disk.error or core.is_halted:
-            self._mind_disk()
+            self._check_disk()
         self._turn.take()
         self._identity.level = core.state.cluster_level
         leadership = core.state.engine.term, core.state.leader, core.leader.is_established
@@ -275,13 +275,13 @@ class RaftActor(Actor):
         is_news = len(self._peers) < PEERS_MAX if peer is None else peer.address != sender.address
         if is_news:
             self._found_at(server, sender.address)
-        self._is_writing = self._is_writing or isinstance(msg, _OF_A_WRITE)
+        self._is_writing = self._is_writing or isinstance(msg, _REPLICATION_MESSAGES)
         self._core.receive(self.context.now(), server, msg)
 
     @handles(Compare, Digests, Verdict, CompareWanted, RefillWanted)
     def _on_comparison(self, msg: Any, sender: Sender) -> None:
         self._comparison.receive(sender.server, msg)
-        self._mind_comparison()
+        self._drive_comparison()
 
     # --- from the actors of this server ---------------------------------------------------------------------------
 
@@ -337,7 +337,7 @@ class RaftActor(Actor):
         if not self._restorer.is_under_way:
             self._snapshots.tick()
         self._comparison.tick()
-        self._mind_comparison()
+        self._drive_comparison()
         if self._views.open:
             self._views.expire(self.context.now())
 
@@ -427,7 +427,7 @@ class RaftActor(Actor):
     @handles(Verify)
     def _on_verify(self, msg: Verify, sender: Sender) -> None:
         self._comparison.verify(lambda report: self.context.reply(sender, Json(report)))
-        self._mind_comparison()
+        self._drive_comparison()
 
     @handles(TakeSnapshot)
     def _on_take_snapshot(self, msg: TakeSnapshot, sender: Sender) -> Json | None:
@@ -444,14 +444,14 @@ class RaftActor(Actor):
 
     # --- the turn -------------------------------------------------------------------------------------------------
 
-    def _mind_comparison(self) -> None:
+    def _drive_comparison(self) -> None:
         """Have a tick come for the next step of a digest, and a quarantine put on disk."""
         if self._comparison.digester.due_at < self._armed_for:
             self._arm(self._comparison.digester.due_at)
         if self._core.state.quarantine.is_evidence_due:
             self.context.ref("persistence").tell(QuarantineStore(self._core.state.quarantine.why))
 
-    def _mind_disk(self) -> None:
+    def _check_disk(self) -> None:
         """Have the core stop while the disk refuses writes: a server that cannot keep entries must not lead."""
         core = self._core
         # A halted core wants no ticks, which look for sleeps otherwise.
@@ -535,7 +535,7 @@ class RaftActor(Actor):
                 )
             if entry[1] == self._comparison.digester.index:
                 self._comparison.digester.reached()
-                self._mind_comparison()
+                self._drive_comparison()
             if now - began >= APPLY_TURN_S:
                 break
         core.applied(self._applier.applied)

@@ -147,7 +147,7 @@ class BackupWriter:
         self._file.write(payload)
 
 
-def _why_none(begin: bytes) -> str:
+def _why_not_a_backup(begin: bytes) -> str:
     """Explain why a file with these first bytes is not a backup."""
     if not begin:
         return "it is empty"
@@ -175,7 +175,7 @@ class BackupReader:
         self._crc = 0
         magic = file.read(len(MAGIC))
         if magic not in (MAGIC, STATE_MAGIC):
-            raise NoBackupError(f"{name} is no backup of this release: {_why_none(magic)}")
+            raise NoBackupError(f"{name} is no backup of this release: {_why_not_a_backup(magic)}")
         head = self._block()
         if not isinstance(head, Head):
             raise self._damaged("it has no head")

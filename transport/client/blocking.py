@@ -199,7 +199,7 @@ _threads: set[ClientThread[Any]] = set()
 
 
 @atexit.register
-def _give_back() -> None:
+def _release_at_exit() -> None:
     """At the end of the program, end its locks and leases.  Daemon threads that wait for an answer hear nothing."""
     ours = [thread for thread in _threads if thread.pid == os.getpid()]
     for thread in ours:

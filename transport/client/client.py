@@ -81,7 +81,7 @@ REPLACED_S: Final = 2.0
 
 _back_off = wait_random_exponential(multiplier=0.02, max=0.5)
 _REACHABLE: Final = frozenset({"alive", "suspect", "leaving"})
-_PASSING: Final = (NoLeader, Overloaded, Unreachable, OutcomeUnknown)
+_TRANSIENT: Final = (NoLeader, Overloaded, Unreachable, OutcomeUnknown)
 """Transient errors: a later attempt to open a session may succeed."""
 
 
@@ -333,7 +333,7 @@ class Client:
                 self._calls.use_session(ClientSession(session_id))
             else:
                 self._calls.no_session(RequestFailed("the server opened a session without giving its id"))
-        elif isinstance(error, _PASSING):
+        elif isinstance(error, _TRANSIENT):
             self._calls.session_trouble = error
         elif isinstance(error, ClientError):
             self._calls.no_session(error)
@@ -348,7 +348,7 @@ class Client:
     def _on_answer(self, response: Response) -> None:
         refused_by = self._calls.answered(self._loop.time(), response)
         if refused_by and refused_by == self._preferred:
-            self._look_elsewhere()
+            self._prefer_another_server()
         if self._calls.has_queued:
             self._pump_soon()
 
@@ -399,7 +399,7 @@ class Client:
                 link.give_up_silent()
         if self._preferred in self._calls.expire(now, self._trouble()):
             # A server that stands still keeps its connections.
-            self._look_elsewhere()
+            self._prefer_another_server()
         if any(map(self._is_stalled, self._links)):
             self._look_around.set()
         self._check_key_soon()
@@ -450,7 +450,7 @@ class Client:
                 return link
         return None
 
-    def _look_elsewhere(self) -> None:
+    def _prefer_another_server(self) -> None:
         """Prefer another server: the current one has no leader, or is overloaded."""
         others = [link.address for link in self._links.values() if link.is_up and link.address != self._preferred]
         self._leader = ""
@@ -508,17 +508,17 @@ class Client:
         self._followers = [row["address"] for row in live if row["role"] == "follower"]
         if leaders:
             self._leader = leaders[0]
-            self._leave_stalled()
+            self._resend_stalled()
             self._pump_soon()
         elif self._is_stalled(self._leader):
             # It leads no more. The others keep calls until they have a leader, which saves waiting for its name.
             stalled = self._leader
-            self._look_elsewhere()
+            self._prefer_another_server()
             self._calls.leave(self._loop.time(), stalled)
             self._pump_soon()
         return bool(leaders)
 
-    def _leave_stalled(self) -> None:
+    def _resend_stalled(self) -> None:
         """Resend overdue calls to the leader: their server may be paused, or its answers lost."""
         leader = self._links.get(self._leader)
         if leader is None or not leader.is_up:

@@ -2,31 +2,69 @@
 
 from __future__ import annotations
 
-import pickle
 import subprocess
+import sys
 from pathlib import Path
 
-import quorate
+import pytest
+
 from tests.support.fixtures import previous
+from tests.support.releases import PREVIOUS
+from tests.unit.project.sources import ROOT
 
 __all__ = ["previous"]
 
-PICKLE_THE_CLASSES = """
+DUMP = """
 import pickle, sys, msgspec, quorate
 
-public = {name: getattr(quorate, name) for name in quorate.__all__}
-kinds = (msgspec.Struct, Exception)
-classes = {name: one for name, one in public.items() if isinstance(one, type) and issubclass(one, kinds)}
-pickle.dump(classes, sys.stdout.buffer)
+samples = []
+for name in quorate.__all__:
+    kind = getattr(quorate, name)
+    if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
+        fields = {field: f"the {field}" for field in kind.__struct_fields__}
+        samples.append((name, kind(**fields), fields))
+    elif isinstance(kind, type) and issubclass(kind, Exception):
+        fields = {"revision": 7} if name in ("Compacted", "Conflict") else {}
+        samples.append((name, kind("why", **fields), {"args": ("why",), **fields}))
+pickle.dump(samples, sys.stdout.buffer)
 """
+LOAD = """
+import pickle, sys, quorate
+
+for name, value, fields in pickle.load(sys.stdin.buffer):
+    assert type(value) is getattr(quorate, name), name
+    assert {field: getattr(value, field) for field in fields} == fields, name
+    print(name)
+"""
+EXPECTED = {b"Conflict", b"Found", b"Member", b"NoLeader", b"Stale", b"Update"}
 
 
-def test_the_classes_of_old_pickles_are_found(previous: tuple[str, str]) -> None:
+def run(program: str, code: Path, stdin: bytes = b"") -> bytes:
+    """The output of a program that imports Quorate from a checkout or a wheel."""
+    program = f"import sys; sys.path.insert(0, {str(code)!r})\n{program}"
+    return subprocess.check_output([sys.executable, "-I", "-c", program], input=stdin)
+
+
+def build_wheel(checkout: Path, folder: Path) -> Path:
+    """Build the wheel of a checkout in a folder."""
+    subprocess.check_call([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", folder], cwd=checkout)
+    return next(folder.glob("*.whl"))
+
+
+def test_pickles_of_the_previous_checkout_load(previous: tuple[str, str]) -> None:
     """A pickle names the module that each class had when it was written."""
-    python, program = previous
-    pickled = subprocess.check_output([python, "-c", PICKLE_THE_CLASSES], cwd=Path(program).parent)
+    pickled = run(DUMP, Path(previous[1]).parent)
 
-    classes = pickle.loads(pickled)  # noqa: S301 - made just above
+    assert b"storage.kv_protocol" in pickled
+    assert set(run(LOAD, ROOT, pickled).split()) >= EXPECTED
 
-    assert classes.keys() >= {"Found", "Member", "NoLeader", "Stale"}
-    assert classes == {name: getattr(quorate, name) for name in classes}
+
+@pytest.mark.long
+def test_pickles_of_the_previous_wheel_load(tmp_path: Path) -> None:
+    """In a wheel, all modules are below `quorate`."""
+    archive = subprocess.check_output(["git", "archive", PREVIOUS], cwd=ROOT)
+    subprocess.run(["tar", "-x"], input=archive, cwd=tmp_path, check=True)
+    pickled = run(DUMP, build_wheel(tmp_path, tmp_path / "old"))
+
+    assert b"quorate.storage.kv_protocol" in pickled
+    assert set(run(LOAD, build_wheel(ROOT, tmp_path / "new"), pickled).split()) >= EXPECTED

@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from commands.common.environment import Setting, environment
-from commands.common.options import Remote, remote_command
+from commands.common.remote import Remote, remote_command
 from transport.errors import QuorateError, UnreachableError
 
 CONSOLE_HOST: Final = "127.0.0.1"

@@ -21,8 +21,8 @@ from actors.events.handlers import listed_handlers
 from commands.common.atomic_file import whole_file
 from commands.common.groups import Group
 from commands.common.option_types import OUTPUT_PATH, STDIO
-from commands.common.options import Remote, remote_command
 from commands.common.printing import say
+from commands.common.remote import Remote, remote_command
 from quorate.version import __version__
 from transport.errors import QuorateError, UnreachableError
 from transport.util.text import counted

@@ -7,8 +7,8 @@ from typing import Any
 import click
 
 from commands.common.option_types import HOST_PORT, NON_EMPTY
-from commands.common.options import Remote, remote_command
 from commands.common.printing import say
+from commands.common.remote import Remote, remote_command
 from transport.errors import QuorateError
 
 

@@ -20,8 +20,8 @@ import click
 from commands import lock_guardian
 from commands.common.groups import Group
 from commands.common.option_types import NON_EMPTY, SECONDS_MAX, TEXT, Seconds
-from commands.common.options import Remote, remote_command
 from commands.common.printing import is_terminal, say
+from commands.common.remote import Remote, remote_command
 from commands.kv import LEASE, answer_of, propose
 from quorate.errors import LeaseLost, LockBusy
 from storage.kv.json_codec import lease_report

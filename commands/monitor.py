@@ -15,8 +15,8 @@ from typing import Any, Final, Self
 import click
 
 from commands.common.option_types import Choice
-from commands.common.options import Remote, remote_command
 from commands.common.printing import is_terminal, say, say_json, say_lines
+from commands.common.remote import Remote, remote_command
 from transport.client.errors import TurnedAway, Unreachable
 from transport.util.text import escaped_lines
 

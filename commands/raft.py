@@ -9,7 +9,7 @@ import click
 from actors.console.views import peers_view
 from commands.common.groups import Group
 from commands.common.option_types import NON_EMPTY
-from commands.common.options import Remote, remote_command
+from commands.common.remote import Remote, remote_command
 
 
 @click.group(cls=Group, no_args_is_help=True)

@@ -11,6 +11,7 @@ import click
 
 from actors.config import BOOTSTRAP_EXPECT_MAX, DEFAULT_PORT, PROFILES, ConfigError, NodeConfig, RaftTiming
 from actors.gateway.log_tap import NUMBERS, ROOT, level_override
+from commands.common.config_file import Command, config_option
 from commands.common.environment import Setting, environment, unknown_variables
 from commands.common.log_setup import ARGUMENTS, FORMATS, LEVELS, LoggedCommand, configure_logs
 from commands.common.option_types import (
@@ -26,7 +27,7 @@ from commands.common.option_types import (
     joined,
     non_empty,
 )
-from commands.common.options import CLIENT_OPTIONS, Command, config_option
+from commands.common.remote import CLIENT_OPTIONS
 from commands.common.trace_setup import configure_traces
 from transport.errors import QuorateError
 from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change

@@ -6,7 +6,7 @@ import click
 
 from actors.console.views import health_view, info_view, rtt_view, status_view
 from commands.common.option_types import NON_EMPTY
-from commands.common.options import Remote, remote_command
+from commands.common.remote import Remote, remote_command
 from transport.errors import QuorateError
 
 

@@ -21,8 +21,8 @@ import click
 from attrs import frozen
 
 from actors.console.views import cell, table
-from commands.common.options import Remote, remote_command
 from commands.common.printing import is_terminal, plain
+from commands.common.remote import Remote, remote_command
 from commands.monitor import Follower
 from transport.errors import QuorateError
 from transport.util.text import escaped

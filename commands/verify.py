@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from actors.console.views import verify_view
-from commands.common.options import Remote, remote_command
+from commands.common.remote import Remote, remote_command
 from commands.status import UnhealthyError
 from transport.errors import QuorateError
 

@@ -7,8 +7,8 @@ from click.shell_completion import get_completion_class
 
 from actors.console.views import fields
 from commands.common.option_types import Choice
-from commands.common.options import FORMATS
 from commands.common.printing import say_json, say_lines
+from commands.common.remote import FORMATS
 from transport.util.program_name import complete_variable
 
 

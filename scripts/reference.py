@@ -14,8 +14,9 @@ from typing import Final
 import click
 
 from actors.gateway.metrics import reference as metrics_reference
+from commands.common.config_file import CLIENT_TABLE
 from commands.common.environment import environment
-from commands.common.options import CLIENT_TABLE, remote_command
+from commands.common.remote import remote_command
 from commands.root import root
 from commands.start import start
 from scripts.dashboard import dashboard

@@ -22,8 +22,8 @@ import click
 from commands.backups.backup_source import Source
 from commands.common.atomic_file import whole_file
 from commands.common.option_types import STDIO, OutputPath, Seconds
-from commands.common.options import Remote, remote_command
 from commands.common.printing import say
+from commands.common.remote import Remote, remote_command
 from storage.backup.file_format import BackupError, BackupReader, BackupWriter
 from storage.disk.sqlite_file import sync
 from transport.client.errors import ClientError

@@ -18,8 +18,8 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from actors.app import STORE
-from commands.common.options import Remote
 from commands.common.printing import is_terminal, overwrite, say
+from commands.common.remote import Remote
 from commands.kv import answer_of
 from quorate.version import __version__
 from storage.backup.file_format import BackupError, BackupPage, BackupWriter, Head, StatePage

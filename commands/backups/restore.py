@@ -16,7 +16,7 @@ from commands.backups.restore_batches import restore_batches
 from commands.backups.restore_keys import Survey, restore_keys
 from commands.backups.restore_state import restore_state
 from commands.common.option_types import INPUT_PATH, STDIO
-from commands.common.options import Remote, remote_command
+from commands.common.remote import Remote, remote_command
 from storage.backup.file_format import BackupError, BackupReader
 
 

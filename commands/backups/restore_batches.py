@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 from actors.etcd.store_client import result_of
 from commands.backups.backup_source import Progress, Source
 from commands.backups.restore_keys import HAS_KEYS, check_cluster, new_history
-from commands.common.options import Remote
+from commands.common.remote import Remote
 from quorate.errors import Conflict, StoreFull
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
 from storage.backup.staging import STAGING_LEVEL

@@ -22,8 +22,8 @@ from typing import BinaryIO, Final
 from actors.app import STORE
 from actors.etcd.store_client import result_of
 from commands.backups.restore_upload import Cluster, current_status
-from commands.common.options import Remote
 from commands.common.printing import say
+from commands.common.remote import Remote
 from quorate.errors import StoreFull
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
 from storage.backup.staging import STAGING_LEVEL, Begin, Mode, StorePlan

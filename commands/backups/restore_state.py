@@ -9,7 +9,7 @@ from typing import BinaryIO
 from commands.backups.backup_source import state_page
 from commands.backups.restore_keys import new_history
 from commands.backups.restore_upload import Cluster, current_status
-from commands.common.options import Remote
+from commands.common.remote import Remote
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.staging import STAGING_LEVEL, Begin, StorePlan
 from transport.protocol import encode_payload

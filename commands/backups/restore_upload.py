@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from msgspec import structs
 
 from commands.backups.backup_source import Progress
-from commands.common.options import Remote
+from commands.common.remote import Remote
 from storage.backup.staging import Abort, Begin, Commit, Part, Step
 from transport.address import parse_addresses
 from transport.client.errors import ClientError, NoLeader, NotFound, OutcomeUnknown, Overloaded, Refused, Unreachable

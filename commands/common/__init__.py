@@ -1,6 +1,7 @@
 """What commands are built from.
 
-- options.py: options from a TOML file, and the server that a command asks
+- config_file.py: options from a TOML file
+- remote.py: the server that a command asks
 - option_types.py: texts, words, tags, times and paths, as people write them
 - environment.py: the environment variables of options
 - groups.py: command groups, which suggest a command for a misspelled one

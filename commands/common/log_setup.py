@@ -18,7 +18,7 @@ import click
 from click.core import ParameterSource
 
 from actors.gateway.log_tap import NUMBERS, ROOT, json_line
-from commands.common.options import name_origin
+from commands.common.config_file import name_origin
 from commands.common.printing import is_terminal, say_lines
 from transport.errors import QuorateError
 from transport.telemetry.logs import ForeignRules, logger

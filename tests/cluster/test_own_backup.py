@@ -3,7 +3,7 @@
 import pytest
 
 from commands.backups.restore_state import restore_state
-from commands.common.options import Remote
+from commands.common.remote import Remote
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from tests.support.command import run
 from tests.support.guests import APP

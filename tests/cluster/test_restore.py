@@ -4,7 +4,7 @@ import pytest
 
 from actors.etcd.store_client import result_of
 from commands.backups.restore_keys import Survey, restore_keys
-from commands.common.options import Remote
+from commands.common.remote import Remote
 from quorate import NotFound, SyncClient
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.kv.etcd_protocol import RangeRequest

@@ -9,7 +9,7 @@ from io import BytesIO
 import pytest
 
 from commands.backups.backup_source import Source
-from commands.common.options import Remote
+from commands.common.remote import Remote
 from quorate import SyncClient
 from storage.backup.file_format import BackupReader, BackupWriter
 from storage.kv.protocol import decode_result, list_keys

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from commands import locks
-from commands.common.options import Remote
+from commands.common.remote import Remote
 from quorate import LeaseLost
 from transport.errors import QuorateError
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from actors.gateway.tokens import TokenFileError, read_grants
-from commands.common.options import ConfigFileError, defaults
+from commands.common.config_file import ConfigFileError, defaults
 from commands.start import start
 from storage.kv.json_codec import TransactionError, parse_txn
 from tests.unit.parsing.anything import damaged

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from actors.gateway.metrics import reference as metrics_reference
-from commands.common.options import CLIENT_TABLE, defaults
+from commands.common.config_file import CLIENT_TABLE, defaults
 from commands.start import start
 from commands.status import status
 from scripts.etcd_reference import etcd_reference

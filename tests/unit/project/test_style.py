@@ -145,9 +145,6 @@ def test_folders_import_each_other_one_way() -> None:
             there = {unit(module) for module, _ in imports(path) if top(module) in PACKAGES}
             below.setdefault(here, set()).update(there - {here})
 
-    # The one exception: checking a configuration file imports the options of `start`.
-    below["commands.common"].remove("commands.start")
-
     while lowest := [folder for folder, others in below.items() if not others & below.keys()]:
         for folder in lowest:
             del below[folder]

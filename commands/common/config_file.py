@@ -1,46 +1,30 @@
-"""What commands have in common: options from a TOML file, and the server they talk to.
+"""`--config FILE`: options from a TOML file, whose keys are the long options without the dashes.
 
-A command with `@remote_command()` has the options --address, --key, --timeout, --format and --config.  Its first
-argument is a `Remote`, which asks the server and prints the answer.  Data goes to stdout and messages to stderr, so a
-pipe gets the data alone.
+The top level of the file is for `start`.  The table [client] is for the commands that talk to a server.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from collections.abc import Callable, Mapping
 from difflib import get_close_matches
-from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 from click.core import ParameterSource
 from click.types import BoolParamType, FloatParamType, IntParamType
-from msgspec import Struct
-from msgspec.structs import replace
 
-from commands.common.environment import environment, unknown_variables
-from commands.common.option_types import FILE, TIMEOUT, Choice, Seconds, Size, Tags
-from commands.common.printing import plain, say, say_json, say_lines
+from commands.common.option_types import FILE, Seconds, Size, Tags
 from transport.errors import QuorateError
 from transport.util.text import content_of, escaped, shortened, toml_of
 
 if TYPE_CHECKING:
-    from quorate.client import Client
-    from transport.client.one_server import OneServerClient
+    pass
+
 
 Command = Callable[..., Any]
 
-DEFAULT_TIMEOUT_S: Final = 5.0
-FORMATS: Final = ("table", "json", "jsonl")
-
-
-# --- options from a TOML file: its keys are the long options without the dashes ---------------------------------------
-
 CLIENT_TABLE: Final = "client"
-CLIENT_OPTIONS: Final = ("--address", "--key", "--timeout", "--format", "--config")
-"""Those of every command for a server."""
 CONFIG_FILE: Final = "quorate.config"
 """The name under which a click context has the path of its configuration file."""
 
@@ -68,7 +52,7 @@ def config_option(*, table: str = "") -> Callable[[Command], Command]:
 
     def take(ctx: click.Context, _parameter: click.Parameter, path: Path | None) -> None:
         if path is not None:
-            ctx.default_map = {**(ctx.default_map or {}), **defaults(ctx.command, path, table)}
+            ctx.default_map = {**(ctx.default_map or {}), **defaults(ctx.command, path, table, ctx.find_root())}
             ctx.meta[CONFIG_FILE] = path
 
     return click.option(
@@ -92,15 +76,19 @@ def name_origin(error: Exception) -> None:
         vars(error).update(message=f"{error.message.rstrip('.')} (from {origin})")
 
 
-def defaults(command: click.Command, path: Path, table: str) -> dict[str, Any]:
-    """The values that a file has for a command, by parameter name.  Raises ConfigFileError, which names the key."""
+def defaults(command: click.Command, path: Path, table: str, root: click.Context | None = None) -> dict[str, Any]:
+    """The values that a file has for a command, by parameter name.  Raises ConfigFileError, which names the key.
+
+    root: the context of the command tree.  With it and a table, the top level is checked against its `start`.
+    """
     content = _read(path)
     options = _options(command)
     client_content = content.pop(CLIENT_TABLE, {})
     if not isinstance(client_content, dict):
         raise ConfigFileError(f"{path}: {CLIENT_TABLE} is a table of options, write [{CLIENT_TABLE}]")
     if table:
-        _refuse_unknown_of_start(path, content, options)
+        if content and root is not None:
+            _refuse_unknown_of_start(root, path, content, options)
         content = client_content
     where = f"[{table}] " if table else ""
     for key in content:
@@ -132,12 +120,13 @@ def _options(command: click.Command) -> dict[str, click.Parameter]:
     return options
 
 
-def _refuse_unknown_of_start(path: Path, content: Mapping[str, Any], options: Mapping[str, click.Parameter]) -> None:
+def _refuse_unknown_of_start(
+    root: click.Context, path: Path, content: Mapping[str, Any], options: Mapping[str, click.Parameter]
+) -> None:
     """Check the top level of the file, which is for `start`, for a command that reads the table [client]."""
-    if not content:
+    start = root.command.get_command(root, "start") if isinstance(root.command, click.Group) else None
+    if start is None:
         return
-    from commands.start import start
-
     known = _options(start)
     for key in content:
         if key in known:
@@ -213,151 +202,3 @@ def _shown(value: Any) -> str:
     if isinstance(value, int) and value.bit_length() > INTEGER_BITS:
         return "a number"
     return str(value)
-
-
-# --- commands for a server --------------------------------------------------------------------------------------------
-
-
-class Remote(Struct, frozen=True):
-    """The server that a command talks to, and the format in which its answers are printed."""
-
-    address: str
-    key_file: Path | None
-    timeout_s: float
-    form: str
-
-    def client(self) -> OneServerClient:
-        """A client of this one server, to be used in a `with`."""
-        from transport.client.one_server import OneServerClient
-
-        key = None
-        if self.key_file is not None:
-            from transport.keys import load
-
-            key = load(self.key_file)
-        return OneServerClient(self.address, key=key, timeout_s=self.timeout_s)
-
-    @asynccontextmanager
-    async def cluster_client(self) -> AsyncIterator[Client]:
-        """A client of the whole cluster, which goes on at another server when this one dies."""
-        from quorate.client import Client
-        from transport.client.errors import Unreachable
-
-        async with AsyncExitStack() as stack:
-            try:
-                client = await stack.enter_async_context(
-                    Client(self.address, key=self.key_file, timeout_s=self.timeout_s)
-                )
-            except Unreachable:
-                # It has tried until its deadline and cannot say why; a client of one server can.
-                replace(self, timeout_s=min(self.timeout_s, 1.0)).ask("status")
-                raise
-            yield client
-
-    def ask(self, op: str, arguments: Mapping[str, Any] | Struct | None = None) -> Any:
-        """The answer to one operation."""
-        with self.client() as client:
-            return client.call(op, arguments)
-
-    def audit(self, op: str, stage: str, **details: object) -> None:
-        """Have the server log a change that is made of ordinary writes.  The change goes on if it does not."""
-        from transport.client.errors import ClientError
-
-        try:
-            self.ask(op, {"stage": stage, **details})
-        except ClientError as error:
-            if stage == "done":
-                say(f"it is done, but has no audit line: {error}", err=True)
-
-    @contextmanager
-    def audited(self, op: str, **details: object) -> Iterator[None]:
-        """Have it log how a block ends."""
-        stage = "failed"
-        try:
-            yield
-            stage = "done"
-        finally:
-            self.audit(op, stage, **details)
-
-    def show(self, value: Any, view: Callable[[Any], str], *, err: bool = False) -> None:
-        """Print an answer in the chosen format (see `show`)."""
-        show(self.form, value, view, err=err)
-
-    def show_row(self, row: Any, view: Callable[[Any], str]) -> None:
-        """Print one row of an endless answer.  json is jsonl here: one object a line."""
-        if self.form == "table":
-            say_lines(view(plain(row)))
-        else:
-            say_json(row)
-
-
-def show(form: str, value: Any, view: Callable[[Any], str], *, err: bool = False) -> None:
-    """Print an answer in the chosen format; `view` makes the text of the table.  err: on stderr."""
-    if form == "table":
-        say_lines(view(plain(value, err=err)), err=err)
-    elif form == "jsonl":
-        for row in value if isinstance(value, list) else [value]:
-            say_json(row, err=err)
-    else:
-        say_json(value, indent=2, err=err)
-
-
-format_option = click.option(
-    "--format",
-    "form",
-    type=Choice(FORMATS),
-    default=FORMATS[0],
-    envvar=environment("--format"),
-    show_default=True,
-    help="table is for people; json and jsonl (one object per line) are for scripts.",
-)
-
-
-def _warn_of_misspelt_variables() -> None:
-    """Without the address that it was meant to have, a command asks another server."""
-    # Only near ones: the variables of `start` may be set as well, and to import it takes as long as a short command.
-    for variable, near in unknown_variables(CLIENT_OPTIONS, likeness=0.8).items():
-        if near:
-            say(f"{variable} is not used: did you mean {near}?", err=True)
-
-
-def remote_command(*, timeout_s: float = DEFAULT_TIMEOUT_S) -> Callable[[Command], Command]:
-    """Give a command the options of all commands for a server, and a `Remote` as its first argument."""
-
-    def decorate(command: Command) -> Command:
-        @click.option(
-            "--address",
-            metavar="HOST:PORT",
-            default="127.0.0.1:7946",
-            envvar=environment("--address"),
-            show_default=True,
-            show_envvar=True,
-            help="The address of any server of the cluster.",
-        )
-        @click.option(
-            "--key",
-            "key_file",
-            type=FILE,
-            envvar=environment("--key"),
-            show_envvar=True,
-            help="The key file of the cluster, or a client's key file.",
-        )
-        @click.option(
-            "--timeout",
-            type=TIMEOUT,
-            default=timeout_s,
-            envvar=environment("--timeout"),
-            show_default=True,
-            metavar="SECONDS",
-            help="How long to wait for the answer.",
-        )
-        @format_option
-        @config_option(table=CLIENT_TABLE)
-        @wraps(command)
-        def run(address: str, key_file: Path | None, timeout: float, form: str, **arguments: Any) -> Any:
-            _warn_of_misspelt_variables()
-            return command(Remote(address, key_file, timeout, form), **arguments)
-
-        return run
-
-    return decorate

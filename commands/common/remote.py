@@ -1,0 +1,178 @@
+"""The server that a command talks to, and the options that select it.
+
+A command with `@remote_command()` has the options --address, --key, --timeout, --format and --config.  Its first
+argument is a `Remote`, which asks the server and prints the answer.  Data goes to stdout and messages to stderr, so a
+pipe gets the data alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from functools import wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+from msgspec import Struct
+from msgspec.structs import replace
+
+from commands.common.config_file import CLIENT_TABLE, Command, config_option
+from commands.common.environment import environment, unknown_variables
+from commands.common.option_types import FILE, TIMEOUT, Choice
+from commands.common.printing import plain, say, say_json, say_lines
+
+if TYPE_CHECKING:
+    from quorate.client import Client
+    from transport.client.one_server import OneServerClient
+
+
+CLIENT_OPTIONS: Final = ("--address", "--key", "--timeout", "--format", "--config")
+"""Those of every command for a server."""
+DEFAULT_TIMEOUT_S: Final = 5.0
+FORMATS: Final = ("table", "json", "jsonl")
+
+
+class Remote(Struct, frozen=True):
+    """The server that a command talks to, and the format in which its answers are printed."""
+
+    address: str
+    key_file: Path | None
+    timeout_s: float
+    form: str
+
+    def client(self) -> OneServerClient:
+        """A client of this one server, to be used in a `with`."""
+        from transport.client.one_server import OneServerClient
+
+        key = None
+        if self.key_file is not None:
+            from transport.keys import load
+
+            key = load(self.key_file)
+        return OneServerClient(self.address, key=key, timeout_s=self.timeout_s)
+
+    @asynccontextmanager
+    async def cluster_client(self) -> AsyncIterator[Client]:
+        """A client of the whole cluster, which goes on at another server when this one dies."""
+        from quorate.client import Client
+        from transport.client.errors import Unreachable
+
+        async with AsyncExitStack() as stack:
+            try:
+                client = await stack.enter_async_context(
+                    Client(self.address, key=self.key_file, timeout_s=self.timeout_s)
+                )
+            except Unreachable:
+                # It has tried until its deadline and cannot say why; a client of one server can.
+                replace(self, timeout_s=min(self.timeout_s, 1.0)).ask("status")
+                raise
+            yield client
+
+    def ask(self, op: str, arguments: Mapping[str, Any] | Struct | None = None) -> Any:
+        """The answer to one operation."""
+        with self.client() as client:
+            return client.call(op, arguments)
+
+    def audit(self, op: str, stage: str, **details: object) -> None:
+        """Have the server log a change that is made of ordinary writes.  The change goes on if it does not."""
+        from transport.client.errors import ClientError
+
+        try:
+            self.ask(op, {"stage": stage, **details})
+        except ClientError as error:
+            if stage == "done":
+                say(f"it is done, but has no audit line: {error}", err=True)
+
+    @contextmanager
+    def audited(self, op: str, **details: object) -> Iterator[None]:
+        """Have it log how a block ends."""
+        stage = "failed"
+        try:
+            yield
+            stage = "done"
+        finally:
+            self.audit(op, stage, **details)
+
+    def show(self, value: Any, view: Callable[[Any], str], *, err: bool = False) -> None:
+        """Print an answer in the chosen format (see `show`)."""
+        show(self.form, value, view, err=err)
+
+    def show_row(self, row: Any, view: Callable[[Any], str]) -> None:
+        """Print one row of an endless answer.  json is jsonl here: one object a line."""
+        if self.form == "table":
+            say_lines(view(plain(row)))
+        else:
+            say_json(row)
+
+
+def show(form: str, value: Any, view: Callable[[Any], str], *, err: bool = False) -> None:
+    """Print an answer in the chosen format; `view` makes the text of the table.  err: on stderr."""
+    if form == "table":
+        say_lines(view(plain(value, err=err)), err=err)
+    elif form == "jsonl":
+        for row in value if isinstance(value, list) else [value]:
+            say_json(row, err=err)
+    else:
+        say_json(value, indent=2, err=err)
+
+
+format_option = click.option(
+    "--format",
+    "form",
+    type=Choice(FORMATS),
+    default=FORMATS[0],
+    envvar=environment("--format"),
+    show_default=True,
+    help="table is for people; json and jsonl (one object per line) are for scripts.",
+)
+
+
+def _warn_of_misspelt_variables() -> None:
+    """Without the address that it was meant to have, a command asks another server."""
+    # Only near ones: the variables of `start` may be set as well, and to import it takes as long as a short command.
+    for variable, near in unknown_variables(CLIENT_OPTIONS, likeness=0.8).items():
+        if near:
+            say(f"{variable} is not used: did you mean {near}?", err=True)
+
+
+def remote_command(*, timeout_s: float = DEFAULT_TIMEOUT_S) -> Callable[[Command], Command]:
+    """Give a command the options of all commands for a server, and a `Remote` as its first argument."""
+
+    def decorate(command: Command) -> Command:
+        @click.option(
+            "--address",
+            metavar="HOST:PORT",
+            default="127.0.0.1:7946",
+            envvar=environment("--address"),
+            show_default=True,
+            show_envvar=True,
+            help="The address of any server of the cluster.",
+        )
+        @click.option(
+            "--key",
+            "key_file",
+            type=FILE,
+            envvar=environment("--key"),
+            show_envvar=True,
+            help="The key file of the cluster, or a client's key file.",
+        )
+        @click.option(
+            "--timeout",
+            type=TIMEOUT,
+            default=timeout_s,
+            envvar=environment("--timeout"),
+            show_default=True,
+            metavar="SECONDS",
+            help="How long to wait for the answer.",
+        )
+        @format_option
+        @config_option(table=CLIENT_TABLE)
+        @wraps(command)
+        def run(address: str, key_file: Path | None, timeout: float, form: str, **arguments: Any) -> Any:
+            _warn_of_misspelt_variables()
+            return command(Remote(address, key_file, timeout, form), **arguments)
+
+        return run
+
+    return decorate

@@ -43,6 +43,8 @@ _AROUND_PARTS: Final = {
     SESSION_PROPOSE: decoder(_Session),
 }
 _PUT_MANY: Final = b"\x93\xa8put_many"
+_ONE_KEY: Final = (b"\x93\xa3put", b"\x94\xa3put", b"\x93\xa3get")
+"""How puts and gets without unknown fields begin."""
 _Column = Annotated[list[Raw], Meta(max_length=TXN_OPS_MAX)]
 _decode_columns = decoder(tuple[Raw, _Column, _Column])
 _decode_parts = decoder(bytes | list[bytes])
@@ -65,10 +67,21 @@ def why_too_large(request: Request, limits: GatewayLimits, *, is_store: bool) ->
     parts = _decode_parts(encoded) if is_store else []
     if isinstance(parts, bytes):
         parts = [parts]
-    # Most batches are of short puts and gets, whose unknown fields the store only skips.
-    if max(map(len, parts), default=0) <= DEPTH_MAX and b"txn" not in payload and b"e.load" not in payload:
+    if not parts or _is_plain(parts, len(payload)):
+        return ""
+    # The store only skips the unknown fields of short commands.
+    if max(map(len, parts)) <= DEPTH_MAX and b"txn" not in payload and b"e.load" not in payload:
         return ""
     return _why_too_many(parts)
+
+
+def _is_plain(parts: list[bytes], size: int) -> bool:
+    """Whether a batch is all puts, all gets, or all `put_many` with fewer bytes than the limits allow values."""
+    # If the least and the greatest begin alike, so do all.  This is much quicker than a look at each.
+    least, greatest = min(parts), max(parts)
+    if least.startswith(_PUT_MANY) and greatest.startswith(_PUT_MANY):
+        return size <= REQUEST_VALUES_MAX and max(map(len, parts)) <= VALUES_MAX
+    return least.startswith(_ONE_KEY) and greatest.startswith(least[: len(_ONE_KEY[0])])
 
 
 def _why_too_many(parts: list[bytes]) -> str:

@@ -73,8 +73,8 @@ class History:
         self.tombstones = Tombstones(floor)
         """Of the removals up to the floor."""
         self.views = ReadViews()
-        self._period = 0
-        """0 until the time is known."""
+        self.period = 0
+        """The number of the present SPARED_MS, from 1; 0 until the time is known."""
         self._spared = self._spared_bytes = 0
         """The removals that do not count yet."""
         self._spared_before = 0, 0
@@ -83,13 +83,13 @@ class History:
     def advance(self, time_ms: int) -> None:
         """Drop what was kept only for a while."""
         period = time_ms // SPARED_MS + 1
-        if period == self._period:
+        if period == self.period:
             return
-        count, size = self._spared_before if period == self._period + 1 else (self._spared, self._spared_bytes)
+        count, size = self._spared_before if period == self.period + 1 else (self._spared, self._spared_bytes)
         if count > _COUNTED_AT_ONCE:
             count, size = _COUNTED_AT_ONCE, size * _COUNTED_AT_ONCE // count
         self._spared_before = self._spared, self._spared_bytes = self._spared - count, self._spared_bytes - size
-        self._period = period
+        self.period = period
         self.views.expire(time_ms)
         if count and self._keys and self._has_excess(self._revisions[-1]):
             self._drop(self._revisions[-1])
@@ -124,7 +124,7 @@ class History:
             self._drop(revisions[-1])
 
     def _spare(self, removed: bytes | None) -> None:
-        if self._period and self._spared < SPARED_WINDOWS * CHANGES_MAX:
+        if self.period and self._spared < SPARED_WINDOWS * CHANGES_MAX:
             self._spared += 1
             self._spared_bytes += _cost(removed)
 

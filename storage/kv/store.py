@@ -13,7 +13,7 @@ import msgspec
 
 from storage.kv import etcd_protocol as etcd
 from storage.kv.etcd_commands import EtcdKv
-from storage.kv.history import CHANGE_BYTES, KeyChange, KeyChanges
+from storage.kv.history import CHANGE_BYTES, SPARED_MS, KeyChange, KeyChanges
 from storage.kv.keys import all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace, found, revision_of, value_of
 from storage.kv.lease_rights import refusal
@@ -177,7 +177,8 @@ class KeyValueStore(StateMachine):
     def advance(self, time_ms: int) -> None:
         """Take this for the log's time, and remove the keys of ended leases and of large deletes."""
         self.time_ms = self._keys.time_ms = time_ms
-        self._keys.history.advance(time_ms)
+        if time_ms // SPARED_MS + 1 != self._keys.history.period:  # saves a call for nearly every entry
+            self._keys.history.advance(time_ms)
         if self._keys.sweeps:
             self._etcd.sweep()
         left = self._ended_keys_max

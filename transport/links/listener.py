@@ -176,7 +176,7 @@ class UnreadAnswers:
         self._all_max = limits.all_unread_bytes_max
         self._taken = taken
         self.readers: dict[bytes, _Reader] = {}
-        self._behind: dict[bytes, None] = {}
+        self.behind: dict[bytes, None] = {}
         """Connections that had not taken everything, the last measured one at the end."""
         self._bytes = 0
 
@@ -201,15 +201,10 @@ class UnreadAnswers:
                 if own > self._all_max or (own > self._one_max and self._bytes > self._all_max + self._one_max):
                     self._drop(connection, f"it has left {own >> 20} MiB of answers unread")
 
-    @property
-    def has_waiting(self) -> bool:
-        """Whether some client had not taken everything when it was last measured."""
-        return bool(self._behind)
-
     def drop_stalled(self, now: float) -> None:
         """Close the connections of clients that take nothing."""
         is_crowded = self.total() >= self._all_max // 2
-        for connection in list(self._behind):
+        for connection in list(self.behind):
             reader = self.readers[connection]
             if reader.stall.is_over_limit(now, reader.sent - reader.waiting, is_crowded=is_crowded):
                 self._drop(connection, f"it has read nothing of an answer for {now - reader.stall.since:.0f} s")
@@ -217,7 +212,7 @@ class UnreadAnswers:
     def _drop(self, connection: bytes, why: str) -> None:
         """ZeroMQ cannot close one connection, but it frees the frames of one that has ended."""
         reader = self.readers.pop(connection)
-        del self._behind[connection]
+        del self.behind[connection]
         self._bytes -= reader.waiting
         with suppress(OSError), net.fromfd(reader.fd, net.AF_INET, net.SOCK_STREAM) as same:
             if _inode(same.fileno()) == reader.inode:
@@ -229,13 +224,13 @@ class UnreadAnswers:
         own = self._measure(connection)
         if self._has_room(own):
             return False
-        for other in [other for other, _ in zip(self._behind, range(_OTHERS_MEASURED), strict=False)]:
+        for other in [other for other, _ in zip(self.behind, range(_OTHERS_MEASURED), strict=False)]:
             self._measure(other)
         return not self._has_room(own)
 
     def total(self) -> int:
         """The bytes that wait for all clients now."""
-        for connection in list(self._behind):
+        for connection in list(self.behind):
             self._measure(connection)
         return self._bytes
 
@@ -250,7 +245,7 @@ class UnreadAnswers:
         if reader is None:
             return 0
         waited = reader.waiting
-        self._behind.pop(connection, None)
+        self.behind.pop(connection, None)
         if not reader.inode or _inode(reader.fd) != reader.inode:
             del self.readers[connection]
             self._bytes -= waited
@@ -263,7 +258,7 @@ class UnreadAnswers:
         reader.waiting = reader.sent - taken
         self._bytes += reader.waiting - waited
         if reader.waiting:
-            self._behind[connection] = None
+            self.behind[connection] = None
         return reader.waiting
 
 
@@ -454,7 +449,8 @@ class Listener:
         sent = self._send(client, frame)
         if sent:
             self.unread.note(client, len(frame))
-            self._check_readers_soon()
+            if self.unread.behind:
+                self._check_readers_soon()
         self.replies += sent
         return sent
 
@@ -484,7 +480,7 @@ class Listener:
         return True
 
     def _check_readers_soon(self) -> None:
-        if not self._check_due and self.unread.has_waiting:
+        if not self._check_due and self.unread.behind:
             self._check_due = True
             self._loop.call_later(STALL_CHECK_S, self._check_readers)
 

@@ -488,6 +488,7 @@ def test_a_lone_put_and_get_run_through_few_functions() -> None:
     session = machine.apply(OPEN + bytes(NONCE_BYTES))[1:]
     machine.apply(envelope(session, 1, put("a", b"1")))
     command, query = envelope(session, 2, put("a", b"2"), acknowledged=2), RAW + get("a")
+    machine.advance(0)  # the first entry of each second also tidies the history
     with python_calls() as for_put:
         machine.advance(1)
         machine.apply(command)

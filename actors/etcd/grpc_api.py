@@ -114,6 +114,8 @@ class GrpcApi:
             await caller.send(call, call.send(message))
 
     async def _stream(self, call: Call, method: Method, caller: Caller) -> None:
+        if method.kind is not Kind.SERVER_STREAM:
+            call.count_unread(_window(caller))
         requests = self._requests(call, method, caller)
         async with aclosing(self._services.stream(method, requests, caller)) as responses:
             async for response in responses:
@@ -136,13 +138,20 @@ async def _only_message(call: Call, caller: Caller, bytes_max: int) -> bytes:
     prefix = call.read(_PREFIX_BYTES)
     size = _size(await (prefix if call.received >= _PREFIX_BYTES else _in_time(prefix)), bytes_max)
     if size > FREE_BYTES and not caller.body.take(size):
-        with Reservation(caller.admission.memory.budget.windows, caller.client) as window:
+        with _window(caller) as window:
             if not window.take(min(size, limits.CALL_WINDOW_BYTES)):
                 raise EtcdError(*errors.TOO_MANY_REQUESTS)
             with call.connection.leaving_unread():
                 await caller.body.wait(size)
-    message = call.read(size)
-    return await (message if call.received >= _PREFIX_BYTES + size else _in_time(message))
+    reading = call.read(size)
+    message = await (reading if call.received >= _PREFIX_BYTES + size else _in_time(reading))
+    if call.may_have_more:
+        call.count_unread(_window(caller))
+    return message
+
+
+def _window(caller: Caller) -> Reservation:
+    return Reservation(caller.admission.memory.budget.windows, caller.client)
 
 
 async def _in_time(reading: Awaitable[bytes]) -> bytes:

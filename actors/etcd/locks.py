@@ -29,6 +29,8 @@ TTL_S: Final = 60
 """Of the lease of a contender that names none, as in etcd."""
 WAIT_S: Final = 15.0
 """How often a waiting contender checks that its own key and its token are still there."""
+LEAVE_S: Final = 0.25
+"""How long a cancelled call waits for the delete of its key, which goes on without it.  There may be no quorum."""
 WAITING_MAX: Final = 4_096
 
 
@@ -113,10 +115,11 @@ class Locks:
         own = await self._join(name, lease, value, caller)
         try:
             return await self._wait(own, caller), own
-        except (asyncio.CancelledError, EtcdError):
+        except (asyncio.CancelledError, EtcdError) as error:
             # A key that stays goes with its lease.
-            with suppress(EtcdError):
-                await self._leave_queue(own)
+            with suppress(EtcdError, TimeoutError):
+                async with asyncio.timeout(None if isinstance(error, EtcdError) else LEAVE_S):
+                    await self._leave_queue(own)
             raise
 
     async def _join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> m.LeaderKey:

@@ -39,7 +39,7 @@ from actors.gateway.watches import WATCH_KEYS_FROM, Watches
 from actors.gossip.messages import MemberChanged
 from actors.raft.messages import AppliedUpTo, Follow, LeaderChanged, Read, Results, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
-from transport.operations import operation
+from transport.operations import OPERATIONS, operation
 from transport.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response
 from transport.telemetry import tracing
 from transport.telemetry.audit import ANONYMOUS, DENIED, Change
@@ -55,6 +55,9 @@ if TYPE_CHECKING:
     from actors.gateway.store_guard import StoreGuard
 
 _STOPPING: Final = "the server is stopping: ask another one; nothing was changed"
+_FOR_RAFT: Final = frozenset(name for name, row in OPERATIONS.items() if row.answered_by == "raft")
+_NO_LEADER: Final = Code.NO_LEADER.value
+"""Every answer is compared with it, and a member of an enum is slow to look up."""
 _GONE: Final = frozenset({"failed", "left"})
 _KEYS_PER_INCARNATION_BITS: Final = 40
 """Each incarnation has 2**40 keys of its own, more than it can use."""
@@ -124,6 +127,7 @@ class Gateway(Actor):
     @handles(LimitedRequest)
     def on_limited(self, msg: LimitedRequest, sender: Sender) -> None:
         """From a client whose key file says what it may do."""
+        sender = replace(sender, key_file=self._admission.key_file_name(msg.grant))
         if len(msg.request.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.lines:
             self._pace(msg.request, sender, partial(self._take_limited, msg, sender))
         else:
@@ -145,7 +149,7 @@ class Gateway(Actor):
         work = partial(self._screen, request, sender, take, self.context.boot_now())
         if self._stopping.is_set():
             work()
-        elif not self._backlog.add(sender.routing_id, work, len(request.payload)):
+        elif not self._backlog.add(sender.routing_id, work, len(request.payload), sender.key_file):
             self.context.reply(sender, refusal(request.id, Code.OVERLOADED))
         self._resume_later()
 
@@ -168,11 +172,11 @@ class Gateway(Actor):
             self.context.reply(sender, Response(msg.id, NO_GATEWAY, b"", _STOPPING))
         elif self._guard and self._guard.refuses(msg, is_http=sender.actor == "http"):
             self.context.reply(sender, Response(msg.id, Code.REFUSED, b"", self._guard.why))
-        elif (answered_by := operation(msg.op).answered_by) == "raft":
+        elif msg.op in _FOR_RAFT:
             if msg.op == RESTORE_STEP and not only_stages(msg.payload):
                 self._commits[sender, msg.id] = self._change_of(msg, sender, role)
             self._core.request(self.context.boot_now(), sender, msg)
-        elif answered_by == "watches":
+        elif operation(msg.op).answered_by == "watches":
             self._watches.request(self.context.boot_now(), sender, msg)
         else:
             request = OperatorRequest(msg.op, msg.payload, msg.timeout_ms, is_audited=True)
@@ -282,7 +286,7 @@ class Gateway(Actor):
             if isinstance(effect, Answer):
                 if self._commits:
                     log_answer(self._commits.pop((effect.sender, effect.response.id), None), effect.response.code)
-                if effect.response.code == Code.NO_LEADER:
+                if effect.response.code == _NO_LEADER:
                     self._leaderless.answer(effect)
                 else:
                     self.context.reply(effect.sender, effect.response)

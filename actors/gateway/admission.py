@@ -15,7 +15,7 @@ from enum import Enum, auto
 from functools import cached_property
 from os.path import commonprefix
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from actors.gateway.budget import Pool
 from actors.gateway.lease_guard import NoLeasesError, rights_of, with_rights
@@ -34,9 +34,13 @@ if TYPE_CHECKING:
     from actors.gateway.tokens import Grant, Role, Tokens
     from actors.identity import Identity
     from storage.kv.leases import Rights
+    from transport.keys import Grant as KeyGrant
     from transport.protocol import LimitedRequest, Request
 
 T = TypeVar("T")
+
+_INVALID_KEY_FILE: Final = "key:invalid"
+"""All false grants are one client: they gain no share, and use up none of a true key file's."""
 
 
 class Reason(Enum):
@@ -73,17 +77,30 @@ class Admission:
         self.pace = Pace(monotonic)
         self.identity = identity
         self._keyring = keyring or Keyring(None)
+        self._proven: dict[KeyGrant, str] = {}
+        self._proven_by = self._keyring.ring
         self.memory = Memory()
         self.open_calls: dict[Caller, asyncio.Task[Any]] = {}
         """The calls that depend on a token, and the tasks that serve them."""
         if tokens is not None:
             tokens.on_change = self._review
 
+    def key_file_name(self, grant: KeyGrant) -> str:
+        """The name under which limits count a limited key file.  Its proof is checked once for each ring of keys."""
+        if self._proven_by is not self._keyring.ring:
+            self._proven_by, self._proven = self._keyring.ring, {}
+        name = self._proven.get(grant)
+        if name is None:
+            if not self._keyring.has_granted(grant):
+                return _INVALID_KEY_FILE
+            name = self._proven[grant] = f"{rights_of(grant.prefixes).client}:{grant.role}"
+        return name
+
     def admit_key_file(self, limited: LimitedRequest) -> Request:
         """Check a request at Quorate's own port, and return it as the store gets it.  Raises Denied."""
         assert self.identity is not None, "a gateway's admission has one"
         request, grant = limited.request, limited.grant
-        if not self._keyring.has_granted(grant):
+        if self.key_file_name(grant) == _INVALID_KEY_FILE:
             why = "this server's key has not made the limits of the key file: it was changed, or is of another cluster"
             raise Denied(Reason.UNKNOWN_TOKEN, why)
         if why := why_refused(grant.role, grant.prefixes, request, self.identity.app):

@@ -102,7 +102,7 @@ class Budget(Generic[Holder]):
     """The pools of one server."""
 
     windows: Pool[Holder] = field(factory=lambda: Pool(80 << 20, 64 << 20, 64 << 20))
-    """What HTTP/2 lets a call send while it waits for room for its body."""
+    """What HTTP/2 lets a call send before the server reads it."""
     bodies: Pool[Holder] = field(factory=lambda: Pool(48 << 20, 12 << 20, 8 << 20))
     """Requests, from their first byte to their result."""
     results: Pool[Holder] = field(factory=lambda: Pool(96 << 20, 48 << 20, 8 << 20))
@@ -127,6 +127,9 @@ class Places:
     def __init__(self) -> None:
         self.used = 0
         self._used_by: dict[Hashable, int] = {}
+
+    def __contains__(self, client: Hashable) -> bool:
+        return client in self._used_by
 
     def take(self, client: Hashable, limit: int, count: int = 1) -> bool:
         """Take places, if this client may have them."""

@@ -10,8 +10,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Hashable
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
+
+from actors.gateway.budget import Places
 
 T = TypeVar("T")
 
@@ -32,26 +34,26 @@ class Pace:
     """Knows when each client's next turn is."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
+        self.clock = clock
         self._paid_at: dict[Hashable, float] = {}
         self._lines: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
 
     def wait_s(self, client: Hashable) -> float:
         """The time until a client's turn."""
         paid_at = self._paid_at.get(client)
-        return 0.0 if paid_at is None else max(0.0, paid_at - _BURST_S - self._clock())
+        return 0.0 if paid_at is None else max(0.0, paid_at - _BURST_S - self.clock())
 
     def run(self, client: Hashable, work: Callable[[], T]) -> T:
         """Do the work now, and charge the client for it, also if it raises."""
-        began = self._clock()
+        began = self.clock()
         try:
             return work()
         finally:
-            self.charge(client, self._clock() - began)
+            self.charge(client, self.clock() - began)
 
     def charge(self, client: Hashable, took_s: float) -> None:
         """Charge the client for work that has just ended."""
-        began, charge_s = self._clock() - took_s, min(took_s * 100 / SHARE_PERCENT, _LONGEST_S)
+        began, charge_s = self.clock() - took_s, min(took_s * 100 / SHARE_PERCENT, _LONGEST_S)
         self._paid_at[client] = max(self._paid_at.pop(client, began), began) + charge_s
         if len(self._paid_at) > _CLIENTS_KEPT:
             del self._paid_at[next(iter(self._paid_at))]
@@ -67,36 +69,57 @@ class Pace:
             return self.run(client, lambda: decode(body))
 
 
+class _Work(NamedTuple):
+    client: Hashable
+    run: Callable[[], None]
+    size: int
+
+
 class Backlog:
-    """The same for an actor, whose handlers cannot wait.  Each client's work is done in the order in which it came."""
+    """The same for an actor, whose handlers cannot wait.  Each connection's work is done in the order in which it came.
+
+    The connections of one key file share its time and its room, and take turns.
+    """
 
     def __init__(self, pace: Pace, bytes_max: int) -> None:
         self._pace = pace
-        self._room = bytes_max
-        self.lines: dict[Hashable, deque[tuple[Callable[[], None], int]]] = {}
+        self._bytes_max = bytes_max
+        self._room = Places()
+        self.lines: dict[Hashable, deque[_Work]] = {}
+        """By connection.  The one whose turn is next comes first."""
 
-    def add(self, client: Hashable, work: Callable[[], None], size: int) -> bool:
+    def add(self, connection: Hashable, work: Callable[[], None], size: int, key_file: str = "") -> bool:
         """Do the work, now or later.  False if it would have to wait, and there is no room."""
+        client = key_file or connection
         size += UNPACED_BYTES_MAX  # an empty request takes memory too
-        if client not in self.lines and not self._pace.wait_s(client):
+        if connection not in self.lines and client not in self._room and not self._pace.wait_s(client):
             self._pace.run(client, work)
-        elif size > self._room:
-            return False
+        elif self._room.take(client, self._bytes_max, size):
+            self.lines.setdefault(connection, deque()).append(_Work(client, work, size))
         else:
-            self._room -= size
-            self.lines.setdefault(client, deque()).append((work, size))
+            return False
         return True
 
     def wait_s(self) -> float:
         """The time until `resume` has work to do."""
-        return min(map(self._pace.wait_s, self.lines))
+        return min(map(self._pace.wait_s, {line[0].client for line in self.lines.values()}))
 
     def resume(self, *, everything: bool = False) -> None:
         """Do the work whose turn has come."""
-        for client, line in [*self.lines.items()]:
-            while line and (everything or not self._pace.wait_s(client)):
-                work, size = line.popleft()
-                self._room += size
-                self._pace.run(client, work)
-            if not line:
-                del self.lines[client]
+        turns, resting = [*self.lines], set()
+        # Four busy clients fill all the time between them, so this has to end by itself.
+        ends_at = self._pace.clock() + _BURST_S
+        for connection in turns:
+            client, work, size = self.lines[connection][0]
+            if not everything and (client in resting or self._pace.wait_s(client)):
+                resting.add(client)
+                continue
+            line = self.lines.pop(connection)
+            line.popleft()
+            if line:
+                self.lines[connection] = line
+                turns.append(connection)
+            self._room.release(client, size)
+            self._pace.run(client, work)
+            if not everything and self._pace.clock() > ends_at:
+                return

@@ -1,7 +1,8 @@
 """How many reads and writes a second each client may ask of this server.
 
-A client is a token where HTTP and etcd's API ask for one, else an IP address.  At Quorate's own port it is a
-connection.  Renewals and ends of leases, watches, operators' requests and other servers are not counted.
+A client is a token where HTTP and etcd's API ask for one, else an IP address.  At Quorate's own port it is a limited
+key file, else a connection.  Renewals and ends of leases, watches, operators' requests and other servers are not
+counted.
 """
 
 from __future__ import annotations

@@ -228,7 +228,7 @@ class ClientCall:
 
     def apply_rate_limit(self, rate: RateLimit) -> bool:
         """Leave out what is over the client's rate; False if that is everything."""
-        share = rate.share(self.sender.routing_id, self.parts, whole=self.kind is Kind.RAW)
+        share = rate.share(self.sender.key_file or self.sender.routing_id, self.parts, whole=self.kind is Kind.RAW)
         if 0 < len(share) < self.count:
             parts = self.parts[share.start : share.stop]
             if self.reads:
@@ -456,7 +456,7 @@ class LongReads:
 
 
 def _line_of(call: ClientCall) -> bytes | str:
-    return call.sender.routing_id or call.sender.actor
+    return call.sender.key_file or call.sender.routing_id or call.sender.actor
 
 
 FIRST_BOUND_S: Final = 0.0001
@@ -815,7 +815,8 @@ class GatewayCore:
 
     def _admit(self, call: ClientCall | PeerCall) -> bool:
         """Take a request, if there is room for it."""
-        limits, client = self._limits, call.sender.routing_id or call.sender.address or call.sender.actor
+        limits, sender = self._limits, call.sender
+        client = sender.key_file or sender.routing_id or sender.address or sender.actor
         count, size = self.pending + call.count, self._pending_bytes + call.size
         own_count, own_size = self._pending_of.get(client, (0, 0))
         own_count, own_size = own_count + call.count, own_size + call.size

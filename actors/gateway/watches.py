@@ -151,7 +151,7 @@ class Watches:
 
     def request(self, now: float, sender: Sender, request: Request) -> None:
         """A client asks.  The payload is the bytes of a Watch or a RangeWatch."""
-        client = sender.routing_id or sender.actor
+        client = sender.key_file or sender.routing_id or sender.actor
         if is_full := not self._places.take(client, self._limits.watches_max):
             self._places.take(client, maxsize)  # until its refusal is sent
         self.count += 1
@@ -315,7 +315,7 @@ class Watches:
         for question, make_response in islice(self._take_answered(), self._limits.watches_per_turn):
             response = make_response(question)
             self.count -= 1
-            self._places.release(question.sender.routing_id or question.sender.actor)
+            self._places.release(question.sender.key_file or question.sender.routing_id or question.sender.actor)
             yield Answer(question.sender, response)
             size += len(response.payload)
             if size >= self._limits.watch_bytes_per_turn:

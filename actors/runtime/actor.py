@@ -294,6 +294,8 @@ class Sender(Struct, frozen=True, gc=False):
     """0 for a tell, else the number of the ask."""
     routing_id: bytes | None = None
     """Identifies a client at the links; None for an actor."""
+    key_file: str = ""
+    """Names a client's limited key file, whose connections share their limits.  The gateway sets it."""
 
 
 def handles(*classes: type) -> Callable[[F], F]:

@@ -12,11 +12,14 @@ from unittest.mock import patch
 
 import pytest
 from aiohttp import ClientError
-from grpclib.exceptions import StreamTerminatedError
+from grpclib.client import StreamStreamMethod
+from grpclib.exceptions import GRPCError, StreamTerminatedError
 
+from actors.etcd.grpc.schema import messages_of
 from actors.etcd.store_client import LongRange
 from actors.gateway.budget import Budget, Pool
 from actors.gateway.pacing import Pace
+from actors.gateway.requests import GatewayCore
 from storage.kv import lease_rights
 from storage.kv.protocol import encode
 from tests.support.certificates import append, crl, travel
@@ -86,14 +89,15 @@ async def roles_and_prefixes_hold(server, connect):
 
 @rule(rate_limit=1)
 async def a_client_over_its_rate_leaves_the_others_theirs(server, connect):
-    """A token has one rate for all ports.  Quorate's own client waits instead of failing."""
-    greedy, other = await connect("greedy"), await connect("other")
+    """A token has one rate for all ports, and a key file for all connections.  Quorate's own client waits."""
+    greedy, other = await connect("greedy"), await connect("other", "read")
     server.node._wiring._admission.rate._now = lambda: 0.0
     await greedy.get("till")
 
     if isinstance(greedy, Native):
-        with pytest.raises(Exception, match="--rate-limit"):
-            await greedy.client.kv.get("till", timeout_s=1.0)
+        for same in (greedy, await connect("greedy")):
+            with pytest.raises(Exception, match="--rate-limit"):
+                await same.client.kv.get("till", timeout_s=1.0)
     else:
         for door in WITH_TOKENS:
             async with refused("rate"):
@@ -239,6 +243,24 @@ async def a_wait_for_a_lock_ends_when_its_client_is_locked_out(server, connect):
 
 
 @rule(Json, Grpc)
+async def a_wait_for_a_lock_ends_with_its_token_while_nothing_commits(server, connect):
+    """Its key leaves the queue when writes go on.  The native port closes the connection, which needs no write."""
+    await (await connect("holder")).lock("job")
+    worker = await connect("worker")
+    waiting = asyncio.create_task(worker.lock("job"))
+    await until_keys(server, "lock/", 2)
+
+    with patch.object(GatewayCore, "request", autospec=True) as held:
+        await worker.lock_out()
+        async with refused("unknown"):
+            await waiting
+
+    for call in held.call_args_list:
+        GatewayCore.request(*call.args)
+    await until_keys(server, "lock/", 1)
+
+
+@rule(Json, Grpc)
 async def an_observer_ends_with_its_token(server, connect):
     """The other ports follow an election by a watch."""
     await server.kv.put("job/1", "leader")
@@ -358,6 +380,29 @@ async def calls_beyond_a_share_wait_and_all_succeed(server, connect):
 
     assert set(seen) == {value}
     await until(lambda: not any(pool.used for pool in (budget.windows, budget.bodies, budget.results, budget.answers)))
+
+
+@rule(Grpc)
+async def what_is_sent_ahead_on_calls_keeps_to_a_share(server, connect):
+    """Each call may send 64 KiB that nothing reads.  The other ports have one buffer for a connection."""
+    windows = server.memory.budget.windows
+    windows.small_share = 100_000
+    client = await connect("shop")
+
+    async def send_ahead(route, **request):
+        asked, answered = messages_of(route)
+        async with StreamStreamMethod(client.channel, route, asked, answered).open(metadata={"token": "shop"}) as call:
+            await call.send_message(asked(**request))
+            await call._stream.send_data(bytes(60_000), end_stream=True)
+            await call.recv_message()
+
+    with patch.object(GatewayCore, "request"):
+        first = asyncio.create_task(send_ahead("/v3lockpb.Lock/Lock", name=b"job"))
+        await until(lambda: windows.used == 60_000)
+        with pytest.raises(GRPCError, match="too many requests wait"):
+            await send_ahead("/etcdserverpb.Lease/LeaseKeepAlive", ID=1)
+        first.cancel()
+        await until(lambda: not windows.used)
 
 
 @rule(*WITH_TOKENS)

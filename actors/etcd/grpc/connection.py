@@ -27,6 +27,7 @@ from hyperframe.frame import GoAwayFrame
 
 from actors.etcd.grpc.h2_speedups import JoinedWrites, ServerH2
 from actors.etcd.grpc.limits import CALL_WINDOW_BYTES, CALLS_PER_CONNECTION_MAX, HEADER_BYTES_MAX
+from actors.gateway.memory import Reservation
 from actors.gateway.pacing import UNPACED_BYTES_MAX, Pace
 from actors.http.actor import IDLE_S
 from actors.http.guard import request_log
@@ -46,6 +47,10 @@ _CALL_S: Final = 0.001
 
 _GRPC: Final = (b":status", b"200"), (b"content-type", b"application/grpc")
 _OK: Final = ((b"grpc-status", b"0"),)
+_TOO_FAR_AHEAD: Final = (
+    Status.RESOURCE_EXHAUSTED.value,
+    "quorate: too many requests wait on this client's streams: read the answers before sending more",
+)
 _CONFIG: Final = Configuration().__for_server__()
 
 log = logger("quorate.grpc")
@@ -54,7 +59,7 @@ log = logger("quorate.grpc")
 class Call:
     """One call: its headers, and its bytes in both directions."""
 
-    __slots__ = ("_h2", "_has_begun", "_id", "_stalled_at", "_stream", "connection", "headers")
+    __slots__ = ("_h2", "_has_begun", "_id", "_read", "_room", "_stalled_at", "_stream", "connection", "headers")
 
     def __init__(self, connection: GrpcConnection, stream: Stream, headers: dict[bytes, bytes]) -> None:
         assert stream.id is not None, "the client has opened it"
@@ -64,6 +69,8 @@ class Call:
         self._stream = stream
         self._id = stream.id
         self._has_begun = False
+        self._read = 0
+        self._room: Reservation | None = None
         self._stalled_at = -1, 0, 0
         """The bytes of this call, of all calls and of the socket, when the call was last seen to move."""
 
@@ -72,15 +79,39 @@ class Call:
         """How many bytes have come so far, read or not."""
         return self._stream.data_received
 
+    @property
+    def may_have_more(self) -> bool:
+        """False once the client has ended its side and all is read."""
+        return not self._stream.buffer._eof or self._stream.data_received > self._read
+
     async def read(self, size: int, *, may_end: bool = False) -> bytes:
         """The next bytes.  may_end: return none, instead of raising EtcdError, if the client has sent all."""
         try:
             data = await self._stream.recv_data(size)
+            self._read += len(data)
+            if self._room:
+                self.reserve_unread()
             if len(data) == size or may_end:
                 return data
         except AssertionError:  # grpclib's word for fewer bytes
             pass
         raise EtcdError(INVALID_ARGUMENT, "quorate: the call ends without a whole request")
+
+    def count_unread(self, room: Reservation) -> None:
+        """From now on, keep what the client sends ahead within this room.  Raises EtcdError if it is beyond it."""
+        self._room = room
+        self.connection.counted[self._id] = self
+        if not self.reserve_unread():
+            raise EtcdError(*_TOO_FAR_AHEAD)
+
+    def reserve_unread(self) -> bool:
+        """Whether there is room for the bytes that have come and are not read yet."""
+        return self._room is None or self._room.take(self._stream.data_received - self._read)
+
+    def release_unread(self) -> None:
+        """Give that room back."""
+        if self._room:
+            self._room.release()
 
     async def send(self, message: bytes, more: int = 0) -> None:
         """Send a response, as fast as the client reads.  more: how many of its bytes follow by `send_more`."""
@@ -148,6 +179,8 @@ class GrpcConnection(asyncio.BufferedProtocol, AbstractHandler):
         self.h2 = ServerH2()
         self.is_refused = False
         """Whether it is beyond the limit of connections."""
+        self.counted: dict[int | None, Call] = {}
+        """The calls whose unread bytes are counted, by the id of their stream."""
         self._serve = serve
         self._pace = pace
         self._rests = False
@@ -245,9 +278,17 @@ class GrpcConnection(asyncio.BufferedProtocol, AbstractHandler):
             is_empty = type(event) is DataReceived and not event.flow_controlled_length
             if not is_empty and type(event) is not UnknownFrameReceived:
                 self._events.process(event)
+            if type(event) is DataReceived and event.stream_id in self.counted:
+                self._limit_unread(event.stream_id)
         self._flush()
         if self.transport.get_write_buffer_size() > _UNREAD_BYTES_MAX and not self._connection.write_ready.is_set():
             self.transport.pause_reading()
+
+    def _limit_unread(self, stream_id: int) -> None:
+        call, task = self.counted[stream_id], self._calls[self._events.streams[stream_id]]
+        if not call.reserve_unread() and not task.cancelling():
+            call.end(*_TOO_FAR_AHEAD)
+            task.cancel()
 
     def pause_writing(self) -> None:
         self._connection.pause_writing()
@@ -302,6 +343,8 @@ class GrpcConnection(asyncio.BufferedProtocol, AbstractHandler):
 
     def _ended(self, stream: Stream, release: Callable[[], None], task: asyncio.Task[None]) -> None:
         del self._calls[stream]
+        if call := self.counted.pop(stream.id, None):
+            call.release_unread()
         if task.cancelled() and stream.closable:  # not by its client, which would wait for ever
             stream.reset_nowait(ErrorCodes.INTERNAL_ERROR)
             self._flush()

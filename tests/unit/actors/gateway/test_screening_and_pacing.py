@@ -34,6 +34,8 @@ TOO_LARGE = {
     "operations in short commands": ("propose", [encode(["e.txn_list", [], [[]] * 400])] * 1_000),
     "keys": ("propose", [encode(["put_many", ["ab"] * 100_000, []])]),
     "unknown fields": ("propose", [encode(["put", "k", b"", 0, [[]] * 100_000])]),
+    "operations between puts": ("propose", [put("a", b""), EMPTY_OPERATIONS, put("b", b"")]),
+    "keys in short commands": ("propose", [encode(["put_many", [""] * 30_000, []])] * 9),
     "arguments": ("join", {"peers": ["ab"] * 100_000}),
 }
 
@@ -135,6 +137,21 @@ def test_a_backlog_keeps_the_order_and_has_a_size():
     backlog.resume()
     assert done == [0, "b", 1]
     assert backlog.add("a", partial(done.append, 4), 10_000)
+
+
+def test_the_connections_of_a_key_file_share_its_time_and_room_and_take_turns():
+    """Another client still finds room to wait."""
+    done, idle_s = [], 0
+    backlog = Backlog(Pace(lambda: idle_s + 0.1 * len(done)), 35_000)
+
+    added = [backlog.add(name, partial(done.append, name), 11_000, "key:shop") for name in "abbcd"]
+    assert added == [True, True, True, True, False]
+    assert all(backlog.add("x", partial(done.append, "x"), 1_000) for _ in range(2))
+    assert done == ["a", "x"]
+    while backlog.lines:
+        idle_s += 1
+        backlog.resume()
+    assert done[2:] == ["b", "c", "x", "b"]
 
 
 @pytest.mark.parametrize(

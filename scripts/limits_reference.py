@@ -361,10 +361,11 @@ def memory_rows() -> list[tuple[str, int, str]]:
 
     return [
         row("bodies of requests", budget.bodies),
-        ("first bytes of gRPC calls that wait for that room", budget.windows.capacity, _size(budget.windows.share)),
+        ("bytes of gRPC calls that are not read yet", budget.windows.capacity, _size(budget.windows.share)),
         row("the most that transactions and ranges in progress may return", budget.results),
         row("answers and events of HTTP and etcd's API", budget.answers),
-        ("answers at Quorate's own port", links.all_unread_bytes_max, _size(links.unread_bytes_max)),
+        ("answers at Quorate's own port", links.all_unread_bytes_max, f"{_size(links.unread_bytes_max)} a connection"),
+        ("large requests there that wait for their client's turn", with_spare(pending), _size(pending)),
         ("commands and queries in progress", with_spare(pending), _size(pending)),
         (
             "buffers of all connections to HTTP and `--etcd` (estimate)",
@@ -382,23 +383,34 @@ def _memory() -> str:
     return f"""
 ## Memory
 
-A client is a token, or an IP address where there are no tokens. At Quorate's own port it is a connection.
+A client is a token, or an IP address where there are no tokens. At Quorate's own port it is a limited key file with
+all its connections, or else one connection. Key files with the same role and prefixes are one client.
 
 | what | all clients | one client |
 |---|---|---|
 {table}
 | **sum** | **{_size(sum(size for _, size, _ in rows))}** | |
 
-The manifest for Kubernetes requests this sum, rounded up. Add to it for a larger store. Requests that ZeroMQ has
-received and the server has not read yet are not in it:
-up to {_count(LinkLimits().receive_hwm_frames)} for each connection.
+The manifest for Kubernetes requests this sum, rounded up. Add to it for a larger store.
 
 - Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits for room in its client's share. HTTP
   turns it away after {_time(TIMEOUT_MAX_S)}, and gRPC when the second row is full.
+- A gRPC stream that sends ahead beyond its client's share of the second row ends with `RESOURCE_EXHAUSTED`.
 - Small ones, up to {_size(SMALL_BYTES)}, never wait for large ones, which get at most three quarters of a row.
 - A long range in ascending order of keys is read at one revision, as the client takes it. Only gRPC limits its size,
   to 2 GiB. If the server loses that revision meanwhile, the call fails and can be repeated.
 - A client that reads nothing of an answer for {_time(STALL_S)} is dropped, or after {_time(CROWDED_STALL_S)}
   while memory is short. The log names it: `dropped the client token:viewer at 10.0.0.7`. A slow reader is kept.
 - The limits on commands in progress, watches and calls at one server have an eighth to spare. It is for clients that
-  hold at most a sixteenth of the limit, so one client cannot shut the others out."""
+  hold at most a sixteenth of the limit, so one client cannot shut the others out.
+
+### What has no share
+
+- ZeroMQ queues the requests that the server has not read yet, and limits only their number:
+  {_count(LinkLimits().receive_hwm_frames)} for each connection, of up to 16 MiB each. They are not in the sum.
+  A client that keeps sending faster than the server reads can exhaust its memory, even with a read-only key file.
+- Unread answers at Quorate's own port are counted by connection. One key file with many connections can fill that row,
+  and others' large reads are turned away until those connections are dropped.
+- A client with an unlimited key file, or of a server without keys, gets another share with each connection.
+
+So give a program that you do not trust a token for HTTP or etcd's API, and no key file."""

@@ -21,6 +21,7 @@ from actors.etcd.grpc.connection import GrpcConnection
 from actors.etcd.grpc.port import PREFACE, Undecided
 from actors.etcd.grpc.schema import COMPILED, FileDescriptorSet, messages_of
 from actors.etcd.methods import METHODS
+from actors.gateway.pacing import Pace
 from quorate import KeyValue, Node, NodeConfig
 from scripts.protos import compile_to
 from tests.ports import free_ports
@@ -359,7 +360,7 @@ async def test_the_listener_may_have_tls(scene, tmp_path):
         await call.send(call.connection.transport.get_extra_info("peercert")["subject"][0][0][1].encode())
         call.connection.go_away()
 
-    grpc = partial(GrpcConnection, serve)
+    grpc = partial(GrpcConnection, serve, Pace(asyncio.get_running_loop().time))
     listen = asyncio.get_running_loop().create_server
     async with await listen(lambda: Undecided(asyncio.Protocol, grpc), HOST, scene.port, ssl=ours):
         client = await scene.connect(ssl=theirs)

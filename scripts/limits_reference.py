@@ -294,7 +294,7 @@ SECTIONS: Final = {
         Limit(
             "open files of a server, if `ulimit -n` allows",
             _count,
-            "transport.util.open_files FILES_MAX",
+            "transport.open_files FILES_MAX",
             "no more are opened",
         ),
     ),

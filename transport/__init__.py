@@ -7,5 +7,6 @@
 - keys.py: the key file, limited keys, the ring of a rotation
 - liveness.py: whether the other end is slow or gone
 - limits.py, descriptors.py, errors.py: size limits, the check for free file descriptors, and the base errors
+- open_files.py: the limit of open files
 - telemetry/, util/: logs, traces and helpers for all packages, of which this is the lowest
 """

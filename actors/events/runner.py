@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import frozen
 from msgspec import Struct
 
+from transport.open_files import with_first_limit
 from transport.telemetry.logs import describe_error, logger
-from transport.util.open_files import with_first_limit
 
 if TYPE_CHECKING:
     from actors.events.handlers import Job

@@ -4,6 +4,5 @@
 - clock.py: a clock that runs on while the machine sleeps
 - forks.py, forked_loop.py, greenlets.py: working in programs that fork or use gevent
 - public.py: public classes show as `quorate.NAME`
-- open_files.py: the limit of open files
 - program_name.py: the name of this program in lines that a user can paste
 """

@@ -28,7 +28,7 @@ from transport.address import Address, parse_address
 from transport.keys import ClusterKey
 from transport.limits import LinkLimits
 from transport.links.context import Cuts, Drops
-from transport.links.dialer import ACK_KIND, WHO_KIND
+from transport.links.link import ACK_KIND, WHO_KIND
 from transport.links.port import bound_address
 from transport.links.sockets import CLIENT_USER, LIMITED_USER, SERVER_USER, make_router
 from transport.liveness import STALL_CHECK_S, Stall, bytes_moved
@@ -100,7 +100,7 @@ class Sessions:
 
     A server says who it is with the first frame of a session. Later frames on that connection are from the same server.
     Frames carry their place in the session: a gap means that some were lost, as may happen when ZeroMQ reconnects. The
-    sender bounds what is under way by the acknowledgements (dialer.py).
+    sender bounds what is under way by the acknowledgements (link.py).
     """
 
     def __init__(self, limits: LinkLimits) -> None:

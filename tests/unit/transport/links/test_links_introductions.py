@@ -11,7 +11,7 @@ import zmq
 from tests.unit.transport.links.harness import PATIENCE_S, RawPeer, Server, header, until
 from transport import keys
 from transport.limits import LinkLimits
-from transport.links.dialer import WHO_KIND, Link
+from transport.links.link import WHO_KIND, Link
 from transport.links.listener import Listener
 from transport.protocol import GATEWAY, REQUEST
 from transport.wire import pack

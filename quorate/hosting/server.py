@@ -20,8 +20,8 @@ from commands.common.trace_setup import configure_traces
 from quorate.hosting.folder import ERROR, LEFT, Flag, Folder, Locks
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
+from transport.open_files import raise_open_files
 from transport.telemetry.logs import logger
-from transport.util.open_files import raise_open_files
 
 LINGER_S: Final = 30.0
 """How long a manager may take to replace its last worker.  gunicorn gives a worker as long to boot."""

@@ -197,7 +197,7 @@ class StatusReader:
     def __init__(self, key: ClusterKey | None) -> None:
         self._key = key
         self.errors: dict[str, ClientError] = {}
-        """By the server's name."""
+        """The error of each server that did not answer, by its name."""
 
     def read(self, server: LocalServer) -> Mapping[str, Any] | None:
         """The answer of a server, or None when there is none."""

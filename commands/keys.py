@@ -25,7 +25,7 @@ from transport.client.errors import ClientError, OutcomeUnknown, Overloaded, Req
 from transport.errors import KeyFileError, QuorateError
 from transport.keys import ClusterKey, Role, Stage
 
-_PASSING = (Unreachable, OutcomeUnknown, Overloaded, RequestFailed)
+_TRANSIENT = (Unreachable, OutcomeUnknown, Overloaded, RequestFailed)
 """After these errors the same request may succeed later."""
 
 _DOES = {
@@ -162,7 +162,7 @@ def _drive(remote: Remote, held: ClusterKey, new: ClusterKey, rotation: Rotation
                 _tell(remote, held, new, rotation, action)
             else:
                 time.sleep(action.wait_s)
-        except _PASSING as error:
+        except _TRANSIENT as error:
             rotation.failed(time.monotonic(), str(error))
     if action.trouble:
         raise QuorateError(f"the rotation to key {new.fingerprint} has stopped: {action.trouble}")
@@ -174,7 +174,7 @@ def _tell(remote: Remote, held: ClusterKey, new: ClusterKey, rotation: Rotation,
     proof = proof_of(held, step.member, step.stage.value, text)
     try:
         remote.ask("keys.step", {"member": step.member, "stage": step.stage.value, "new": text, "proof": proof})
-    except _PASSING:
+    except _TRANSIENT:
         raise
     except ClientError as error:
         rotation.refused(step.member, str(error))

@@ -98,7 +98,7 @@ class CommandTree(Group):
                 vars(error).update(message=escaped_lines(error.message))
             if not isinstance(error, click.NoSuchOption):
                 raise
-            if ours := _called_so_by_etcd(error):
+            if ours := _options_with_etcd_name(error):
                 raise click.UsageError(f"etcd's {error.option_name} is called {ours[0]} here", error.ctx) from None
             if error.possibilities or error.ctx is None or not _takes_arguments(error.ctx.command):
                 raise
@@ -117,7 +117,7 @@ class CommandTree(Group):
             sys.exit(output_lost(error))
 
 
-def _called_so_by_etcd(error: click.NoSuchOption) -> list[str]:
+def _options_with_etcd_name(error: click.NoSuchOption) -> list[str]:
     """The options whose help says that etcd has the unknown name for them."""
     options = [one for one in error.ctx.command.params if isinstance(one, click.Option)] if error.ctx else []
     return [one.opts[0] for one in options if f"etcd calls it {error.option_name}." in (one.help or "")]

@@ -251,7 +251,7 @@ def start(**options: Any) -> None:
     under systemd SIGHUP does that too, and does not stop it.
     """
     config = _config(**options)
-    doubts = _doubts_about_variables(config)
+    doubts = _environment_warnings(config)
     configure_logs(config.log_level, config.log_format)
     for line in doubts:
         _log.warning("%s", line)
@@ -288,7 +288,7 @@ def _config(tags: tuple[dict[str, str], ...], **options: Any) -> NodeConfig:
     return config
 
 
-def _doubts_about_variables(config: NodeConfig) -> list[str]:
+def _environment_warnings(config: NodeConfig) -> list[str]:
     """A line for each variable that looks like a setting and is none, or has quotes around its value.
 
     Raises ConfigError if the server would start a cluster of its own, and a misspelt variable may have the others.

@@ -123,7 +123,7 @@ class GrpcApi:
                 del response  # a quiet stream must not keep its last one
 
     async def _requests(self, call: Call, method: Method, caller: Caller) -> AsyncIterator[Any]:
-        """Clients open a stream for watches or leases long before they use it, so these have no time limit."""
+        """The requests of a stream, without a timeout: clients open watch and lease streams long before use."""
         decode = self._codecs[method].decode
         if method.kind is Kind.SERVER_STREAM:
             yield await caller.decode(decode, await _only_message(call, caller, SHORT_BYTES_MAX))
@@ -163,7 +163,7 @@ async def _in_time(reading: Awaitable[bytes]) -> bytes:
 
 
 async def _send_in_parts(call: Call, caller: Caller, codec: Codec, found: LongRange) -> None:
-    """A message begins with its length, so the range is read twice: to measure it, and as the client takes it."""
+    """Stream a long range.  It is read twice, because a gRPC message begins with its length."""
     await found.keep_view()
     size = sum([len(codec.encode(part)) async for part in found.parts()])
     if size > limits.ANSWER_BYTES_MAX:
@@ -184,7 +184,7 @@ def _size(prefix: bytes, bytes_max: int) -> int:
 
 
 async def _encode(codec: Codec, response: Any) -> bytes:
-    """A long range takes several turns of the event loop."""
+    """Encode a response.  A long range takes several turns of the event loop."""
     if type(response) is not RangeResponse or len(response.kvs) <= PAIRS_PER_TURN:
         return codec.encode(response)
     parts = []

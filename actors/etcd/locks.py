@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from actors.etcd.keys import Leases
 
 TTL_S: Final = 60
-"""Of the lease of a contender that names none, as in etcd."""
+"""The lease TTL of a contender that names no lease, as in etcd."""
 WAIT_S: Final = 15.0
 """How often a waiting contender checks that its own key and its token are still there."""
 LEAVE_S: Final = 0.25

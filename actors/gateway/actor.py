@@ -118,7 +118,7 @@ class Gateway(Actor):
 
     @handles(Request)
     def on_request(self, msg: Request, sender: Sender) -> None:
-        """From a client with all rights, or from the actors of HTTP and etcd's API, which have checked it."""
+        """Handle a request with full rights, or one that the actor of HTTP or of etcd's API has checked."""
         if sender.routing_id and (len(msg.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.lines):
             self._pace(msg, sender, partial(self._take, msg, sender))
         else:
@@ -126,7 +126,7 @@ class Gateway(Actor):
 
     @handles(LimitedRequest)
     def on_limited(self, msg: LimitedRequest, sender: Sender) -> None:
-        """From a client whose key file says what it may do."""
+        """Handle a request from a client with a limited key file."""
         sender = replace(sender, key_file=self._admission.key_file_name(msg.grant))
         if len(msg.request.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.lines:
             self._pace(msg.request, sender, partial(self._take_limited, msg, sender))
@@ -195,12 +195,12 @@ class Gateway(Actor):
 
     @handles(Forward)
     def on_forward(self, msg: Forward, sender: Sender) -> None:
-        """From another server's gateway."""
+        """Handle requests that another server's gateway has forwarded."""
         self._core.forward(self.context.boot_now(), sender, msg)
 
     @handles(Forwarded)
     def on_forwarded(self, msg: Forwarded, sender: Sender) -> None:
-        """From the leader's gateway."""
+        """Handle the leader's answers to forwarded requests."""
         self._core.forwarded(self.context.boot_now(), msg)
 
     @handles(Results)
@@ -222,7 +222,7 @@ class Gateway(Actor):
 
     @handles(MemberChanged)
     def on_member_changed(self, msg: MemberChanged, sender: Sender) -> None:
-        """From gossip."""
+        """Handle a membership change from gossip."""
         if msg.member.status in _GONE:
             self._core.server_gone(self.context.boot_now(), msg.member.address)
 
@@ -317,7 +317,7 @@ class Gateway(Actor):
 
     @handles(OperatorRequest)
     def on_operation(self, msg: OperatorRequest, sender: Sender) -> None:
-        """From another gateway, which has used the one hop, or from this server's console."""
+        """Handle an operator's request from another gateway, or from this server's console."""
         change = None
         if operation(msg.op).is_audited and not msg.is_audited:
             via = "server" if sender.address else "console"

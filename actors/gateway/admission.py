@@ -269,7 +269,7 @@ class Caller:
         return self._reservations[-1]
 
     def _find_grant(self) -> Grant | None:
-        """The token is hashed once, and again only after the file has changed."""
+        """Look up the token's grant.  The token is hashed once, and again only after the file has changed."""
         tokens = self.admission.tokens
         if tokens is not None and self._found_in is not tokens.grants:
             self._found_in = tokens.grants

@@ -85,7 +85,7 @@ class Pool(Generic[Holder]):
         return granted
 
     def _fits(self, account: _Account, size: int) -> bool:
-        """More than a share is granted to a client that has nothing else: it would wait for ever."""
+        """Whether a reservation fits.  A client that holds nothing may exceed its share, or it would starve."""
         own, (_, is_small) = self._used_by.get(account, 0), account
         share, capacity = (self.small_share, self.capacity) if is_small else (self.share, self.capacity * 3 // 4)
         return (not own or own + size <= share) and (not self.used or self.used + size <= capacity)

@@ -20,13 +20,13 @@ T = TypeVar("T")
 UNPACED_BYTES_MAX: Final = 512
 """Shorter requests are decoded at once."""
 SHARE_PERCENT: Final = 25
-_PASSING_BYTES: Final = 4 << 10
-"""Up to this size a request may pass its client's line.  A line of ordinary puts would otherwise never end."""
+_SKIP_QUEUE_BYTES: Final = 4 << 10
+"""A request up to this size may skip its client's queue, which ordinary puts would otherwise never let drain."""
 _TURNS_BETWEEN: Final = 4
 """Carrying a request out may fill the whole wait, and another client's put needs a dozen turns of the loop."""
 _BURST_S: Final = 0.01
-_LONGEST_S: Final = 0.5
-"""A longer time says that the whole process stood still."""
+_CHARGE_MAX_S: Final = 0.5
+"""The most time that one request is charged.  A longer one means that the whole process was paused."""
 _CLIENTS_KEPT: Final = 4_096
 
 
@@ -53,14 +53,14 @@ class Pace:
 
     def charge(self, client: Hashable, took_s: float) -> None:
         """Charge the client for work that has just ended."""
-        began, charge_s = self.clock() - took_s, min(took_s * 100 / SHARE_PERCENT, _LONGEST_S)
+        began, charge_s = self.clock() - took_s, min(took_s * 100 / SHARE_PERCENT, _CHARGE_MAX_S)
         self._paid_at[client] = max(self._paid_at.pop(client, began), began) + charge_s
         if len(self._paid_at) > _CLIENTS_KEPT:
             del self._paid_at[next(iter(self._paid_at))]
 
     async def decode(self, client: Hashable, decode: Callable[[bytes], T], body: bytes) -> T:
         """Decode a body in the client's turn."""
-        if not self.wait_s(client) and (len(body) <= _PASSING_BYTES or client not in self._lines):
+        if not self.wait_s(client) and (len(body) <= _SKIP_QUEUE_BYTES or client not in self._lines):
             return self.run(client, lambda: decode(body))
         async with self._lines.setdefault(client, asyncio.Lock()):
             await asyncio.sleep(self.wait_s(client))

@@ -17,8 +17,8 @@ from transport.protocol import LEASE_UPKEEP
 CLIENTS_MAX: Final = 16_384
 """Beyond these, the client that was quiet for longest is forgotten, and begins with a full bucket."""
 
-_FREE: Final = (*LEASE_UPKEEP, *(b"\x93\xa7limited" + start for start in LEASE_UPKEEP))
-"""How renewals and revokes begin, alone and with their client's rights."""
+_EXEMPT_PREFIXES: Final = (*LEASE_UPKEEP, *(b"\x93\xa7limited" + start for start in LEASE_UPKEEP))
+"""The byte prefixes of lease renewals and revokes, with and without their client's rights."""
 
 
 class RateLimit:
@@ -46,7 +46,7 @@ class RateLimit:
 
     def share(self, client: Hashable, calls: Sequence[bytes], *, whole: bool) -> range:
         """The positions of the commands or queries of one request that are carried out now."""
-        free = [call.startswith(_FREE) for call in calls]
+        free = [call.startswith(_EXEMPT_PREFIXES) for call in calls]
         counted = free.count(False)
         taken = self.take(client, counted, whole=whole)
         if taken == counted or (whole and any(free)):

@@ -222,7 +222,7 @@ class ClientCall:
         self.positions: Sequence[int] = range(len(self.commands))
         """Where they are among all."""
         self.results: dict[int, bytes] = {}
-        """By position."""
+        """The results, by the position of their command."""
         self.failures: dict[int, str] = {}
         """Position -> code of each command whose last answer was no result."""
 
@@ -435,7 +435,7 @@ class LongReads:
         return call in self._lines.get(_line_of(call), ())
 
     def end(self, call: ClientCall) -> ClientCall | None:
-        """It is answered or given up.  Returns the next one, which may run now."""
+        """Finish a read that was answered or abandoned.  Returns the next one, which may run now."""
         if self.is_waiting(call):
             self._leave_line(call)
         if call not in self._running:

@@ -97,7 +97,7 @@ def _why_too_many(parts: list[bytes]) -> str:
 
 
 def _values_in(part: bytes) -> int:
-    """Puts are the most common, and need no walk through their values."""
+    """Count the values in a command.  Puts, the most common, need no scan."""
     if not part.startswith(FLAT):
         return count_values(part, VALUES_MAX)
     if not part.startswith(_PUT_MANY):

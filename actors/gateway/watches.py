@@ -1,23 +1,23 @@
 """Watches: a client asks what changed after a revision, and is answered once something has.
 
-A watch is such a question, asked again and again, each time after the revision of the last answer.  So a server keeps
+A watch is a long poll, repeated each time from the revision of the last answer.  So a server keeps
 no queue for a slow watcher, and a watch can go on at any other server.  A watcher that falls behind the history of the
 store is told "compacted", but only if it has missed a change of its own keys.
 
-1. One reader (`_Reader`) serves all waiting questions.  When Raft's actor says that it has applied entries, the reader
+1. One reader (`_Reader`) serves all waiting watches.  When Raft's actor says that it has applied entries, the reader
    asks the store for every change after its cursor.  Watches are found by the changed key (pending_watches.py).
-2. A question from before the cursor begins with a search of the store's history (`_Search`), and waits if that finds
+2. A watch from before the cursor begins with a search of the store's history (`_Search`), and waits if that finds
    nothing.  When a server dies, thousands come to another one at once.  So all ranges share one search, which looks
-   through the history once, and all questions about one key share another.
-3. A question that reaches its deadline is answered without changes, and with the revision up to which it missed none.
-4. Thousands of questions may be answered at once.  Their answers leave in portions, and other actors have a turn
+   through the history once, and all watches about one key share another.
+3. A watch that reaches its deadline is answered without changes, and with the revision up to which it missed none.
+4. Thousands of watches may be answered at once.  Their answers leave in portions, and other actors have a turn
    between two of them.
 5. Messages between this core and Raft's actor may get lost.  Raft's actor answers in order, so an answer shows that
    earlier queries without one are lost, and they are sent again.  If no answer comes for a while, a query that costs
    nothing is sent, to get one.  Lateness alone proves nothing: a busy Raft's actor would only get more work.
 6. The history may drop changes before the reader or a shared search has seen them.  Each span then gets a search of
    its own, since the store can tell whether any of them were in that span.
-7. Small answers leave before large ones.  Few different large answers wait at a time: further questions are put off,
+7. Small answers leave before large ones.  Few different large answers wait at a time: further watches are put off,
    and search again together.
 """
 
@@ -64,7 +64,7 @@ _PROBE: Final = watch("", 1 << 62, is_prefix=True)
 """A query that costs nothing: the changes after a revision that is never reached."""
 
 _ENDED_KEPT: Final = 1_000
-"""The list of deadlines keeps answered questions until it has this many more than twice the open ones."""
+"""The list of deadlines keeps answered watches until it has this many more than twice the open ones."""
 
 _LARGE_ANSWERS_MAX: Final = 16
 
@@ -79,11 +79,11 @@ _MakeResponse = Callable[[PendingWatch], Response]
 
 @define
 class _Reader:
-    """Reads all changes, for all waiting questions.  cursor: the revision up to which it has read."""
+    """Reads all changes, for all waiting watches.  cursor: the revision up to which it has read."""
 
     cursor: int = 0
     query_key: int = 0
-    """Of its query that has no answer yet, else 0."""
+    """The key of the reader's unanswered query, else 0."""
     asked_after: int = 0
     """The cursor in its last query."""
     is_following: bool = False
@@ -94,18 +94,18 @@ class _Reader:
 
 @define(eq=False)
 class _Search:
-    """Looks through the history for questions about a key, or about ranges within its span.
+    """Searches the history for the watches on one key, or on ranges within its span.
 
     after: the revision up to which it has searched.
     """
 
-    questions: PendingWatches
+    watches: PendingWatches
     span: Span
     after: int
 
 
 class Watches:
-    """The questions of one incarnation of the gateway.  first_key: as GatewayCore's."""
+    """The pending watches of one incarnation of the gateway.  first_key: as GatewayCore's."""
 
     def __init__(self, limits: GatewayLimits, first_key: int) -> None:
         self._limits = limits
@@ -122,7 +122,7 @@ class Watches:
         """Searches of rule 6 that are to begin, as the next."""
         self._own_ranges: deque[_Search] = deque()
         self._searches: dict[int, _Search] = {}
-        """By the key of their query."""
+        """The running searches, by the key of their query."""
         self._refused_searches: list[_Search] = []
         """Raft's mailbox was full: they are sent again with the next tick."""
         self._deadlines: list[tuple[float, int, PendingWatch]] = []
@@ -132,7 +132,7 @@ class Watches:
         self._answered: deque[tuple[PendingWatch, _MakeResponse]] = deque()
         """Watches whose answer is still to be sent."""
         self._large: deque[tuple[deque[PendingWatch], ChangesFor]] = deque()
-        """The same for large answers, which take turns."""
+        """Watches whose large answer is still to be sent.  They take turns."""
         self._until_next_large = 0
         self._put_off: list[PendingWatch] = []
         self._queries: list[tuple[int, bytes, str]] = []
@@ -166,20 +166,20 @@ class Watches:
             )
             return
         if isinstance(query, Watch):
-            question = PendingWatch(sender, request.id, query.span, query.after)
+            pending = PendingWatch(sender, request.id, query.span, query.after)
         else:
             span = span_of(query.key, query.range_end)
-            question = PendingWatch(sender, request.id, span, query.after, is_etcd=True, prev_kv=query.prev_kv)
+            pending = PendingWatch(sender, request.id, span, query.after, is_etcd=True, prev_kv=query.prev_kv)
         if is_full:
             self._refuse(
-                [question], Code.OVERLOADED, f"{self._limits.watches_max} watches are open here; try again later"
+                [pending], Code.OVERLOADED, f"{self._limits.watches_max} watches are open here; try again later"
             )
         else:
-            self._note_deadline(question, now + min(max(request.timeout_ms / 1000, 0.0), self._limits.timeout_max_s))
-            if self._waiting and question.after >= self._reader.cursor:
-                self._waiting.add(question)
+            self._note_deadline(pending, now + min(max(request.timeout_ms / 1000, 0.0), self._limits.timeout_max_s))
+            if self._waiting and pending.after >= self._reader.cursor:
+                self._waiting.add(pending)
             else:
-                self._search_soon(question)
+                self._search_soon(pending)
 
     def results(self, batch: list[tuple[int, str, bytes]]) -> list[tuple[int, str, bytes]]:
         """Raft answers.  Returns the answers to other queries of the gateway."""
@@ -221,7 +221,7 @@ class Watches:
         self._read_on()
 
     def tick(self, now: float) -> None:
-        """End questions whose deadline has come, and look for lost messages."""
+        """End watches whose deadline has come, and look for lost messages."""
         self._ticked = max(self._ticked, now)
         refused, self._refused_searches = self._refused_searches, []
         for search in refused:
@@ -246,33 +246,33 @@ class Watches:
 
     # --- answers ------------------------------------------------------------------------------------------------------
 
-    def _answer(self, questions: Iterable[PendingWatch], response: _MakeResponse) -> None:
-        for question in questions:
-            if question.is_open:
-                question.is_open = False
-                self._answered.append((question, response))
+    def _answer(self, watches: Iterable[PendingWatch], response: _MakeResponse) -> None:
+        for pending in watches:
+            if pending.is_open:
+                pending.is_open = False
+                self._answered.append((pending, response))
 
-    def _answer_large(self, questions: Iterable[PendingWatch], changes: ChangesFor) -> None:
-        unanswered = deque(question for question in questions if question.is_open)
+    def _answer_large(self, watches: Iterable[PendingWatch], changes: ChangesFor) -> None:
+        unanswered = deque(pending for pending in watches if pending.is_open)
         if len(self._large) >= _LARGE_ANSWERS_MAX:
             self._put_off += unanswered
         elif unanswered:
-            for question in unanswered:
-                question.is_open = False
+            for pending in unanswered:
+                pending.is_open = False
             self._large.append((unanswered, changes))
 
-    def _refuse(self, questions: Iterable[PendingWatch], code: str, why: str) -> None:
-        self._answer(questions, lambda question: refusal(question.request_id, code, why))
+    def _refuse(self, watches: Iterable[PendingWatch], code: str, why: str) -> None:
+        self._answer(watches, lambda pending: refusal(pending.request_id, code, why))
 
     def _answer_by(self, search: _Search, code: str, result: bytes) -> tuple[int, bool]:
-        """Answer the questions that the store's result answers.
+        """Answer the watches that the store's result answers.
 
         Returns the revision up to which the others have missed nothing, and whether there are no further changes.
         """
-        questions = search.questions
+        watches = search.watches
         answer = _decoded(result) if code == "ok" else None
         if isinstance(answer, KeyChanges):
-            for answered, changes in questions.take(answer):
+            for answered, changes in watches.take(answer):
                 if len(result) > SMALL_BYTES and changes.size(len(result) // len(answer.changes)) > SMALL_BYTES:
                     self._answer_large(answered, changes)
                 else:
@@ -283,40 +283,40 @@ class Watches:
             return answer.revision, False
         why = "this server has another state machine than the key-value store"
         refused_for = (Code.FAILED, why) if code == "ok" else (code, result.decode(errors="replace"))
-        self._refuse(questions.take_before(inf), *refused_for)
+        self._refuse(watches.take_before(inf), *refused_for)
         return 0, False
 
     def _on_compacted(self, search: _Search, failed: Failed) -> None:
-        """Refuse the questions that asked just what the store has refused.  The others search on their own."""
+        """Refuse the watches that asked just what the store has refused.  The others search on their own."""
         groups: dict[tuple[Span, int], list[PendingWatch]] = {}
-        for question in search.questions.take_before(failed.revision):
-            question.after = max(question.after, search.after)
-            groups.setdefault((question.span, question.after), []).append(question)
-        self._answer(groups.pop((search.span, search.after), ()), lambda question: question.compacted(failed))
-        for (span, after), questions in groups.items():
+        for pending in search.watches.take_before(failed.revision):
+            pending.after = max(pending.after, search.after)
+            groups.setdefault((pending.span, pending.after), []).append(pending)
+        self._answer(groups.pop((search.span, search.after), ()), lambda pending: pending.compacted(failed))
+        for (span, after), watches in groups.items():
             queue = self._own_keys if is_one_key(span) else self._own_ranges
-            queue.append(_Search(PendingWatches(questions), span, after))
+            queue.append(_Search(PendingWatches(watches), span, after))
 
     def _take_answered(self) -> Iterator[tuple[PendingWatch, _MakeResponse]]:
         """One large answer at a time joins the queue, so neither kind can starve the other."""
         while self._answered or self._large:
             if self._large and not self._until_next_large:
-                questions, changes = self._large.popleft()
-                self._answered.append((questions.popleft(), changes.response))
+                watches, changes = self._large.popleft()
+                self._answered.append((watches.popleft(), changes.response))
                 self._until_next_large = len(self._answered)
-                if questions:
-                    self._large.append((questions, changes))
+                if watches:
+                    self._large.append((watches, changes))
             self._until_next_large = max(0, self._until_next_large - 1)
             yield self._answered.popleft()
 
     def _next_responses(self) -> Iterator[Answer]:
         """The next portion, the oldest first."""
         size = 0
-        for question, make_response in islice(self._take_answered(), self._limits.watches_per_turn):
-            response = make_response(question)
+        for pending, make_response in islice(self._take_answered(), self._limits.watches_per_turn):
+            response = make_response(pending)
             self.count -= 1
-            self._places.release(question.sender.key_file or question.sender.routing_id or question.sender.actor)
-            yield Answer(question.sender, response)
+            self._places.release(pending.sender.key_file or pending.sender.routing_id or pending.sender.actor)
+            yield Answer(pending.sender, response)
             size += len(response.payload)
             if size >= self._limits.watch_bytes_per_turn:
                 break
@@ -327,42 +327,42 @@ class Watches:
     def _is_one_due(self) -> bool:
         return bool(self._deadlines) and self._deadlines[0][0] <= self._ticked
 
-    def _note_deadline(self, question: PendingWatch, deadline: float) -> None:
-        heapq.heappush(self._deadlines, (deadline, next(self._numbers), question))
+    def _note_deadline(self, pending: PendingWatch, deadline: float) -> None:
+        heapq.heappush(self._deadlines, (deadline, next(self._numbers), pending))
         if len(self._deadlines) > 2 * self.count + _ENDED_KEPT:
             self._deadlines = [entry for entry in self._deadlines if entry[2].is_open]
             heapq.heapify(self._deadlines)
 
     def _end_waits(self) -> None:
-        """Answer questions whose deadline has come, at most as many as a turn may send."""
+        """Answer watches whose deadline has come, at most as many as a turn may send."""
         for _ in range(self._limits.watches_per_turn):
             if not self._is_one_due:
                 break
-            question = heapq.heappop(self._deadlines)[2]
-            if question.is_open:
-                seen = question.after
-                if question in self._waiting:
-                    self._waiting.remove(question)
+            pending = heapq.heappop(self._deadlines)[2]
+            if pending.is_open:
+                seen = pending.after
+                if pending in self._waiting:
+                    self._waiting.remove(pending)
                     seen = max(seen, self._reader.cursor)
-                self._answer([question], ChangesFor([], seen).response)
+                self._answer([pending], ChangesFor([], seen).response)
 
     # --- searches -----------------------------------------------------------------------------------------------------
 
-    def _search_soon(self, question: PendingWatch) -> None:
-        if is_one_key(question.span):
-            self._new_keys.setdefault(question.span, []).append(question)
+    def _search_soon(self, pending: PendingWatch) -> None:
+        if is_one_key(pending.span):
+            self._new_keys.setdefault(pending.span, []).append(pending)
         else:
-            self._new_ranges.append(question)
+            self._new_ranges.append(pending)
 
     def _begin_searches(self) -> None:
         """Start a search for each new key, and one for all new ranges if no other search for ranges runs."""
         if self._put_off and len(self._large) <= _LARGE_ANSWERS_MAX // 2:
-            for question in self._put_off:
-                self._search_soon(question)
+            for pending in self._put_off:
+                self._search_soon(pending)
             self._put_off.clear()
         for key in [*islice(self._new_keys, max(0, self._limits.watches_per_turn - len(self._searches)))]:
-            questions = self._new_keys.pop(key)
-            self._search(_Search(PendingWatches(questions), key, _least(questions)))
+            watches = self._new_keys.pop(key)
+            self._search(_Search(PendingWatches(watches), key, _oldest_revision(watches)))
         while self._own_keys and len(self._searches) < self._limits.watches_per_turn:
             self._search(self._own_keys.popleft())
         running = chain(self._searches.values(), self._refused_searches)
@@ -372,20 +372,20 @@ class Watches:
         while self._own_ranges and len(self._searches) < most:
             self._search(self._own_ranges.popleft())
         if self._new_ranges:
-            questions, self._new_ranges = self._new_ranges, []
-            around = min(one.span[0] for one in questions), max(one.span[1] for one in questions)
-            self._search(_Search(PendingWatches(questions), around, _least(questions)))
+            watches, self._new_ranges = self._new_ranges, []
+            around = min(one.span[0] for one in watches), max(one.span[1] for one in watches)
+            self._search(_Search(PendingWatches(watches), around, _oldest_revision(watches)))
 
     def _search(self, search: _Search) -> None:
-        if any(question.is_open for question in search.questions):
+        if any(pending.is_open for pending in search.watches):
             key = self._next_key()
             self._searches[key] = search
             self._query(key, encode(ChangesIn(search.span, search.after)))
 
     def _on_searched(self, search: _Search, code: str, result: bytes) -> None:
-        """Go on until the search has reached the reader's cursor.  Then the reader serves its questions."""
+        """Go on until the search has reached the reader's cursor.  Then the reader serves its watches."""
         search.after, is_end = self._answer_by(search, code, result)
-        left = [question for question in search.questions if question.is_open]
+        left = [pending for pending in search.watches if pending.is_open]
         reader = self._reader
         if not left:
             return
@@ -394,11 +394,11 @@ class Watches:
             return
         if not self._waiting or search.after < reader.cursor:
             # The reader has stood still, as nobody waited.  Or its cursor is ahead of what this server has applied: a
-            # question came from a server that was further, or Raft's actor has started again and applies entries anew.
+            # watch came from a server that was further, or Raft's actor has started again and applies entries anew.
             reader.cursor, reader.is_following, reader.applied = search.after, False, 0
-        for question in left:
-            question.after = max(question.after, search.after)
-            self._waiting.add(question)
+        for pending in left:
+            pending.after = max(pending.after, search.after)
+            self._waiting.add(pending)
         self._read_on()
 
     # --- the reader ---------------------------------------------------------------------------------------------------
@@ -414,7 +414,7 @@ class Watches:
         """The changes after the cursor have come.  If there are none, Raft's actor is asked to tell of the next."""
         reader = self._reader
         if not self._waiting:
-            return  # the next question begins with a search
+            return  # the next watch begins with a search
         if reader.cursor < reader.asked_after:
             self._read_on()  # the cursor was set back, and the answer lacks changes after it
             return
@@ -453,8 +453,8 @@ class Watches:
             self._follow = Follow(self._reader.applied)
 
 
-def _least(questions: Iterable[PendingWatch]) -> int:
-    return min(question.after for question in questions)
+def _oldest_revision(watches: Iterable[PendingWatch]) -> int:
+    return min(pending.after for pending in watches)
 
 
 def _decoded(result: bytes) -> KeyChanges | Failed | None:

@@ -74,7 +74,7 @@ _STATUS: Final = {
     Code.OUTCOME_UNKNOWN: 504,
 }
 _KV_STATUS: Final = {"bad_request": 400, "not_found": 404, "conflict": 409, "compacted": 410, "too_large": 413}
-_PASSING: Final = (503, 504)
+_TRANSIENT: Final = (503, 504)
 """Errors after which a read may work if it is sent again."""
 _CONSISTENCIES: Final = (LINEARIZABLE, STALE)
 _to_json = json.JSONEncoder(ensure_ascii=False).encode
@@ -161,7 +161,7 @@ class HttpApi:
         try:
             return await self._watch(request, watched, is_prefix=not is_of_key)
         except ApiError as error:
-            if error.status in _PASSING and is_event_source(request):
+            if error.status in _TRANSIENT and is_event_source(request):
                 return ended_stream(str(error))
             raise
 

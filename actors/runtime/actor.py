@@ -404,7 +404,7 @@ class Context:
         return self._life.system.is_full(sender)
 
     def excuse(self) -> None:
-        """The handler at work logs itself if it takes long: the runtime need not say so, too."""
+        """Suppress the slow-handler warning for the running handler, which logs its own."""
         watch = self._life.system.handler_watch
         watch.excused = watch.current
 

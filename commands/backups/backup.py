@@ -174,7 +174,7 @@ def report_of(file: str, content: BackupReader | BackupWriter) -> dict[str, Any]
 
 
 def summary(report: dict[str, Any]) -> str:
-    """The same for people."""
+    """What `backup` and `restore` print as text."""
     if "app" in report:
         return f"the state of {report['app']}, {amount(report['bytes'])}, of index {report['revision']}"
     return f"{counted(report['keys'], 'key')}, {amount(report['bytes'])}, of revision {report['revision']}"

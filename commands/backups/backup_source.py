@@ -101,16 +101,16 @@ class Source:
     def cluster_id(self) -> str:
         """The cluster of the first server."""
         with replace(self._remote, address=self._given[0]).client() as client:
-            return str(self._meet(client)["cluster_id"])
+            return str(self._discover_servers(client)["cluster_id"])
 
-    def _meet(self, client: OneServerClient) -> Any:
+    def _discover_servers(self, client: OneServerClient) -> Any:
         """Learn of the other servers from one; returns its status."""
         others = [row["address"] for row in client.call("members") if row["status"] != "left"]
         self._addresses = [*dict.fromkeys(self._given + others)]
         return client.call("status")
 
     def _copy(self, client: OneServerClient, file: BinaryIO, progress: Progress) -> BackupWriter:
-        status, view = self._meet(client), secrets.randbits(63)
+        status, view = self._discover_servers(client), secrets.randbits(63)
         cluster_id, app = status["cluster_id"], status.get("app", STORE)
         if self._writer is not None and self._writer.head.app:
             raise BackupError("the server failed in the midst of the backup: run it again, or back up to a file")

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from quorate.client import Client
 
 BATCH_BYTES_MAX: Final = COMMAND_BYTES_MAX // 4
-"""Of the keys and values of a batch.  A larger one is a batch by itself."""
+"""The size limit of a batch's keys and values.  A larger pair is a batch by itself."""
 
 
 def restore_batches(remote: Remote, file: BinaryIO, *, force: bool, replace: bool) -> int:
@@ -96,14 +96,14 @@ async def _replace(client: Client, wanted: BinaryIO, present: BinaryIO, leased: 
     """Make the keys without a lease equal those of the backup.  Returns how many were deleted."""
 
     async def delete(goes: Callable[[bytes, bytes | None], bool]) -> int:
-        rows = _beside(_permanent(present), _permanent(wanted))
+        rows = _merge_join(_permanent(present), _permanent(wanted))
         return await _send(
             "deleted", ((key, b"") for key, now, then in rows if goes(now, then)), partial(_delete, client)
         )
 
     async def write() -> None:
         leased.clear()
-        rows = _beside(_permanent(wanted, leased), _permanent(present))
+        rows = _merge_join(_permanent(wanted, leased), _permanent(present))
         await _send(
             "restored", ((key, then) for key, then, now in rows if now != then), partial(_put, client, force=True)
         )
@@ -125,7 +125,7 @@ def _reader(file: BinaryIO) -> BackupReader:
 
 
 def _permanent(file: BinaryIO, leased: defaultdict[int, list[Pair]] | None = None) -> Iterator[Pair]:
-    """The pairs without a lease.  The others are added to `leased`, by the length of theirs."""
+    """The pairs without a lease.  The others are added to `leased`, by TTL."""
     backup = _reader(file)
     for pairs in backup.pairs():
         for pair in pairs:
@@ -135,7 +135,7 @@ def _permanent(file: BinaryIO, leased: defaultdict[int, list[Pair]] | None = Non
                 leased[backup.ttls_ms[pair[0]]].append(pair)
 
 
-def _beside(pairs: Iterator[Pair], others: Iterator[Pair]) -> Iterator[tuple[str, bytes, bytes | None]]:
+def _merge_join(pairs: Iterator[Pair], others: Iterator[Pair]) -> Iterator[tuple[str, bytes, bytes | None]]:
     """Each pair, with its key's value among the others.  Both are in the order of the store."""
     other = next(others, None)
     for key, value in pairs:
@@ -170,7 +170,7 @@ async def _delete(client: Client, batch: list[Pair]) -> None:
 
 
 async def _put_leased(client: Client, ttl_ms: int, batch: list[Pair]) -> None:
-    """A key that exists is left alone: a running program may hold it."""
+    """Write leased keys.  An existing key is left alone: a running program may hold it."""
     lease = await _grant(client, ttl_ms)
     with suppress(NotFound):  # the lease is over already
         await asyncio.gather(

@@ -28,7 +28,7 @@ T = TypeVar("T")
 FAILOVER_S: Final = 15.0
 """How long a step is tried beyond --timeout."""
 LOAD_S: Final = 600.0
-"""The same for the commit, which waits for the class's `restore`."""
+"""How long the commit is tried beyond --timeout.  It waits for the class's `restore`."""
 
 
 class Cluster:
@@ -40,7 +40,7 @@ class Cluster:
         self._client = self.server.client()
 
     def close(self) -> None:
-        """Hang up."""
+        """Close the connection."""
         self._client.close()
 
     def find_others(self) -> None:

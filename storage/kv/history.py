@@ -71,7 +71,7 @@ class History:
         self.grown = 0
         """By how many bytes of keys and records all added changes have grown the store."""
         self.tombstones = Tombstones(floor)
-        """Of the removals up to the floor."""
+        """The tombstones of the removals up to the floor."""
         self.views = ReadViews()
         self.period = 0
         """The number of the present SPARED_MS, from 1; 0 until the time is known."""

@@ -175,7 +175,7 @@ class KeyValueStore(StateMachine):
         self._answer_bytes_max = TXN_ANSWER_BYTES_MAX if level >= 2 else maxsize
 
     def advance(self, time_ms: int) -> None:
-        """Take this for the log's time, and remove the keys of ended leases and of large deletes."""
+        """Set the log's time, and remove the keys of ended leases and of large deletes."""
         self.time_ms = self._keys.time_ms = time_ms
         if time_ms // SPARED_MS + 1 != self._keys.history.period:  # saves a call for nearly every entry
             self._keys.history.advance(time_ms)

@@ -297,7 +297,7 @@ _SOURCE_FD = 2
 """ZMQ_SRCFD, for which pyzmq has no name: the connection that a frame came from."""
 _BATCH_BYTES = 4 << 20
 """A batch ends with the frame that exceeds this: each is copied several times before the loop goes on."""
-_CALM_MS = 20
+_DRAINED_AFTER_MS = 20
 """The monitor counts as drained after this time without an event."""
 _EVENTS_MAX = 4_096
 """Bounds a drain of the monitor.  ZeroMQ queues 2,000 events, so more means that they keep coming."""
@@ -421,7 +421,7 @@ class Listener:
             self.unbind()
             if self._inside is not None:
                 self._socket.unbind(f"tcp://127.0.0.1:{self._inside.port}")
-            while self._monitor.poll(_CALM_MS) and not self._has_calmed_down():
+            while self._monitor.poll(_DRAINED_AFTER_MS) and not self._has_calmed_down():
                 pass
         self._socket.disable_monitor()
         self._monitor.close(0)

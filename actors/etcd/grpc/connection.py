@@ -38,9 +38,9 @@ from transport.telemetry.logs import logger
 
 BYTES_PER_TURN: Final = 16 << 10
 _WINDOW_BYTES: Final = 1 << 20
-"""What a client may send ahead.  One call may send 64 KiB of that, so it cannot hold up the others."""
+"""The connection's flow-control window.  One call may use 64 KiB of it, so it cannot block the others."""
 _UNREAD_BYTES_MAX: Final = 256 << 10
-"""A client is not listened to while it leaves more unread: pings and refusals are outside flow control."""
+"""Reading pauses while a client leaves more than this unread: pings and refusals bypass flow control."""
 _READ_S: Final = 0.002
 _CALL_S: Final = 0.001
 """What the frames of one read may cost, and each call that they begin.  Ordinary clients stay far below."""
@@ -130,7 +130,7 @@ class Call:
         await self._stream.send_data(part)
 
     def taken(self) -> object:
-        """Changes while the client reads.  A call that only waits behind others moves with its connection."""
+        """A value that changes while the client reads.  A call queued behind others follows its connection."""
         link, sent = self._stream.connection, self._stream.data_sent
         transport = self.connection.transport
         if transport.is_closing():
@@ -216,7 +216,7 @@ class GrpcConnection(asyncio.BufferedProtocol, AbstractHandler):
 
     @property
     def tasks(self) -> list[asyncio.Task[None]]:
-        """Those of the calls in progress."""
+        """The tasks of the calls in progress."""
         return [*self._calls.values()]
 
     # --- what asyncio calls -------------------------------------------------------------------------------------------
@@ -234,7 +234,7 @@ class GrpcConnection(asyncio.BufferedProtocol, AbstractHandler):
         self._writes = JoinedWrites(self.transport)
         self._connection = Connection(self.h2, self._writes, config=_CONFIG)
         self._events = EventsProcessor(self, self._connection)
-        self._timer = self._loop.call_later(IDLE_S, self._mind_silence)
+        self._timer = self._loop.call_later(IDLE_S, self._check_idle)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._buffer
@@ -243,7 +243,7 @@ class GrpcConnection(asyncio.BufferedProtocol, AbstractHandler):
         self.data_received(bytes(self._buffer[:nbytes]))
 
     def data_received(self, data: bytes) -> None:
-        """A flood of tiny frames needs no token, so its host gets only a share of the time."""
+        """Process frames within the host's share of CPU time: a flood of tiny frames needs no token."""
         if len(data) <= UNPACED_BYTES_MAX:
             self._feed(data)
             return
@@ -361,10 +361,10 @@ class GrpcConnection(asyncio.BufferedProtocol, AbstractHandler):
         if not self._connection.is_closing():
             self._connection.flush()
 
-    def _mind_silence(self) -> None:
+    def _check_idle(self) -> None:
         """Close an idle connection.  Ping one whose calls wait: a dead client must not keep its watches."""
         silent_s = self._loop.time() - self._heard_at
-        self._timer = self._loop.call_later(IDLE_S - silent_s if silent_s < IDLE_S else IDLE_S, self._mind_silence)
+        self._timer = self._loop.call_later(IDLE_S - silent_s if silent_s < IDLE_S else IDLE_S, self._check_idle)
         if silent_s < IDLE_S:
             return
         if not self._calls:

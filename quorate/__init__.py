@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     from quorate.key_value import KeyValue
     from quorate.lease import Lease
     from quorate.lock import Lock
+    from quorate.replicated.classes import Replicated
+    from quorate.replicated.containers import Counter, Queue, Table
+    from quorate.replicated.methods import command, query
     from quorate.sync_client import SyncClient, SyncKeyValue, SyncLease, SyncLock, SyncWatch
     from quorate.watch import Update, Watch
     from storage.kv.protocol import Answered, Change, Compare, Delete, Found, Get, Leased, Op, Page, Put
@@ -65,6 +68,7 @@ __all__ = [
     "Compare",
     "ConfigError",
     "Conflict",
+    "Counter",
     "Delete",
     "Diverged",
     "Found",
@@ -87,8 +91,10 @@ __all__ = [
     "Overloaded",
     "Page",
     "Put",
+    "Queue",
     "QuorateError",
     "Refused",
+    "Replicated",
     "RequestFailed",
     "SessionExpired",
     "Stale",
@@ -100,6 +106,7 @@ __all__ = [
     "SyncLease",
     "SyncLock",
     "SyncWatch",
+    "Table",
     "Timed",
     "TooLarge",
     "TurnedAway",
@@ -107,8 +114,10 @@ __all__ = [
     "Update",
     "Watch",
     "__version__",
+    "command",
     "frozen_view",
     "hosted",
+    "query",
 ]
 
 
@@ -147,6 +156,18 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
         from quorate.hosting import api
 
         return api
+    if name == "Replicated":
+        from quorate.replicated import classes
+
+        return classes
+    if name in ("Counter", "Queue", "Table"):
+        from quorate.replicated import containers
+
+        return containers
+    if name in ("command", "query"):
+        from quorate.replicated import methods
+
+        return methods
     if name.startswith("Sync"):
         from quorate import sync_client
 

@@ -33,6 +33,9 @@ INTERNAL = {
     "Node.faults",
     "NodeConfig.handlers",
     "NodeConfig.raft_timing",
+    # A program never writes down the type of a decorated method.
+    "command",
+    "query",
     # A key is opaque to programs.
     "ClusterKey",
     "ClusterKey.limited",

@@ -1,0 +1,22 @@
+"""Replicated classes: methods run in their caller as transactions, and rows are keys of the store.
+
+The typed layer:
+
+    classes.py          `Replicated`
+    methods.py          `@command` and `@query`
+    fields.py           the descriptors of fields
+    containers.py       `Table`, `Counter` and `Queue`
+    rows.py             the decoded rows of one run
+    layout.py           the format of keys
+    values.py           values as JSON
+    unknown_fields.py   keeps the fields of newer code
+    backends.py         sends calls to a cluster, or runs them in memory
+
+Transactions on keys and bytes:
+
+    transaction.py      the reads and writes of one run
+    runner.py           gathers a client's calls into batches
+    batch.py            runs and commits one batch
+    snapshot.py         cached rows of one revision
+    store_source.py     transactions on a store in this process
+"""

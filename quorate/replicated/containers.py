@@ -1,0 +1,195 @@
+"""`Table`, `Counter` and `Queue`: the fields of a replicated class that are more than one value.
+
+A class declares them by annotation.  The objects are views that last for one run of a method.
+"""
+
+from __future__ import annotations
+
+from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
+from itertools import islice
+from typing import Any, Generic, Self, TypeVar
+
+from quorate.replicated.layout import KeyCodec
+from quorate.replicated.rows import ABSENT, Rows
+from quorate.replicated.transaction import prefix_end
+from quorate.replicated.values import ValueCodec
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+class Container:
+    """The base of the three views."""
+
+    __slots__ = ("_codec", "_key", "_keys", "_rows")
+    _rows: Rows
+    _key: str
+    _codec: ValueCodec
+    _keys: KeyCodec
+
+    def __init__(self) -> None:
+        raise TypeError(f"declare a {type(self).__name__} by its annotation alone, as in `seats: Table[str, int]`")
+
+    @classmethod
+    def _open(cls, rows: Rows, key: str, codec: ValueCodec, keys: KeyCodec | None) -> Self:
+        view = object.__new__(cls)
+        view._rows, view._key, view._codec = rows, key, codec
+        if keys is not None:
+            view._keys = keys
+        return view
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._key}>"
+
+
+class Table(Container, MutableMapping[K, V]):
+    """A mapping that is sorted by key, with one row of the store for each item.
+
+        seats: Table[str, Booking]
+
+    A key is a str, int, UUID, date or datetime, or a tuple of them.  Loops read the rows in pages; `len` reads none.
+    """
+
+    __slots__ = ()
+
+    def __getitem__(self, key: K) -> V:
+        value: V = self._rows.get(self._key + self._keys.encode(key), self._codec)
+        if value is ABSENT:
+            raise KeyError(key)
+        return value
+
+    def __contains__(self, key: object) -> bool:
+        return self._rows.has(self._key + self._keys.encode(key))
+
+    def __setitem__(self, key: K, value: V) -> None:
+        self._rows.put(self._key + self._keys.encode(key), self._codec, value)
+
+    def __delitem__(self, key: K) -> None:
+        if key not in self:
+            raise KeyError(key)
+        self._rows.delete(self._key + self._keys.encode(key), self._codec)
+
+    def __len__(self) -> int:
+        return self._rows.count(self._key, prefix_end(self._key))
+
+    def __iter__(self) -> Iterator[K]:
+        return map(self._decoded, self._rows.keys(self._key, prefix_end(self._key)))
+
+    def __reversed__(self) -> Iterator[K]:
+        return map(self._decoded, self._rows.keys(self._key, prefix_end(self._key), reverse=True))
+
+    def items(self) -> ItemsView[K, V]:
+        """The keys and values, in the order of the keys."""
+        return _Items(self)
+
+    def values(self) -> ValuesView[V]:
+        """The values, in the order of their keys."""
+        return _Values(self)
+
+    def clear(self) -> None:
+        """Delete all rows.  Each one counts towards the limit of a call."""
+        for key in self._rows.keys(self._key, prefix_end(self._key)):
+            self._rows.delete(key, self._codec)
+
+    def range(
+        self,
+        start: K | None = None,
+        stop: K | None = None,
+        *,
+        prefix: str | tuple[Any, ...] | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Iterator[tuple[K, V]]:
+        """The keys and values with `start <= key < stop`, at most `limit` of them.
+
+        prefix: the start of a str key, or the first parts of a tuple key.  reverse: begin with the highest key.
+        """
+        if limit is not None and limit < 0:
+            raise ValueError(f"limit is a number of rows, 0 or more, not {limit}")
+        low = self._key if prefix is None else self._key + self._keys.encode_prefix(prefix)
+        high = prefix_end(low)
+        if start is not None:
+            low = max(low, self._key + self._keys.encode(start))
+        if stop is not None:
+            high = min(high, self._key + self._keys.encode(stop))
+        items = self._rows.items(low, high, self._codec, reverse) if low < high else ()
+        return ((self._decoded(key), value) for key, value in islice(items, limit))
+
+    def _decoded(self, key: str) -> K:
+        decoded: K = self._keys.decode(key[len(self._key) :])
+        return decoded
+
+
+class _Items(ItemsView[K, V]):
+    _mapping: Table[K, V]
+
+    def __iter__(self) -> Iterator[tuple[K, V]]:
+        return self._mapping.range()
+
+
+class _Values(ValuesView[V]):
+    _mapping: Table[Any, V]
+
+    def __iter__(self) -> Iterator[V]:
+        return (value for _, value in self._mapping.range())
+
+
+class Counter(Container):
+    """An integer that starts at 0, and that all processes can add to without conflicts.
+
+    Declare it as `sold: Counter`.
+    """
+
+    __slots__ = ()
+
+    def add(self, amount: int = 1) -> None:
+        """Add to the counter without reading it.  The amount may be negative."""
+        if type(amount) is not int:
+            raise TypeError(f"{self._codec.label} adds an int, not {amount!r:.80}")
+        self._rows.writer(self._codec.label).add(self._key, amount)
+
+    @property
+    def value(self) -> int:
+        """The sum so far.  A command that reads it conflicts with the additions of other processes."""
+        value: int = self._rows.get(self._key, self._codec, b"0")
+        return value
+
+    def __bool__(self) -> bool:
+        return self.value != 0
+
+
+class Queue(Container, Generic[V]):
+    """Items in the order of their commits.  All processes can append without conflicts.
+
+    Declare it as `outbox: Queue[Mail]`.
+    """
+
+    __slots__ = ()
+
+    def append(self, item: V) -> None:
+        """Add an item at the end, without reading the queue."""
+        self._rows.append(self._key, self._codec, item)
+
+    def peek(self) -> V | None:
+        """The oldest item, or None if the queue is empty."""
+        return next(iter(self), None)
+
+    def popleft(self) -> V:
+        """Remove and return the oldest item.  Raises IndexError if the queue is empty."""
+        for key, item in self._items():
+            self._rows.delete(key, self._codec)
+            return item
+        raise IndexError(f"{self._codec.label} is empty")
+
+    def __iter__(self) -> Iterator[V]:
+        return (item for _, item in self._items())
+
+    def __len__(self) -> int:
+        return self._rows.count(self._key, prefix_end(self._key))
+
+    def __bool__(self) -> bool:
+        # Unlike `len`, this does not conflict with an append to a queue that has items.
+        return any(self._rows.keys(self._key, prefix_end(self._key)))
+
+    def _items(self) -> Iterator[tuple[str, V]]:
+        return self._rows.items(self._key, prefix_end(self._key), self._codec)

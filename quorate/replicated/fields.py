@@ -1,0 +1,93 @@
+"""The descriptors that an annotation of a replicated class turns into."""
+
+from __future__ import annotations
+
+from typing import Any, get_args, get_origin
+
+from quorate.replicated.containers import Container, Counter, Queue, Table
+from quorate.replicated.layout import KeyCodec
+from quorate.replicated.rows import ABSENT, Rows
+from quorate.replicated.values import ValueCodec
+
+
+class Field:
+    """A field of a replicated class.  `default` is ABSENT if the class gives none."""
+
+    def __init__(self, name: str, label: str, annotation: Any, default: Any) -> None:
+        self.annotation = annotation
+        self.default = default
+        self._name = name
+        self._label = label
+
+    def _rows_of(self, state: Any) -> Rows:
+        rows: Rows | None = state._quorate_rows
+        if rows is None:
+            raise AttributeError(f"{self._label} can be used only inside a @command or a @query")
+        return rows
+
+
+class ValueField(Field):
+    """A plain value in one row."""
+
+    def __init__(self, name: str, label: str, annotation: Any, default: Any) -> None:
+        super().__init__(name, label, annotation, default)
+        self._codec = _value_codec(annotation, label)
+        if default is ABSENT:
+            raise TypeError(f"{label} needs a default, unless it is a Table, Counter or Queue from quorate")
+        self._encoded_default = self._codec.encode(default)
+
+    def __get__(self, state: Any, owner: type | None = None) -> Any:
+        if state is None:
+            return self
+        rows = self._rows_of(state)
+        return rows.get(rows.prefix + self._name, self._codec, self._encoded_default)
+
+    def __set__(self, state: Any, value: Any) -> None:
+        rows = self._rows_of(state)
+        rows.put(rows.prefix + self._name, self._codec, value)
+
+
+class ContainerField(Field):
+    """A table, a counter or a queue."""
+
+    def __init__(self, name: str, label: str, annotation: Any, default: Any) -> None:
+        super().__init__(name, label, annotation, default)
+        kind, arguments = get_origin(annotation) or annotation, get_args(annotation)
+        if default is not ABSENT:
+            raise TypeError(f"{label} is a {kind.__name__}, which starts empty; remove its default")
+        if kind is not Counter and len(arguments) != (2 if kind is Table else 1):
+            raise TypeError(f"{label} needs its types, as in Table[str, Booking] or Queue[Mail]")
+        self._open = kind._open
+        self._suffix = name if kind is Counter else name + "/"
+        self._keys = KeyCodec(arguments[0], label) if kind is Table else None
+        self._codec = _value_codec(int if kind is Counter else arguments[-1], label)
+
+    def __get__(self, state: Any, owner: type | None = None) -> Field | Container:
+        if state is None:
+            return self
+        rows = self._rows_of(state)
+        view: Container = self._open(rows, rows.prefix + self._suffix, self._codec, self._keys)
+        return view
+
+    def __set__(self, state: Any, value: Any) -> None:
+        raise AttributeError(f"{self._label} cannot be assigned; change it through its methods")
+
+
+def make_field(owner: type, name: str, annotation: Any, default: Any) -> Field:
+    """The descriptor for an annotation.  Raises TypeError if such a field cannot be stored."""
+    kind = ContainerField if _is_container(annotation) else ValueField
+    return kind(name, f"{owner.__name__}.{name}", annotation, default)
+
+
+def _is_container(annotation: Any) -> bool:
+    return (get_origin(annotation) or annotation) in (Table, Counter, Queue)
+
+
+def _has_container(annotation: Any) -> bool:
+    return _is_container(annotation) or any(map(_has_container, get_args(annotation)))
+
+
+def _value_codec(annotation: Any, label: str) -> ValueCodec:
+    if _has_container(annotation):
+        raise TypeError(f"{label}: a Table, Counter or Queue cannot be inside another type; try a tuple as the key")
+    return ValueCodec(annotation, label)

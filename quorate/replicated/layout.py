@@ -1,0 +1,118 @@
+"""The keys of a replicated class.  This is a stored format: it must never change.
+
+    replicated/NAME/INSTANCE/FIELD        a plain field or a counter
+    replicated/NAME/INSTANCE/FIELD/KEY    a row of a table or a queue
+
+A table's keys are written so that the store sorts them as Python does.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from datetime import UTC, date, datetime
+from typing import Any, NewType, get_args, get_origin
+from urllib.parse import quote, unquote
+from uuid import UUID
+
+_DIGITS = 20
+_INT_END: int = 10**_DIGITS
+_SEPARATOR = "#"
+_ESCAPED = re.compile("[\0-%]")
+"""In a tuple's parts.  Every character that remains sorts after the separator."""
+
+
+def instance_prefix(name: str, instance: str) -> str:
+    """The prefix of all keys of an instance.  No instance's prefix starts with that of another."""
+    return f"replicated/{path_segment(name, 'a class')}/{path_segment(instance, 'an instance')}/"
+
+
+def path_segment(name: object, of: str) -> str:
+    """A name as one segment of a key."""
+    if not isinstance(name, str):
+        raise TypeError(f"the name of {of} is a str, not {type(name).__name__}")
+    if not name:
+        raise ValueError(f"the name of {of} must not be empty")
+    # HTTP clients remove "." and ".." from a path.
+    return name.replace(".", "%2E") if name in (".", "..") else quote(name, safe="@")
+
+
+def _str_text(key: str) -> str:
+    if not key.isascii():
+        key.encode()  # Refuses a lone surrogate.
+    # The store would read U+FFFD and "x80" as one byte (storage/kv/keys.py), which sorts elsewhere.
+    return key.replace("\ufffd", "\ufffd!")
+
+
+def _int_text(key: int) -> str:
+    if abs(key) >= _INT_END:
+        raise ValueError(f"an int key has at most {_DIGITS} digits")
+    return f"{key:0{_DIGITS}d}" if key >= 0 else f"-{_INT_END + key:0{_DIGITS}d}"
+
+
+def _datetime_text(key: datetime) -> str:
+    if key.utcoffset() is None:
+        raise ValueError("a datetime key needs a time zone; try datetime.now(UTC)")
+    return key.astimezone(UTC).isoformat(timespec="microseconds").replace("+00:00", "Z")
+
+
+_FORMATS: dict[type, tuple[Callable[[Any], str], Callable[[str], Any]]] = {
+    str: (_str_text, lambda text: text.replace("\ufffd!", "\ufffd")),
+    int: (_int_text, lambda text: int(text[1:]) - _INT_END if text.startswith("-") else int(text)),
+    UUID: (str, UUID),
+    date: (date.isoformat, date.fromisoformat),
+    datetime: (_datetime_text, datetime.fromisoformat),
+}
+
+
+class KeyCodec:
+    """Turns the keys of one table into text and back.  `label` names the table in errors."""
+
+    def __init__(self, annotation: Any, label: str) -> None:
+        self._label = label
+        self._is_tuple = get_origin(annotation) is tuple
+        parts = get_args(annotation) if self._is_tuple else (annotation,)
+        self._types: list[Any] = [part.__supertype__ if isinstance(part, NewType) else part for part in parts]
+        if not parts or any(kind not in _FORMATS for kind in self._types):
+            raise TypeError(f"{label}: a key is a str, int, UUID, date, datetime or a tuple of them, not {annotation}")
+
+    def encode(self, key: Any) -> str:
+        """The text of a whole key."""
+        if not self._is_tuple:
+            return self._part(self._types[0], key)
+        if not isinstance(key, tuple) or len(key) != len(self._types):
+            raise TypeError(f"{self._label}: a key is a tuple of {len(self._types)}, not {key!r:.80}")
+        return self._joined(key)
+
+    def encode_prefix(self, prefix: Any) -> str:
+        """The text that all keys with this prefix start with."""
+        if self._is_tuple and isinstance(prefix, tuple) and len(prefix) < len(self._types):
+            return self._joined(prefix) + _SEPARATOR if prefix else ""
+        if not self._is_tuple and self._types[0] is str:
+            return self.encode(prefix)
+        raise TypeError(f"{self._label}: a prefix is the start of a str key, or a tuple shorter than a tuple key")
+
+    def decode(self, text: str) -> Any:
+        """The key that has this text."""
+        try:
+            if not self._is_tuple:
+                return _FORMATS[self._types[0]][1](text)
+            parts = zip(self._types, text.split(_SEPARATOR), strict=True)
+            return tuple(_FORMATS[kind][1](unquote(part)) for kind, part in parts)
+        except ValueError:
+            raise TypeError(f"{self._label}: the stored key {text!r} has another type; use a new table") from None
+
+    def _joined(self, parts: tuple[Any, ...]) -> str:
+        texts = map(self._part, self._types, parts)
+        return _SEPARATOR.join(_ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", text) for text in texts)
+
+    def _part(self, kind: type, key: Any) -> str:
+        # To Python a bool is an int, and a datetime is a date.
+        if type(key) is not kind and (
+            not isinstance(key, kind) or isinstance(key, bool) or (kind is date and isinstance(key, datetime))
+        ):
+            raise TypeError(f"{self._label}: expected a key of type {kind.__name__}, got {key!r:.80}")
+        try:
+            return _FORMATS[kind][0](key)
+        except ValueError as error:
+            raise ValueError(f"{self._label}: {error}") from None

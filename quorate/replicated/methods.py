@@ -1,0 +1,166 @@
+"""`@command` and `@query`: descriptors that turn a call of a method into a function of a transaction."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Iterator, MappingView
+from contextvars import ContextVar
+from functools import lru_cache, partial, update_wrapper
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
+
+from quorate.replicated.backends import Backend
+from quorate.replicated.containers import Container
+from quorate.replicated.rows import Rows
+from quorate.replicated.transaction import Transaction
+from quorate.replicated.values import SCALARS, copy_data
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_running: ContextVar[Rows | None] = ContextVar("quorate_running", default=None)
+
+
+class Method(Generic[P, R]):
+    """A decorated method, as its class has it."""
+
+    is_query = False
+
+    def __init__(self, function: Callable[Concatenate[Any, P], R]) -> None:
+        if not inspect.isfunction(function):
+            raise TypeError(f"@command and @query take a plain method, not {type(function).__name__}")
+        self.label = function.__qualname__.rpartition("<locals>.")[2]
+        if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(f"{self.label} cannot be `async def`; write `def`, and call it with `await method.aio()`")
+        if inspect.isgeneratorfunction(function):
+            raise TypeError(f"{self.label} cannot yield, since its transaction ends with the call; return a list")
+        self.function: Callable[..., R] = function
+        update_wrapper(self, function)
+
+    def __call__(self, state: Any, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Serves `Base.method(self, ...)`."""
+        return BoundMethod(self, state)(*args, **kwargs)
+
+    def run(self, handle: Any, args: tuple[Any, ...], kwargs: dict[str, Any], transaction: Transaction) -> R:
+        """Run the method once, on a `self` of its own."""
+        backend = handle._quorate_backend
+        rows = Rows(transaction, backend.prefix, self.label if self.is_query else None)
+        state = object.__new__(type(handle))
+        state.__dict__.update(_quorate_rows=rows, _quorate_backend=backend)
+        # A run that is discarded must not change the arguments of the next one.
+        if kwargs or not SCALARS.issuperset(map(type, args)):
+            args, kwargs = self._copied(args, kwargs)
+        token = _running.set(rows)
+        try:
+            result = self.function(state, *args, **kwargs)
+            kind: Any = type(result)
+            if _is_lazy(kind):
+                raise TypeError(f"{self.label} cannot return a {kind.__name__}; return a list, a dict or a value")
+            rows.finish()
+            return result
+        finally:
+            rows.is_open = False
+            _running.reset(token)
+
+    def run_nested(self, state: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
+        """Run the method as a part of the one that calls it."""
+        rows: Rows = state._quorate_rows
+        outer = rows.query
+        if self.is_query:
+            rows.query = self.label
+        elif outer is not None:
+            raise TypeError(f"{outer} is a query and cannot call the command {self.label}; make it a @command")
+        try:
+            return self.function(state, *args, **kwargs)
+        finally:
+            rows.query = outer
+
+    def _copied(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        if any(isinstance(argument, Iterator) for argument in (*args, *kwargs.values())):
+            raise TypeError(f"{self.label} may run more than once, so it cannot take an iterator; pass a list")
+        return copy_data(args), copy_data(kwargs)
+
+
+@lru_cache(maxsize=1024)
+def _is_lazy(kind: type) -> bool:
+    """Whether a result of this type would read the state after the run."""
+    return issubclass(kind, Container | Iterator | MappingView | Coroutine)
+
+
+class BoundMethod(Generic[P, R]):
+    """A command or a query of one object."""
+
+    __slots__ = ("_backend", "_method", "_object")
+
+    def __init__(self, method: Method[P, R], owner: Any) -> None:
+        self._method = method
+        self._object = owner
+        try:
+            self._backend: Backend = owner._quorate_backend
+        except AttributeError:
+            raise TypeError(f"{method.label} needs a class that derives from Replicated") from None
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the method and wait for its result."""
+        if self._object._quorate_rows is not None:
+            return self._method.run_nested(self._object, args, kwargs)
+        return self._backend.run(self._call(args, kwargs))
+
+    def aio(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
+        """Call the method from asyncio: `await desk.book.aio("A7", "ann")`."""
+        return self._backend.run_async(self._call(args, kwargs))
+
+    def __repr__(self) -> str:
+        return f"<{self._method.label} of {self._object!r}>"
+
+    def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[Transaction], R]:
+        running = _running.get()
+        if running is not None and running.is_open:
+            raise TypeError(
+                f"{self._method.label} would start a transaction inside another; "
+                "a method can call only methods of `self`, and without .aio"
+            )
+        return partial(self._method.run, self._object, args, kwargs)
+
+
+class BoundQuery(BoundMethod[P, R]):
+    """A query of one object."""
+
+    __slots__ = ()
+
+
+class Command(Method[P, R]):
+    """What `@command` returns."""
+
+    @overload
+    def __get__(self, state: None, owner: type | None = None) -> Self: ...
+    @overload
+    def __get__(self, state: object, owner: type | None = None) -> BoundMethod[P, R]: ...
+    def __get__(self, state: object, owner: type | None = None) -> Self | BoundMethod[P, R]:
+        return self if state is None else BoundMethod(self, state)
+
+
+class Query(Method[P, R]):
+    """What `@query` returns."""
+
+    is_query = True
+
+    @overload
+    def __get__(self, state: None, owner: type | None = None) -> Self: ...
+    @overload
+    def __get__(self, state: object, owner: type | None = None) -> BoundQuery[P, R]: ...
+    def __get__(self, state: object, owner: type | None = None) -> Self | BoundQuery[P, R]:
+        return self if state is None else BoundQuery(self, state)
+
+
+def command(method: Callable[Concatenate[Any, P], R]) -> Command[P, R]:
+    """Mark a method that changes the state.
+
+    The method may run more than once, so it must change nothing but `self`.  Its changes take effect once and whole,
+    or not at all.  If it raises, nothing is written.
+    """
+    return Command(method)
+
+
+def query(method: Callable[Concatenate[Any, P], R]) -> Query[P, R]:
+    """Mark a method that only reads.  It may run more than once, and each run sees one consistent state."""
+    return Query(method)

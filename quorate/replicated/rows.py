@@ -1,0 +1,175 @@
+"""The decoded rows of one run of a method.
+
+Each row is decoded once, so the method gets the same object each time and can change it in place.  At the end of the
+run, the rows that have changed are checked and written to the transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from quorate.replicated.transaction import Transaction
+from quorate.replicated.unknown_fields import UnknownFields
+from quorate.replicated.values import SCALARS, ValueCodec, to_json
+
+ABSENT: Final[Any] = object()
+
+_QUERY_ROWS_KEPT = 10_000
+"""A query keeps rows only to report a change in place, which is not worth the memory of a whole table."""
+
+
+class _Row:
+    __slots__ = ("codec", "saved", "unknown", "value")
+
+    def __init__(self, codec: ValueCodec, value: Any, saved: bytes | None = None) -> None:
+        self.codec = codec
+        self.value = value
+        self.saved = saved
+        """The value's JSON when it was last read or written; None if it has been assigned since."""
+        self.unknown: UnknownFields | None = None
+
+
+class Rows:
+    """What one run has read and changed.  `query` is the name of the query that is running, if any."""
+
+    def __init__(self, transaction: Transaction, prefix: str, query: str | None) -> None:
+        self.prefix = prefix
+        self.query = query
+        self.is_open = True
+        self._is_command = query is None
+        self._transaction = transaction
+        self._rows: dict[str, _Row] = {}
+        self._assigned: dict[str, _Row] = {}
+        self._unread: set[str] = set()
+        self._origins: dict[int, _Row] = {}
+        """The row that each object was read from, by `id`: unknown fields follow an object that is moved."""
+
+    def reader(self) -> Transaction:
+        """The transaction, to read from."""
+        if not self.is_open:
+            raise TypeError("replicated state was used after its method had returned; return a list or a dict of it")
+        return self._transaction
+
+    def writer(self, label: str) -> Transaction:
+        """The transaction, to change the field `label` in."""
+        transaction = self.reader()
+        if self.query is not None:
+            raise self._query_error(label)
+        return transaction
+
+    def has(self, key: str) -> bool:
+        """Whether a row exists.  It is not decoded."""
+        transaction, row = self.reader(), self._rows.get(key)
+        return transaction.get(key) is not None if row is None else row.value is not ABSENT
+
+    def get(self, key: str, codec: ValueCodec, default: bytes | None = None) -> Any:
+        """A row's value, or else the decoded default, or else ABSENT."""
+        transaction, row = self.reader(), self._rows.get(key)
+        if row is not None:
+            return row.value
+        raw = transaction.get(key)
+        if raw is None:
+            raw = default
+        return ABSENT if raw is None else self._load(key, codec, raw)
+
+    def keys(self, start: str, end: str, reverse: bool = False) -> Iterator[str]:
+        """The keys of a range."""
+        return (key for key, _ in self._scan(start, end, reverse))
+
+    def items(self, start: str, end: str, codec: ValueCodec, reverse: bool = False) -> Iterator[tuple[str, Any]]:
+        """The keys and values of a range."""
+        for key, raw in self._scan(start, end, reverse):
+            row = self._rows.get(key)
+            yield key, self._load(key, codec, raw) if row is None else row.value
+
+    def count(self, start: str, end: str) -> int:
+        """The number of rows in a range."""
+        transaction = self.reader()
+        self._flush()
+        return transaction.count(start, end)
+
+    def put(self, key: str, codec: ValueCodec, value: Any) -> None:
+        """Assign a row."""
+        self.writer(codec.label)
+        row, old = _Row(codec, value), self._rows.get(key)
+        if old is not None:
+            row.unknown = old.unknown
+        elif type(value) not in SCALARS:
+            self._unread.add(key)
+        self._rows[key] = self._assigned[key] = row
+
+    def delete(self, key: str, codec: ValueCodec) -> None:
+        """Delete a row, with its unknown fields."""
+        self.writer(codec.label).delete(key)
+        self._rows[key] = _Row(codec, ABSENT)
+        self._assigned.pop(key, None)
+        self._unread.discard(key)
+
+    def append(self, prefix: str, codec: ValueCodec, value: Any) -> None:
+        """Add a row to the end of a queue."""
+        # This reserves the place.  The value may still change, so `finish` writes it.
+        self._rows[self.writer(codec.label).append(prefix, b"null")] = _Row(codec, value)
+
+    def finish(self) -> None:
+        """Write a command's changes to the transaction, or check that a query has made none."""
+        if not self._is_command:
+            for row in self._rows.values():
+                if to_json(row.value) != row.saved:
+                    raise self._query_error(row.codec.label)
+            return
+        self._read_replaced()
+        for key, row in self._rows.items():
+            if row.value is not ABSENT:
+                self._save(key, row)
+
+    def _query_error(self, label: str) -> TypeError:
+        return TypeError(f"{self.query} is a query and cannot change {label}; make it a @command")
+
+    def _scan(self, start: str, end: str, reverse: bool) -> Iterator[tuple[str, bytes]]:
+        transaction = self.reader()
+        self._flush()
+        for key, raw in transaction.scan(start, end, reverse):
+            row = self._rows.get(key)
+            if row is None or row.value is not ABSENT:
+                yield key, raw
+                self.reader()
+
+    def _load(self, key: str, codec: ValueCodec, raw: bytes) -> Any:
+        value = codec.decode(raw, key)
+        if type(value) not in SCALARS and (self._is_command or len(self._rows) < _QUERY_ROWS_KEPT):
+            # The stored bytes cannot show a change: another process orders a set differently, or knows other fields.
+            row = self._rows[key] = _Row(codec, value, to_json(value))
+            if self._is_command:
+                row.unknown = None if row.saved == raw else UnknownFields(raw, value)
+                self._origins[id(value)] = row
+        return value
+
+    def _flush(self) -> None:
+        """Hand new rows to the transaction, so that its ranges include them."""
+        self._read_replaced()
+        for key, row in self._assigned.items():
+            self._save(key, row)
+        self._assigned.clear()
+
+    def _read_replaced(self) -> None:
+        """Find the unknown fields of the rows that were assigned without being read."""
+        if len(self._unread) > 1:
+            self._transaction.prefetch(sorted(self._unread))
+        for key in self._unread:
+            if (raw := self._transaction.get(key)) is not None:
+                row = self._rows[key]
+                try:
+                    old = row.codec.decode(raw, key)
+                except TypeError:
+                    continue  # An assignment is the way to repair an unreadable row.
+                if to_json(old) != raw:
+                    row.unknown = UnknownFields(raw, old)
+        self._unread.clear()
+
+    def _save(self, key: str, row: _Row) -> None:
+        raw = row.codec.encode(row.value)
+        if raw != row.saved:
+            unknown = self._origins.get(id(row.value), row).unknown
+            self._transaction.put(key, raw if unknown is None else unknown.add_to(raw))
+            row.saved = raw

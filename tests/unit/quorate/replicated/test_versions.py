@@ -1,0 +1,64 @@
+"""The classes of docs/replicated.md on a real server: two versions, several instances, several clients."""
+
+import asyncio
+import re
+from types import SimpleNamespace
+
+import pytest
+
+from quorate import Client, SyncClient
+from quorate.testing import Servers
+from tests.unit.project.sources import ROOT
+
+
+@pytest.fixture(scope="module")
+def address():
+    """One server."""
+    with Servers() as servers:
+        yield servers.addresses[0]
+
+
+@pytest.fixture
+def page() -> SimpleNamespace:
+    """What the page defines."""
+    names = {"__name__": __name__}
+    for program in re.findall(r"```python\n(.*?)```", (ROOT / "docs/replicated.md").read_text(), re.DOTALL):
+        if 'name="desk"' in program:
+            exec(program, names)
+    return SimpleNamespace(**names)
+
+
+async def test_the_migration_indexes_what_old_code_has_booked(address, page) -> None:
+    """It takes more than one page, and leaves other instances alone."""
+    seats = [f"{n:03}" for n in range(520)]
+    async with Client(address, timeout_s=60) as client:
+        old = page.Desk.on(client, "a/b")
+        await asyncio.gather(*(old.book.aio(seat, "ann") for seat in seats))
+        with pytest.raises(TypeError, match="aio"):
+            old.count()
+
+    def upgrade() -> None:
+        with SyncClient(address, timeout_s=60) as client:
+            new = page.IndexedDesk.on(client, "a/b")
+            new.book("Z", "ann")
+            page.migrate(new)
+            assert new.seats_of("ann") == [*seats, "Z"]
+            assert page.Desk.on(client, "a").count() == 0
+            assert client.kv.get("replicated/desk/a%2Fb/seats/Z").value == b'{"who":"ann"}'
+
+    await asyncio.to_thread(upgrade)
+
+
+def test_no_answer_or_exception_rests_on_a_deleted_row(address, page) -> None:
+    """The client has seen the rows before another one deletes them."""
+    with SyncClient(address, timeout_s=60) as client, SyncClient(address, timeout_s=60) as other:
+        desk = page.IndexedDesk.on(client)
+        for seat in "ABC":
+            desk.book(seat, "ann")
+        assert desk.seats_of("ann") == ["A", "B", "C"]
+        other.kv.delete("replicated/desk/default/by_person/ann#B")
+        assert desk.seats_of("ann") == ["A", "C"]
+        with pytest.raises(ValueError, match="taken"):
+            desk.book("B", "bob")
+        other.kv.delete("replicated/desk/default/seats/B")
+        assert desk.book("B", "bob").who == "bob"

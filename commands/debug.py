@@ -45,7 +45,7 @@ OPERATIONS: Final = (
 SERVERS_MAX: Final = 64
 LOG_PAGES_MAX: Final = 16
 ANSWER_TIMEOUT_S: Final = 2.0
-"""For each answer of the other servers, so that a hanging one does not delay the rest."""
+"""The timeout of each request to another server, so that a hanging one does not delay the rest."""
 
 REDACTED: Final = "[command of an event handler]"
 

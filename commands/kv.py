@@ -39,7 +39,7 @@ T = TypeVar("T")
 SHOWN_CHARS_MAX: Final = 60
 
 TXN_TEXT_BYTES_MAX: Final = 2 * COMMAND_BYTES_MAX
-"""Of a transaction as JSON.  The command made of it is smaller, and the server checks that."""
+"""The size limit of a transaction as JSON.  The server checks the size of the resulting command."""
 
 
 def prefix(text: str) -> str:
@@ -51,7 +51,7 @@ def prefix(text: str) -> str:
 
 
 def key(text: str) -> str:
-    """A key.  Raises ValueError for a text that is none."""
+    """Validate a key.  Raises ValueError."""
     if not text:
         raise ValueError("a key must not be empty")
     return prefix(text)

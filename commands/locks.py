@@ -39,7 +39,7 @@ END_WAIT_S: Final = 5.0
 """After a lost lock the command and all its processes get SIGTERM, and SIGKILL so much later."""
 
 QUIET_S: Final = 1.0
-"""Who waits for a lock at a terminal is told after this time who holds it."""
+"""After waiting this long for a lock, a user at a terminal is told who holds it."""
 
 ENDING: Final = (signal.SIGTERM, signal.SIGHUP)
 """The signals that end `lock`, besides SIGINT, which asyncio handles."""

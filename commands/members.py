@@ -27,7 +27,7 @@ from transport.util.text import escaped
 PERIOD_S: Final = 0.5
 FAILURES_MAX: Final = 10
 _SHOWN: Final = ("name", "address", "tags", "role", "incarnation")
-"""A member whose status stays has changed if one of these has.  Ages and round-trip times always do."""
+"""The fields whose change counts as an update.  Ages and round-trip times change all the time."""
 
 Choose = Callable[[Sequence[Row]], list[Row]]
 Change = dict[str, Any]
@@ -189,7 +189,7 @@ def _line(change: Change) -> str:
 
 
 def _screen(text: str, size: Any) -> str:
-    """What draws the text over the one before, cut to the size of the terminal."""
+    """The control sequences that redraw the screen with this text, cut to the size of the terminal."""
     lines = [line[: size.columns] for line in text.split("\n")]
     if len(lines) > size.lines - 1:
         hidden = len(lines) - (size.lines - 2)

@@ -77,7 +77,7 @@ def _look(follower: Follower, *, is_table: bool = True) -> Look:
 
 
 def rates(before: Look, after: Look) -> Json:
-    """What happened in a second between two looks, and how long 99 % of the requests took at most.
+    """The per-second rates between two samples, and the 99th percentile of request latency.
 
     The rates are 0 if a counter began anew with its actor.
     """

@@ -38,7 +38,7 @@ TYPES: Final[Mapping[str, tuple[type, ...]]] = {
 }
 """What an option takes, and the Python types of such values in a TOML file."""
 INTEGER_BITS: Final = 63
-"""Of an integer in TOML, without its sign.  Python's reader takes larger ones, which cannot become a float."""
+"""The bits of a TOML integer, without its sign.  Python's reader takes larger ones, which overflow a float."""
 
 
 class ConfigFileError(QuorateError):

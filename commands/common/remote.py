@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 CLIENT_OPTIONS: Final = ("--address", "--key", "--timeout", "--format", "--config")
-"""Those of every command for a server."""
+"""The options shared by all commands that talk to a server."""
 DEFAULT_TIMEOUT_S: Final = 5.0
 FORMATS: Final = ("table", "json", "jsonl")
 
@@ -86,7 +86,7 @@ class Remote(Struct, frozen=True):
 
     @contextmanager
     def audited(self, op: str, **details: object) -> Iterator[None]:
-        """Have it log how a block ends."""
+        """Have the server audit the outcome of a block."""
         stage = "failed"
         try:
             yield
@@ -129,7 +129,7 @@ format_option = click.option(
 
 
 def _warn_of_misspelt_variables() -> None:
-    """Without the address that it was meant to have, a command asks another server."""
+    """Warn of misspelt variables: without its intended address, a command would ask another server."""
     # Only near ones: the variables of `start` may be set as well, and to import it takes as long as a short command.
     for variable, near in unknown_variables(CLIENT_OPTIONS, likeness=0.8).items():
         if near:

@@ -14,5 +14,5 @@
 - leaderless.py: the reason why no leader can be reached
 - operations.py, server_interface.py: operators' requests, and what they need of the server
 - audit.py: which of them are logged as changes
-- reports.py, metrics.py, log_tap.py: their longer answers
+- reports.py, metrics.py, log_tap.py: their longer answers; histogram.py: request latencies
 """

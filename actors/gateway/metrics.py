@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 from attrs import asdict
 from msgspec import Struct
 
-from actors.gateway.requests import BOUNDS_S, GatewayCore, Histogram
+from actors.gateway.histogram import BOUNDS_S, Histogram
+from actors.gateway.requests import GatewayCore
 
 if TYPE_CHECKING:
     from actors.http.certificates import Certificates

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from attrs import asdict
 
-from actors.gateway.requests import BOUNDS_S
+from actors.gateway.histogram import BOUNDS_S
 from actors.gossip.member import Status
 from quorate.version import __version__
 from storage.levels import LEVEL, NEW_AT

@@ -15,11 +15,10 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from itertools import islice
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, ClassVar, Final
 
 import msgspec
 from attrs import define
@@ -27,6 +26,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from actors.gateway.budget import fits_spare
+from actors.gateway.histogram import Histogram
 from actors.gateway.messages import Forward, Forwarded
 from actors.raft.messages import LeaderChanged, Propose, Read, Results
 from storage.backup.staging import decode_step
@@ -457,41 +457,6 @@ class LongReads:
 
 def _line_of(call: ClientCall) -> bytes | str:
     return call.sender.key_file or call.sender.routing_id or call.sender.actor
-
-
-FIRST_BOUND_S: Final = 0.0001
-GROWTH: Final = 1.5
-BOUNDS_S: Final = tuple(float(f"{FIRST_BOUND_S * GROWTH**step:.3g}") for step in range(33))
-"""0.1 ms to 43 s: a quantile is found to a factor of 1.5, and better by interpolation."""
-
-
-class Histogram:
-    """Durations of requests, counted in buckets.  The difference of two reports has the quantiles of the time between.
-
-    commands: how many there were in these requests.
-    """
-
-    __slots__ = ("_buckets", "_sum_s", "commands")
-
-    def __init__(self) -> None:
-        self._buckets = [0] * (len(BOUNDS_S) + 1)
-        self._sum_s = 0.0
-        self.commands = 0
-
-    def add(self, duration_s: float, commands: int) -> None:
-        """Note one request."""
-        self._buckets[bisect_left(BOUNDS_S, duration_s)] += 1
-        self._sum_s += duration_s
-        self.commands += commands
-
-    def report(self) -> dict[str, Any]:
-        """Counts since the start; `buckets` has one for each bound, whose durations are up to it, and one beyond."""
-        return {
-            "requests": sum(self._buckets),
-            "commands": self.commands,
-            "sum_s": round(self._sum_s, 6),
-            "buckets": list(self._buckets),
-        }
 
 
 class GatewayCore:

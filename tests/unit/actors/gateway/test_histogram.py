@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+from actors.gateway.histogram import BOUNDS_S, GROWTH, Histogram
 from actors.gateway.reports import requests_report
-from actors.gateway.requests import BOUNDS_S, GROWTH, Histogram
 from tests.unit.actors.gateway.harness import Bench
 
 

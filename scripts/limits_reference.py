@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from actors.etcd.grpc.limits import CALLS_MAX
 from actors.gateway.budget import FREE_BYTES, SMALL_BYTES, Budget, Pool, with_spare
 from actors.gateway.request_limits import TIMEOUT_MAX_S, GatewayLimits
-from actors.http.actor import CONNECTIONS_MAX, READ_BYTES
+from actors.http.limits import CONNECTIONS_MAX, READ_BYTES
 from actors.http.sending import PART_BYTES
 from transport.limits import LinkLimits
 from transport.liveness import CROWDED_STALL_S, STALL_S
@@ -240,7 +240,7 @@ SECTIONS: Final = {
         Limit(
             "watches at one server", _count, "actors.gateway.request_limits GatewayLimits.watches_max", "turned away"
         ),
-        Limit("watches at one server over HTTP", _count, "actors.http.api STREAMS_MAX", "turned away"),
+        Limit("watches at one server over HTTP", _count, "actors.http.limits STREAMS_MAX", "turned away"),
         Limit("watches at one server by etcd's API", _count, "actors.etcd.watch WATCHERS_MAX", "turned away"),
         Limit("waiting calls of its Lock and Election", _count, "actors.etcd.locks WAITING_MAX", "turned away"),
         Limit(
@@ -271,7 +271,7 @@ SECTIONS: Final = {
         Limit(
             "connections to a server's HTTP, or its `--etcd`; at most a quarter of its open files",
             _count,
-            "actors.http.actor CONNECTIONS_MAX",
+            "actors.http.limits CONNECTIONS_MAX",
             "idle new connections are closed first; then turned away",
         ),
         Limit(

@@ -23,7 +23,7 @@ from actors.etcd.store_client import LongRange
 from actors.gateway.budget import FREE_BYTES, Places
 from actors.gateway.memory import Reservation
 from actors.gateway.pacing import Pace
-from actors.http.openapi import BODY_TIMEOUT_S
+from actors.http.limits import BODY_TIMEOUT_S
 from storage.kv.etcd_protocol import TOO_LARGE, RangeResponse
 from transport.util.text import shortened
 

@@ -28,11 +28,11 @@ from actors.etcd.methods import METHODS, Kind, Method, Needs
 from actors.etcd.store_client import LongRange
 from actors.gateway.budget import FREE_BYTES
 from actors.http.actor import ABOUT_THE_SERVER, Connections
-from actors.http.api import STREAMS_MAX, ask_for_body
+from actors.http.api import ask_for_body
 from actors.http.callers import drop_unread
 from actors.http.guard import ApiError, check_request
+from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX
 from actors.http.metrics import CONTENT_TYPE, UNMATCHED, HttpCounts, exposition
-from actors.http.openapi import BODY_TIMEOUT_S
 from actors.http.sending import PART_BYTES, Output, respond
 from quorate.version import __version__
 from storage.kv.etcd_protocol import TOO_LARGE, LeaseKeepAliveRequest, RangeResponse, RevisionsRequest

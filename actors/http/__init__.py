@@ -1,6 +1,7 @@
 """The HTTP API and the status page.  They ask the gateway as any client does.
 
 - actor.py, app.py, api.py: the actor, the routes, and their handlers
+- limits.py: limits on connections, bodies and streams
 - port.py: the check whether HTTP can listen
 - tls.py, certificates.py, x509.py: TLS on a connection, its files, and their fields
 - openapi.py: the OpenAPI document, which also names the parameters of each route

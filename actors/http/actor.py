@@ -25,6 +25,7 @@ from actors.gateway.admission import Admission
 from actors.gateway.messages import Finish
 from actors.http.app import make_app
 from actors.http.guard import request_log
+from actors.http.limits import CONNECTIONS_MAX, IDLE_S, READ_BYTES
 from actors.http.port import why_not_served
 from actors.http.watch import ended_stream, is_event_source
 from actors.runtime.actor import Actor, Context, Sender, handles
@@ -36,7 +37,6 @@ from transport.wire import Json
 if TYPE_CHECKING:
     from actors.http.certificates import Certificates
 
-CONNECTIONS_MAX: Final = 2_048
 SPARE: Final = 16
 """How many connections there may be beyond the limit, for these paths alone."""
 ABOUT_THE_SERVER: Final = frozenset({"/health", "/ready", "/metrics"})
@@ -50,11 +50,6 @@ RECOUNT_S: Final = 0.1
 """How often a full port looks for closed connections.  A look for each newcomer of a flood would hold puts up."""
 _FEW: Final = 128
 
-READ_BYTES: Final = 64 << 10
-"""What is read from a connection at a time.  So much of a body arrives before it has its reservation."""
-
-IDLE_S: Final = 75.0
-"""How long a connection may be idle.  Proxies end theirs after a minute, and should be the first to."""
 
 log = logger("quorate.http")
 

@@ -23,8 +23,9 @@ from actors.gateway.request_limits import TIMEOUT_MAX_S
 from actors.gateway.watches import WATCH
 from actors.http.callers import CALLER
 from actors.http.guard import ApiError
+from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX
 from actors.http.metrics import CONTENT_TYPE, HttpCounts, exposition
-from actors.http.openapi import BODY_TIMEOUT_S, DOCUMENT, INTEGER_MAX, TTL_S
+from actors.http.openapi import DOCUMENT, INTEGER_MAX, TTL_S
 from actors.http.preconditions import ABSENT, MATCH, NONE_MATCH, Preconditions, command_of, tag_of
 from actors.http.sending import reserve
 from actors.http.watch import WatchStream, ended_stream, is_event_source
@@ -58,8 +59,6 @@ from transport.util.text import shortened
 
 TIMEOUT_S: Final = 5.0
 
-STREAMS_MAX: Final = 1_536
-"""Watches over HTTP at a time."""
 
 _STATUS: Final = {
     Code.BAD_REQUEST: 400,

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from actors.events.stream import CURSOR
 from actors.gateway.request_limits import TIMEOUT_MAX_S
+from actors.http.limits import BODY_TIMEOUT_S
 from quorate.version import __version__
 from storage.kv.leases import TTL_MAX_MS, TTL_MIN_MS
 from storage.kv.protocol import KEY_BYTES_MAX, LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
@@ -20,8 +21,6 @@ Json = dict[str, Any]
 INTEGER_MAX: Final = 10**18 - 1
 TTL_S: Final = 10
 """The default TTL of a lease."""
-BODY_TIMEOUT_S: Final = 20.0
-"""How long a body, of at most VALUE_BYTES_MAX, may take to arrive before the connection is closed."""
 
 _STRING: Final[Json] = {"type": "string"}
 _BOOLEAN: Final[Json] = {"type": "boolean"}

@@ -29,8 +29,8 @@ from actors.etcd.grpc.h2_speedups import JoinedWrites, ServerH2
 from actors.etcd.grpc.limits import CALL_WINDOW_BYTES, CALLS_PER_CONNECTION_MAX, HEADER_BYTES_MAX
 from actors.gateway.memory import Reservation
 from actors.gateway.pacing import UNPACED_BYTES_MAX, Pace
-from actors.http.actor import IDLE_S
 from actors.http.guard import request_log
+from actors.http.limits import IDLE_S
 from storage.kv.etcd_protocol import INVALID_ARGUMENT, EtcdError
 from transport.links.port import peer_host
 from transport.liveness import bytes_moved, bytes_queued

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
-from actors.http.actor import IDLE_S
+from actors.http.limits import IDLE_S
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 NO_EXTRA: Final = "this server answers JSON only: for gRPC run pip install '.[grpc]' in its checkout, and restart it"

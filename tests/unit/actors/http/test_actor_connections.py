@@ -9,7 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from actors.http.actor import IDLE_S, Connections, HttpActor
+from actors.http.actor import Connections, HttpActor
+from actors.http.limits import IDLE_S
 from tests.ports import free_ports
 from tests.unit.actors.runtime.harness import Stage
 from tests.unit.actors.runtime.virtual_time import story

@@ -12,8 +12,8 @@ from attrs import define
 from storage.kv import etcd_protocol as etcd
 from storage.kv.history import KeyChange, KeyChanges
 from storage.kv.keys import ALL_KEYS, Span, is_one_key, shared_prefix, span_of
-from storage.kv.keyspace import key_value
 from storage.kv.protocol import Changes, Failed, Query, encode
+from storage.kv.records import key_value
 from storage.kv.store import change_of
 from transport.protocol import Code, Response, encode_payload
 from transport.util.decoding import Decode, decoder

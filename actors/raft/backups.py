@@ -14,8 +14,9 @@ from actors.raft.messages import BackupRequest
 from storage.backup.file_format import BackupPage, Pair, StatePage
 from storage.backup.restorable_machine import RestorableMachine
 from storage.kv.keys import ALL_KEYS, key_bytes, key_text
-from storage.kv.keyspace import Keyspace, key_value, record_of, value_of
+from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import LIST_BYTES_MAX
+from storage.kv.records import key_value, record_of, value_of
 from storage.state_machine import fault_of
 from transport.telemetry.logs import logger
 

@@ -8,7 +8,7 @@ It is written and read as a stream. commands/backups/backup.py writes it, and co
         ["pairs", [[key, value], ...], {key: ttl in ms}, [head, ...]]    any number of them, the keys in order
         ["end", keys, bytes of keys and values]
 
-The map has the keys with a lease. Each pair has the head of its record (storage/kv/keyspace.py), with its revisions,
+The map has the keys with a lease. Each pair has the head of its record (storage/kv/records.py), with its revisions,
 version and lease. Release 0.1.0 writes neither, 0.2.0 no heads, and both pass over what they do not know.
 
 The backup of a program's own state machine begins with QUORATE BACKUP 2. Its head has the log's index as revision, and
@@ -27,7 +27,7 @@ from zlib import crc32
 
 import msgspec
 
-from storage.kv.keyspace import is_whole
+from storage.kv.records import is_whole
 from transport.errors import QuorateError
 from transport.util.decoding import Decode, decoder
 

@@ -21,9 +21,10 @@ from storage.backup.staging import StorePlan
 from storage.kv.etcd_protocol import TTL_MAX_S
 from storage.kv.history import History
 from storage.kv.keys import KEY_BYTES_MAX
-from storage.kv.keyspace import Keyspace, is_whole, leases_in, next_record, revision_of, value_of
+from storage.kv.keyspace import Keyspace
 from storage.kv.leases import LEASES_MAX
 from storage.kv.protocol import STORE_FULL
+from storage.kv.records import is_whole, leases_in, next_record, revision_of, value_of
 from storage.kv.sorted_map import SortedMap
 from transport.util.decoding import decoder
 

@@ -15,9 +15,10 @@ from storage.kv import etcd_rules as rules
 from storage.kv.etcd_protocol import EtcdError, KeyValue, ResponseHeader
 from storage.kv.etcd_txn import DELETED_KEY_WEIGHT, Transaction, check_lease, check_revision, value_and_lease
 from storage.kv.keys import Span, span_of
-from storage.kv.keyspace import REVISION_MAX, Keyspace, Sweep, revision_of
+from storage.kv.keyspace import Keyspace, Sweep
 from storage.kv.leases import LEASES_MAX, Lease
 from storage.kv.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
+from storage.kv.records import REVISION_MAX, revision_of
 
 SWEEPS_MAX = 1_024
 """How many large deletes the store continues by itself.  Beyond that, the caller drives the steps."""

@@ -14,8 +14,8 @@ from typing import Final
 from storage.kv import etcd_protocol as etcd
 from storage.kv.etcd_protocol import EtcdError, KeyValue, RangeRequest, SortOrder
 from storage.kv.keys import KEY_BYTES_MAX, Span, key_text
-from storage.kv.keyspace import REVISION_MAX
 from storage.kv.protocol import TXN_OPS_MAX, put_fault
+from storage.kv.records import REVISION_MAX
 
 # In the order of SortTarget, CompareTarget and CompareResult.
 _SORTED_BY: Final = tuple(map(attrgetter, ("key", "version", "create_revision", "mod_revision", "value")))

@@ -17,8 +17,9 @@ from storage.kv import etcd_protocol as etcd
 from storage.kv import etcd_rules as rules
 from storage.kv.etcd_protocol import EtcdError, KeyValue, ResponseHeader, ResponseOp
 from storage.kv.keys import span_of
-from storage.kv.keyspace import Keyspace, next_record
+from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import TXN_ANSWER_BYTES_MAX
+from storage.kv.records import next_record
 
 _RANGE_VISITS: Final = 32
 """Finding the start of a range, and counting it, costs about as much as so many keys."""

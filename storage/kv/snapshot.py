@@ -3,7 +3,7 @@
 Layout:
 
 - magic, the store's revision, the number of keys, the number of past changes
-- for each key, in order: the lengths of key and record, the key, the record (keyspace.py)
+- for each key, in order: the lengths of key and record, the key, the record (records.py)
 - for each change, in order: its revision, the lengths of its key and of the records before and after it (one more than
   the length, 0 for none), the three
 - the length of the rest, and in MessagePack: the log's time, the last id of a lease, the leases, the last compaction
@@ -25,8 +25,9 @@ from storage.chunk_stream import ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
 from storage.kv.history import History, KeyChange
 from storage.kv.keys import all_key_bytes, key_bytes, key_text
-from storage.kv.keyspace import Keyspace, Sweep, is_whole
+from storage.kv.keyspace import Keyspace, Sweep
 from storage.kv.leases import LeaseRow, Leases, OwnerRow
+from storage.kv.records import is_whole
 from storage.kv.sorted_map import SortedMap
 from storage.kv.tombstones import Tombstones
 from transport.util.decoding import Decode, decoder

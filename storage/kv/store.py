@@ -15,7 +15,7 @@ from storage.kv import etcd_protocol as etcd
 from storage.kv.etcd_commands import EtcdKv
 from storage.kv.history import CHANGE_BYTES, SPARED_MS, KeyChange, KeyChanges
 from storage.kv.keys import all_key_bytes, key_bytes, key_text, prefix_span
-from storage.kv.keyspace import Keyspace, found, revision_of, value_of
+from storage.kv.keyspace import Keyspace
 from storage.kv.lease_rights import refusal
 from storage.kv.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
 from storage.kv.nesting import DEPTH_MAX, may_be_too_deep
@@ -71,6 +71,7 @@ from storage.kv.protocol import (
     txn_fault,
 )
 from storage.kv.read_views import LIST_VIEWS_MAX
+from storage.kv.records import found, revision_of, value_of
 from storage.kv.snapshot import read_snapshot, write_snapshot
 from storage.state_machine import StateMachine, frozen_view
 from transport.util.decoding import UNDECODABLE

@@ -15,8 +15,8 @@ from actors.raft.differences import Compare
 from actors.raft.messages import Read, TimeoutNow
 from actors.raft.turn import answer_local
 from storage.envelope import RAW
-from storage.kv.keyspace import first_head
 from storage.kv.protocol import get
+from storage.kv.records import first_head
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.comparing import Comparing
 from tests.simulation.guarded import GuardedProcess

@@ -2,7 +2,7 @@
 
 from unittest import mock
 
-from storage.kv.keyspace import next_record
+from storage.kv.records import next_record
 from tests.simulation.etcd_book import has_etcd
 from tests.simulation.runner import run_seeds
 

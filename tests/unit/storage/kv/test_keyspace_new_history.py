@@ -3,8 +3,8 @@
 import pytest
 
 from storage.kv import etcd_protocol as etcd
-from storage.kv.keyspace import key_value
 from storage.kv.protocol import Get, Leased, Put, encode, grant, renew, revoke, watch
+from storage.kv.records import key_value
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.storage.kv.harness import apply, code, read

@@ -14,8 +14,8 @@ from msgspec import inspect
 
 from storage.envelope import OPEN, RAW, SESSION
 from storage.kv import etcd_protocol as etcd
-from storage.kv.keyspace import REVISION_MAX
 from storage.kv.protocol import Query, commands_at, encode
+from storage.kv.records import REVISION_MAX
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine

@@ -8,8 +8,8 @@ from quorate.key_value import _result
 from quorate.replicated.transaction import Transaction, encode_commit
 from storage.kv.commit_protocol import Rows
 from storage.kv.keys import key_bytes, key_text
-from storage.kv.keyspace import value_of
 from storage.kv.protocol import Changed
+from storage.kv.records import value_of
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 

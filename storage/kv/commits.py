@@ -23,8 +23,9 @@ from storage.kv.commit_protocol import (
     appended_key,
 )
 from storage.kv.keys import key_bytes, key_text
-from storage.kv.keyspace import Keyspace, revision_of, value_of
+from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_fault, shown
+from storage.kv.records import revision_of, value_of
 from storage.kv.turns import Turns
 
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}\n?")

@@ -18,8 +18,9 @@ from msgspec import Meta, Struct, json
 
 from storage.kv.commit_protocol import Range, Ticket
 from storage.kv.keys import key_bytes
-from storage.kv.keyspace import Keyspace, value_of
+from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import VALUE_BYTES_MAX
+from storage.kv.records import value_of
 from transport.util.decoding import UNDECODABLE
 
 TURNS_MAX: Final = 128

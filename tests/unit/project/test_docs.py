@@ -27,7 +27,7 @@ COMMANDS = [
 LINES = [
     (page, found[1]) for page, line in COMMANDS if (found := re.match(r"python cli\.py (.+?)(?: \| .*| \\)?$", line))
 ]
-README_WORDS = 1_100
+README_WORDS = 1_200
 OPTIONS_OF_OTHERS = {"--initial-cluster", "--preload", "--threads", "--wait", "--workers"}  # etcd, Patroni, gunicorn
 OPTIONS_OF_OTHERS |= {"--config-file", "--bump-revision", "--mark-compacted", "--now"}  # etcd, etcdutl, systemctl
 

@@ -70,6 +70,7 @@ class KeyCodec:
 
     def __init__(self, annotation: Any, label: str) -> None:
         self._label = label
+        self._is_str = annotation is str
         self._is_tuple = get_origin(annotation) is tuple
         parts = get_args(annotation) if self._is_tuple else (annotation,)
         self._types: list[Any] = [part.__supertype__ if isinstance(part, NewType) else part for part in parts]
@@ -78,6 +79,8 @@ class KeyCodec:
 
     def encode(self, key: Any) -> str:
         """The text of a whole key."""
+        if self._is_str and type(key) is str and key.isascii():
+            return key
         if not self._is_tuple:
             return self._part(self._types[0], key)
         if not isinstance(key, tuple) or len(key) != len(self._types):

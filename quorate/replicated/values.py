@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import inspect
 from collections.abc import Iterator
 from datetime import datetime
 from functools import lru_cache
@@ -25,14 +26,23 @@ def _is_model(kind: type) -> bool:
 
 def _dump_model(value: Any) -> Any:
     if _is_model(type(value)):
-        return value.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
+        return value.model_dump(mode="json", by_alias=False, round_trip=True, warnings=False)
     raise TypeError(f"{type(value).__name__} has no JSON form; use a dataclass, or an attrs, msgspec or Pydantic class")
 
 
 def _load_model(kind: Any, tree: Any) -> Any:
+    if kind is object:
+        return tree
     if not _is_model(kind):
         raise TypeError(f"{kind} has no JSON form")
-    return kind.model_validate_json(to_json(tree))
+    return kind.model_validate_json(to_json(tree), **_by_name(kind))
+
+
+@lru_cache(maxsize=1024)
+def _by_name(kind: Any) -> dict[str, bool]:
+    """Rows have the names of fields, since an alias may work in one direction only.  The option is new in 2.11."""
+    has_option = "by_name" in inspect.signature(kind.model_validate_json).parameters
+    return {"by_name": True, "by_alias": False} if has_option else {}
 
 
 to_json = msgspec.json.Encoder(enc_hook=_dump_model).encode
@@ -88,6 +98,8 @@ def _field_names(kind: Any) -> tuple[str, ...] | None:
 def _check_same(value: Any, back: Any, path: str) -> None:
     """Compare field by field, since a record's own `==` may skip fields or compare identities."""
     kind: Any = type(value)
+    if kind in SCALARS and value == back:
+        return
     names = _field_names(kind)
     if names is not None and kind is type(back):
         for name in getattr(value, "__dict__", ()):

@@ -332,6 +332,19 @@ def test_old_code_keeps_new_fields_until_it_deletes_the_row(desk, rewrite, seat,
     assert (row.get("paid"), row["guests"]) == (paid, [])
 
 
+def test_a_model_is_stored_without_its_aliases() -> None:
+    """They belong to the program's web API."""
+    pydantic = pytest.importorskip("pydantic", "2.11")
+
+    class User(pydantic.BaseModel):
+        first: str = pydantic.Field(alias="firstName")
+        last: str = pydantic.Field(serialization_alias="lastName")
+
+    users, ann = class_with(User | None, x=None).in_memory(), User(firstName="Ann", last="Lee")
+    users.change(setattr, "x", ann)
+    assert (users.ask(lambda self: self.x), stored(users)) == (ann, {"x": {"first": "Ann", "last": "Lee"}})
+
+
 def test_new_fields_stay_with_their_item_of_a_list(desk) -> None:
     """The item is both moved and changed."""
     store(desk, "seats/A7", {"who": "ann", "guests": [{"name": "a", "age": 1}, {"name": "b", "age": 2}]})

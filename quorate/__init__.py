@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from quorate.replicated.classes import Replicated
     from quorate.replicated.containers import Counter, Queue, Table
     from quorate.replicated.methods import command, query
+    from quorate.replicated.singletons import singleton
     from quorate.sync_client import SyncClient, SyncKeyValue, SyncLease, SyncLock, SyncWatch
     from quorate.watch import Update, Watch
     from storage.kv.protocol import Answered, Change, Compare, Delete, Found, Get, Leased, Op, Page, Put
@@ -118,6 +119,7 @@ __all__ = [
     "frozen_view",
     "hosted",
     "query",
+    "singleton",
 ]
 
 
@@ -156,6 +158,10 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
         from quorate.hosting import api
 
         return api
+    if name == "singleton":
+        from quorate.replicated import singletons
+
+        return singletons
     if name == "Replicated":
         from quorate.replicated import classes
 

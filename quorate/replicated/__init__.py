@@ -12,6 +12,16 @@ The typed layer:
     unknown_fields.py   keeps the fields of newer code
     backends.py         sends calls to a cluster, or runs them in memory
 
+Reading, and work for one replica:
+
+    query_watch.py      a query's `watch`
+    stale.py            a query's `stale`
+    local_copy.py       the copy that `stale` reads, which follows the store
+    excerpt.py          what that copy knows at one revision
+    singletons.py       `singleton`
+    fence.py            the lock that guards a singleton's calls
+    client_loop.py      runs coroutines on a client's loop from other threads
+
 Transactions on keys and bytes:
 
     transaction.py      the reads and writes of one run

@@ -4,17 +4,32 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
-from typing import TypeVar
+from contextvars import ContextVar
+from functools import partial
+from os.path import commonprefix
+from typing import Any, Final, TypeVar
 
 from quorate.client import Client
-from quorate.replicated.runner import runner_of
+from quorate.errors import Compacted
+from quorate.key_value import _result
+from quorate.replicated.client_loop import async_client, submit
+from quorate.replicated.fence import current_guard
+from quorate.replicated.runner import Outcome, runner_of
+from quorate.replicated.stale import read_stale, read_stale_async
 from quorate.replicated.store_source import StoreSource
 from quorate.replicated.transaction import Transaction
 from quorate.sync_client import SyncClient
+from quorate.watch import Watch
+from storage.kv.keys import key_text
 from storage.kv.store import KeyValueStore
+from transport.protocol import Stale
 
 R = TypeVar("R")
+
+LAST_WRITE: Final = ContextVar("quorate_last_write", default=0)
+"""The revision of the last command of this thread or task."""
 
 
 class ClusterBackend:
@@ -26,38 +41,108 @@ class ClusterBackend:
         self.client = client
         self.prefix = prefix
 
-    def run(self, call: Callable[[Transaction], R]) -> R:
+    @property
+    def is_open(self) -> bool:
+        """Whether the client can still make calls."""
+        return self.client.is_open
+
+    def run(self, call: Callable[[Transaction], R]) -> Outcome[R]:
         """Run a call and wait for it."""
         if isinstance(self.client, Client):
-            raise TypeError("a Client cannot block; write `await method.aio(...)`, or use a SyncClient")
-        return runner_of(self.client).run(call, self.prefix).value
+            raise TypeError("a Client cannot block; write `await method.aio(...)` or `async for`, or use a SyncClient")
+        return _noted(runner_of(self.client).run(call, self.prefix, current_guard()))
 
-    async def run_async(self, call: Callable[[Transaction], R]) -> R:
+    async def run_async(self, call: Callable[[Transaction], R]) -> Outcome[R]:
         """Run a call without blocking the loop."""
-        return (await runner_of(self.client).run_async(call, self.prefix)).value
+        return _noted(await runner_of(self.client).run_async(call, self.prefix, current_guard()))
+
+    def stale(self, query: Callable[[Transaction], R]) -> Stale[R]:
+        """Run a query on the local copy."""
+        if isinstance(self.client, Client):
+            raise TypeError("a Client cannot block; write `await method.stale_aio(...)`, or use a SyncClient")
+        current_guard()
+        return read_stale(self.client._thread().client, self.prefix, query)
+
+    async def stale_async(self, query: Callable[[Transaction], R]) -> Stale[R]:
+        """Run a query on the local copy without blocking the loop."""
+        current_guard()
+        return await read_stale_async(async_client(self.client), self.prefix, query)
+
+    def next_change(self, outcome: Outcome[Any]) -> Future[None]:
+        """A future that is done once something that a query has read may have changed."""
+        client = async_client(self.client)
+        return submit(client, partial(self._until_changed, client, outcome))
+
+    async def _until_changed(self, client: Client, outcome: Outcome[Any]) -> None:
+        read = outcome.transaction
+        # A singleton's query has also read the key of its lock.
+        starts = [key for key in read.read_keys if key.startswith(self.prefix)]
+        starts += [commonprefix(span) for span in read.read_spans + read.counted]  # noqa: RUF071 - keys, not paths
+        prefix = commonprefix(starts) or self.prefix  # noqa: RUF071 - keys, not paths
+        with suppress(Compacted):
+            async for update in Watch(client, prefix, is_prefix=True, after=outcome.revision, result=_result):
+                if any(read.has_read(change.key) for change in update.changes):
+                    return
 
 
 class MemoryBackend:
     """Runs calls one at a time on the servers' own state machine, for tests."""
 
+    is_open = True
+
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
         self.source = StoreSource(KeyValueStore())
         self._lock = threading.Lock()
+        self._watches: dict[Future[None], Outcome[Any]] = {}
 
-    def run(self, call: Callable[[Transaction], R]) -> R:
+    def run(self, call: Callable[[Transaction], R]) -> Outcome[R]:
         """Run a call twice, as after a conflict.  Only the second run counts."""
         with self._lock:
             with suppress(Exception):
                 call(Transaction(self.source))
             transaction = Transaction(self.source)
-            result = call(transaction)
-            self.source.commit(transaction)
-            return result
+            outcome = Outcome(call(transaction), self.source.commit(transaction), transaction)
+            self._wake_watches()
+            return _noted(outcome)
 
-    async def run_async(self, call: Callable[[Transaction], R]) -> R:
+    async def run_async(self, call: Callable[[Transaction], R]) -> Outcome[R]:
         """The same as `run`: there is no network to wait for."""
         return self.run(call)
+
+    def stale(self, query: Callable[[Transaction], R]) -> Stale[R]:
+        """The present answer."""
+        return Stale(self.run(query).value, 0.0)
+
+    async def stale_async(self, query: Callable[[Transaction], R]) -> Stale[R]:
+        """The same as `stale`."""
+        return self.stale(query)
+
+    def next_change(self, outcome: Outcome[Any]) -> Future[None]:
+        """A future that is done once something that a query has read may have changed."""
+        future: Future[None] = Future()
+        with self._lock:
+            self._watches[future] = outcome
+            self._wake_watches()
+        return future
+
+    def _wake_watches(self) -> None:
+        store = self.source.store
+        history = store.keyspace.history
+        for future, outcome in list(self._watches.items()):
+            keys = (key_text(change.key) for change in history.after(outcome.revision))
+            if future.cancelled() or outcome.revision < history.floor or any(map(outcome.transaction.has_read, keys)):
+                del self._watches[future]
+                if future.set_running_or_notify_cancel():
+                    future.set_result(None)
+            else:
+                self._watches[future] = outcome._replace(revision=store.revision)
+
+
+def _noted(outcome: Outcome[R]) -> Outcome[R]:
+    if outcome.transaction.writes:
+        LAST_WRITE.set(outcome.revision)
+    return outcome
 
 
 Backend = ClusterBackend | MemoryBackend

@@ -10,9 +10,11 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from quorate.replicated.backends import Backend
 from quorate.replicated.containers import Container
+from quorate.replicated.query_watch import QueryWatch
 from quorate.replicated.rows import Rows
 from quorate.replicated.transaction import Transaction
 from quorate.replicated.values import SCALARS, copy_data
+from transport.protocol import Stale
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -103,11 +105,14 @@ class BoundMethod(Generic[P, R]):
         """Call the method and wait for its result."""
         if self._object._quorate_rows is not None:
             return self._method.run_nested(self._object, args, kwargs)
-        return self._backend.run(self._call(args, kwargs))
+        return self._backend.run(self._call(args, kwargs)).value
 
     def aio(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         """Call the method from asyncio: `await desk.book.aio("A7", "ann")`."""
-        return self._backend.run_async(self._call(args, kwargs))
+        return self._run_async(self._call(args, kwargs))
+
+    async def _run_async(self, call: Callable[[Transaction], R]) -> R:
+        return (await self._backend.run_async(call)).value
 
     def __repr__(self) -> str:
         return f"<{self._method.label} of {self._object!r}>"
@@ -126,6 +131,18 @@ class BoundQuery(BoundMethod[P, R]):
     """A query of one object."""
 
     __slots__ = ()
+
+    def watch(self, /, *args: P.args, **kwargs: P.kwargs) -> QueryWatch[R]:
+        """The present answer, and then each new one: `async for count in desk.count.watch()`."""
+        return QueryWatch(self._backend, self._call(args, kwargs))
+
+    def stale(self, /, *args: P.args, **kwargs: P.kwargs) -> Stale[R]:
+        """The answer from a copy in this process.  It needs no quorum, and may be old: `age_s` says how old."""
+        return self._backend.stale(self._call(args, kwargs))
+
+    def stale_aio(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Stale[R]]:
+        """`stale` for asyncio: `await desk.count.stale_aio()`."""
+        return self._backend.stale_async(self._call(args, kwargs))
 
 
 class Command(Method[P, R]):

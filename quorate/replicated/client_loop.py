@@ -1,0 +1,67 @@
+"""Runs a coroutine on the event loop of a `Client` or a `SyncClient`, for a caller that is somewhere else."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from quorate.client import Client
+from quorate.sync_client import SyncClient
+from transport.client.blocking import CLOSED
+from transport.client.errors import Unreachable
+from transport.util.greenlets import make_signal
+
+T = TypeVar("T")
+
+
+def async_client(client: Client | SyncClient) -> Client:
+    """The client itself, or the one that a SyncClient runs in this process."""
+    return client._thread().client if isinstance(client, SyncClient) else client
+
+
+def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
+    """Start a coroutine, from any thread.  It is cancelled with the future, or when the client is closed."""
+    future: Future[T] = Future()
+
+    def begin() -> None:
+        task = client._spawn(work())
+        task.add_done_callback(end)
+        future.add_done_callback(lambda _: task.done() or call_soon(client._loop, task.cancel))
+
+    def end(task: asyncio.Task[T]) -> None:
+        error = Unreachable(CLOSED) if task.cancelled() else task.exception()
+        if not future.set_running_or_notify_cancel():
+            return
+        if error is None:
+            future.set_result(task.result())
+        else:
+            future.set_exception(error)
+
+    if client.is_open:
+        call_soon(client._loop, begin)
+    # Checked afterwards too: the loop of a client that has just been closed may never call `begin`.
+    if not client.is_open or client._loop.is_closed():
+        future.cancel()
+        raise Unreachable("the client is not connected, or was closed")
+    return future
+
+
+def call_soon(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+    """Have a loop call a function, from any thread, unless the loop has ended."""
+    with suppress(RuntimeError):
+        loop.call_soon_threadsafe(function)
+
+
+def wait_for(future: Future[T]) -> T:
+    """Block this thread or greenlet until the future has its result.  An interrupt cancels the future."""
+    is_done = make_signal()
+    future.add_done_callback(lambda _: is_done.release())
+    try:
+        is_done.acquire()
+    except BaseException:
+        future.cancel()
+        raise
+    return future.result()

@@ -1,0 +1,82 @@
+"""`QueryWatch`, which runs a query again whenever a key that it has read changes."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Final, Generic, TypeVar
+
+from quorate.replicated.backends import LAST_WRITE, Backend
+from quorate.replicated.fence import wait_during_turn
+from quorate.replicated.transaction import Transaction
+from quorate.replicated.values import copy_data
+from quorate.watch import _is_transient
+from transport.client.errors import ClientError
+
+R = TypeVar("R")
+
+RETRY_S: Final = 0.1
+
+_NOTHING: Final = object()
+
+
+class QueryWatch(Generic[R]):
+    """The answers of a query: `async for count in desk.count.watch()`, or `for` with a SyncClient.
+
+    The present answer comes first, and then each one that differs.  A slow loop skips to the latest.  After its first
+    answer it outlasts outages, compactions and restores.  Each loop over it starts afresh.
+    """
+
+    def __init__(self, backend: Backend, query: Callable[[Transaction], R]) -> None:
+        self._backend = backend
+        self._query = query
+
+    def __iter__(self) -> Iterator[R]:
+        last = _LastAnswer()
+        while True:
+            try:
+                outcome = self._backend.run(self._query)
+            except ClientError as error:
+                if not self._may_retry(last, error):
+                    raise
+                time.sleep(RETRY_S)
+                continue
+            if last.replace(outcome.value):
+                yield outcome.value
+            wait_during_turn(self._backend.next_change(outcome))
+
+    async def __aiter__(self) -> AsyncIterator[R]:
+        last = _LastAnswer()
+        while True:
+            try:
+                outcome = await self._backend.run_async(self._query)
+            except ClientError as error:
+                if not self._may_retry(last, error):
+                    raise
+                await asyncio.sleep(RETRY_S)
+                continue
+            if last.replace(outcome.value):
+                yield outcome.value
+            await asyncio.wrap_future(self._backend.next_change(outcome))
+
+    def _may_retry(self, last: _LastAnswer, error: ClientError) -> bool:
+        """Not before the first answer, since the address may be wrong."""
+        return last.answer is not _NOTHING and self._backend.is_open and _is_transient(error)
+
+
+class _LastAnswer:
+    def __init__(self) -> None:
+        self.answer: object = _NOTHING
+        self._write = 0
+
+    def replace(self, answer: object) -> bool:
+        """Note an answer; returns whether it is news.
+
+        An equal one is news after a write of the loop itself: two jobs in a row may be equal.
+        """
+        if self._write == LAST_WRITE.get() and self.answer == answer:
+            return False
+        # A copy, since the loop may change what it gets.
+        self.answer, self._write = copy_data(answer), LAST_WRITE.get()
+        return True

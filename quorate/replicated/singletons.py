@@ -1,0 +1,207 @@
+"""`singleton`, which runs a function in one process of all, and in another when that one dies.
+
+A task on the client's loop waits for a lock.  While it holds the lock the function runs, with the lock as the fence of
+its commands (fence.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import inspect
+import os
+import socket
+from collections.abc import Awaitable, Callable
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from functools import partial
+from typing import Final, Self
+
+from quorate.client import Client
+from quorate.errors import LeaseLost
+from quorate.key_value import check_key, check_ttl
+from quorate.lock import check_name
+from quorate.replicated.client_loop import async_client, call_soon, submit, wait_for
+from quorate.replicated.fence import FENCE, Fence
+from quorate.sync_client import SyncClient
+from transport.client.errors import ClientError, Unreachable
+from transport.telemetry.logs import logger
+from transport.util.greenlets import original
+
+RESTART_S: Final = 1.0
+
+_ENDINGS: Final = (LeaseLost, Unreachable, CancelledError, asyncio.CancelledError)
+"""How work usually ends when its turn is over."""
+
+_log = logger("quorate.singleton")
+
+
+class singleton:  # noqa: N801 - it is used like a function, as contextlib's classes are
+    """Run `work()` in the background, in exactly one of the processes that use this name.
+
+        async with singleton(client, "mailer", send_mail):
+            await serve()
+
+    With a SyncClient, `with` and `start` work too.  Entering does not wait for this process's turn.
+
+    work: a function or a coroutine function.  If it raises, the error is logged, and it starts again, here or
+    elsewhere.  If it returns, this process keeps the turn.  ttl_s: if this process dies, another one takes over after
+    this time.
+
+    Commands of replicated objects that `work` calls take effect only during its turn.  At the end of the turn a
+    coroutine is cancelled, and a function gets LeaseLost from its next call of a replicated object.
+    """
+
+    def __init__(
+        self, client: Client | SyncClient, name: str, work: Callable[[], object], *, ttl_s: float = 10.0
+    ) -> None:
+        if not isinstance(client, Client | SyncClient):
+            raise TypeError(f"singleton takes a Client or a SyncClient first, not {type(client).__name__}")
+        check_key(name)
+        check_name(name)
+        check_ttl(ttl_s)
+        _check_work(work)
+        self._client = client
+        self._name = name
+        self._work = work
+        self._ttl_s = ttl_s
+        self._ended: Future[None]
+        self._ask_to_stop: Callable[[], None]
+        self._pid = 0
+
+    async def __aenter__(self) -> Self:
+        self._begin(asyncio.get_running_loop())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        with suppress(Unreachable):  # closing the client has ended it
+            if ended := self._end():
+                await asyncio.wrap_future(ended)
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def start(self) -> Self:
+        """Take part until `stop` or the end of this process.  A forked child does not take part."""
+        if not isinstance(self._client, SyncClient):
+            raise TypeError("with a Client, write `async with singleton(...)`")
+        self._begin(None)
+        atexit.register(self.stop)
+        return self
+
+    def stop(self) -> None:
+        """End the work, wait for it for up to `ttl_s`, and pass the turn on."""
+        if not isinstance(self._client, SyncClient):
+            raise TypeError("with a Client, a singleton stops at the end of its `async with`")
+        atexit.unregister(self.stop)
+        with suppress(Unreachable):  # closing the client has ended it
+            if ended := self._end():
+                wait_for(ended)
+
+    def _begin(self, home: asyncio.AbstractEventLoop | None) -> None:
+        if self._pid == os.getpid():
+            raise RuntimeError("this singleton is started already")
+        client, stopping = async_client(self._client), asyncio.Event()
+        self._ended = submit(client, partial(self._serve, client, home, stopping))
+        self._ask_to_stop = partial(call_soon, client._loop, stopping.set)
+        self._pid = os.getpid()
+
+    def _end(self) -> Future[None] | None:
+        """Ask it to stop; returns what to wait for, if it runs in this process."""
+        if self._pid != os.getpid():
+            return None
+        self._pid = 0
+        self._ask_to_stop()
+        return self._ended
+
+    async def _serve(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> None:
+        async with asyncio.TaskGroup() as group:
+            turns = group.create_task(self._take_turns(client, home))
+            await stopping.wait()
+            turns.cancel()
+
+    async def _take_turns(self, client: Client, home: asyncio.AbstractEventLoop | None) -> None:
+        holder = f"{socket.gethostname()}:{os.getpid()}"
+        task = asyncio.current_task()
+        assert task is not None
+        while client.is_open:
+            run = None
+            try:
+                async with client.lock(self._name, ttl_s=self._ttl_s, value=holder) as lock:
+                    run = _Run(self._work, Fence(self._name, lock), home)
+                    await self._supervise(client, run)
+            except ClientError as error:
+                _log.warning("singleton %r does not hold its lock, and tries again: %s", self._name, error)
+            if task.cancelling():
+                return  # a lease that was lost at the same time has hidden the cancellation
+            if run is not None:
+                # A function cannot be interrupted, and must not run twice in one process.
+                await run.has_ended.wait()
+            await asyncio.sleep(RESTART_S)
+
+    async def _supervise(self, client: Client, run: _Run) -> None:
+        """Wait until the work fails or the turn ends.  The lock is kept while the work cleans up."""
+        try:
+            await run.has_failed.wait()
+        finally:
+            run.cancel()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(self._ttl_s if client.is_open else 0):
+                    await run.has_ended.wait()
+
+
+class _Run:
+    """One run of the work.  It is called on a new thread.  If that gives an awaitable, it is awaited on `home`, or
+    without one on a loop of that thread.
+    """
+
+    def __init__(self, work: Callable[[], object], fence: Fence, home: asyncio.AbstractEventLoop | None) -> None:
+        self.has_ended = asyncio.Event()
+        self.has_failed = asyncio.Event()
+        self._fence = fence
+        self._loop = asyncio.get_running_loop()
+        self._task: asyncio.Task[object] | None = None
+        # A real thread: under gevent, a greenlet that the client's loop starts would never run.
+        original("_thread", "start_new_thread")(self._call, (work, home))
+
+    def cancel(self) -> None:
+        """Refuse its further calls, and cancel it if it is a coroutine."""
+        self._fence.end()
+        if self._task is not None:
+            call_soon(self._task.get_loop(), self._task.cancel)
+
+    def _call(self, work: Callable[[], object], home: asyncio.AbstractEventLoop | None) -> None:
+        FENCE.set(self._fence)
+        try:
+            result = work()
+            if inspect.isawaitable(result) and home is None:
+                asyncio.run(self._await(result))
+            elif inspect.isawaitable(result) and home is not None:
+                wait_for(asyncio.run_coroutine_threadsafe(self._await(result), home))
+        except BaseException as error:
+            if not (self._fence.is_over and isinstance(error, _ENDINGS)):
+                _log.exception("singleton %r failed, and starts again", self._fence.name)
+            call_soon(self._loop, self.has_failed.set)
+        finally:
+            call_soon(self._loop, self.has_ended.set)
+
+    async def _await(self, work: Awaitable[object]) -> None:
+        self._task = asyncio.ensure_future(work)
+        if self._fence.is_over:
+            self._task.cancel()
+        await self._task
+
+
+def _check_work(work: Callable[[], object]) -> None:
+    if not callable(work):
+        raise TypeError(f"singleton takes a function, not {type(work).__name__}: write `work`, not `work()`")
+    if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
+        raise TypeError("singleton takes a function without `yield`: nothing would iterate over it")
+    try:
+        with suppress(ValueError):  # some built-in functions have no signature
+            inspect.signature(work, follow_wrapped=False).bind()
+    except TypeError as error:
+        raise TypeError(f"singleton calls its function without arguments ({error}): use functools.partial") from None

@@ -9,7 +9,14 @@ from tests.simulation.runner import run_seeds
 
 def test_a_store_that_forgets_versions_is_found_out():
     """All servers make the same mistake, so only the model can tell."""
-    with mock.patch("storage.kv.keyspace.next_record", lambda _, *rest: next_record(None, *rest)):
+
+    def forgetful(_before, *rest, **options):
+        return next_record(None, *rest, **options)
+
+    with (
+        mock.patch("storage.kv.keyspace.next_record", forgetful),
+        mock.patch("storage.kv.records.next_record", forgetful),
+    ):
         found = next(outcome for outcome in run_seeds([*filter(has_etcd, range(60))]) if not outcome.held)
 
     assert "a command of etcd answered" in found.message

@@ -160,6 +160,24 @@ SECTIONS: Final = {
         ),
         Limit("keys that `timetolive` lists", _count, "storage.kv.etcd_commands LISTED_LEASE_KEYS_MAX", "refused"),
     ),
+    "Replicated classes": (
+        Limit("rows that a command reads", _count, "storage.kv.commit_protocol ROWS_READ_MAX", "refused"),
+        Limit("rows that a command writes", _count, "storage.kv.commit_protocol ROWS_WRITTEN_MAX", "refused"),
+        Limit("ranges and lengths that a command reads", _count, "storage.kv.commit_protocol RANGES_MAX", "refused"),
+        Limit("calls in one commit", _count, "quorate.replicated.runner BATCH_CALLS_MAX", "the others wait"),
+        Limit(
+            "instances whose rows a client caches",
+            _count,
+            "quorate.replicated.runner CACHED_INSTANCES_MAX",
+            "the one that was unused for longest is dropped",
+        ),
+        Limit("cached rows of an instance", _count, "quorate.replicated.snapshot CACHED_ROWS_MAX", "fetched again"),
+        Limit("the size of those rows", _size, "quorate.replicated.snapshot CACHED_BYTES_MAX", "fetched again"),
+        Limit("clients that wait for a turn at an instance", _count, "storage.kv.turns TURNS_MAX", "they try again"),
+        Limit(
+            "the turn of a call that has lost, in ms", _count, "storage.kv.turns HOLD_MAX_MS", "others may write again"
+        ),
+    ),
     "Locks, leases and sessions": (
         Limit(
             "leases; each holder of a lock has one, and each program that waits for it",

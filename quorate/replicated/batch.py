@@ -30,6 +30,8 @@ _FETCHES: Final = 16
 """A call that needs more fetches is long: restarting it for each would take quadratic time."""
 _LOSSES: Final = 8
 """A call gives up once it has lost so often and its time is over."""
+_GUESSES: Final = 3
+"""After so many losses a batch fetches the rows that it replaces."""
 _HOLD_MS: Final = 100
 _HOT_QUESTIONS: Final = 32
 
@@ -105,6 +107,11 @@ class Call:
             self.is_over = True
             self.wake()
 
+    def end_as_long(self) -> None:
+        """Hand the call back to its caller, to be run alone."""
+        self.is_long = True
+        self.end()
+
 
 class Cache:
     """What one batch leaves to the next batch of the same instance."""
@@ -117,7 +124,13 @@ class Cache:
         """False while others keep changing its rows: a fetch is then cheaper than a lost commit."""
         self.hot: list[Question] = []
         """What both of the last two batches read. It is fetched before it is missed."""
+        self.commit_s = 0.0
+        """How long a commit usually takes."""
         self._last_used: set[Question] = set()
+
+    def note_commit(self, took_s: float) -> None:
+        """Follow the duration of commits. One that waited for an election counts little."""
+        self.commit_s = min(took_s, 1.25 * self.commit_s) if self.commit_s else min(took_s, _HOLD_MS / 1_000)
 
     def end_batch(self) -> None:
         """Note what is hot, and drop what is over the limits."""
@@ -177,7 +190,8 @@ class Batch:
         self._is_fresh, self._fetch_error = False, None
         if self._must_refresh:
             await self._fetch()
-            self._snapshot.used.clear()
+            self._snapshot.forget_runs()
+        self._snapshot.may_guess = self._losses < _GUESSES
         self._must_refresh = True
         try:
             calls = await self._run_all()
@@ -189,34 +203,52 @@ class Batch:
             await self._commit(calls, monotonic() - began)
 
     async def _run_all(self) -> list[Call]:
-        """Run each call to its end, and answer those that only read; returns the others."""
-        snapshot, pending = self._snapshot, Pending()
-        waiting = self._open_calls()
-        done: list[Call] = []
+        """Run the calls, and answer those that only read; returns those that are ready for a commit."""
+        waiting: dict[Call, Question | None] = dict.fromkeys(self._open_calls())
+        pending, done = Pending(), list[Call]()
         for fetches in range(_FETCHES + 1):
-            stopped = []
-            for call in waiting:
-                if call.is_over:
-                    continue
-                if self._run(call, pending):
-                    call.transaction.keep()
-                    done.append(call)
-                elif self._fetch_error:
-                    raise self._fetch_error
-                elif fetches == _FETCHES or is_long_scan(snapshot.missed[-1]):
-                    snapshot.missed.pop()
-                    call.is_long = True
-                    call.end()
-                else:
-                    stopped.append(call)
-            waiting = stopped
+            waiting = self._run_each(waiting, pending, done)
             if self._is_fresh:
                 done = self._answer_readers(done)
-            if not waiting and (self._is_fresh or self._can_skip_fetch(done)):
+            if fetches == _FETCHES or (not waiting and (self._is_fresh or self._can_skip_fetch(done))):
                 break
             if not await self._fetch():
-                waiting, done, pending = self._open_calls(), [], Pending()
+                self._snapshot.guessed.clear()
+                waiting, done, pending = dict.fromkeys(self._open_calls()), [], Pending()
+        # Calls that depend on each other get on by one for each fetch. Those that are left go into the next commit.
+        if not done:
+            for call in waiting:
+                call.end_as_long()
         return done
+
+    def _run_each(
+        self, waiting: dict[Call, Question | None], pending: Pending, done: list[Call]
+    ) -> dict[Call, Question | None]:
+        """Run each call once, and add those that finish to `done`; returns the others, each with what it missed."""
+        stopped: dict[Call, Question | None] = {}
+        chained: Question | None = None
+        calls = iter(waiting)
+        for call in calls:
+            if not call.is_over and self._run(call, pending):
+                call.transaction.keep()
+                done.append(call)
+                continue
+            if self._fetch_error:
+                raise self._fetch_error
+            if call.is_over:
+                continue
+            missed, earlier = self._snapshot.missed[-1], waiting[call]
+            is_chained = call.transaction.saw_pending
+            # A key made of the time or of chance is another one in each run, so no fetch ever satisfies the call.
+            if is_long_scan(missed) or (earlier and not is_chained and earlier not in self._snapshot.used):
+                self._snapshot.missed.pop()
+                call.end_as_long()
+                continue
+            stopped[call] = None if is_chained else missed
+            if is_chained and missed == chained:
+                return stopped | dict.fromkeys(calls)  # they would most likely stop at the same row
+            chained = missed if is_chained else None
+        return stopped
 
     def _run(self, call: Call, pending: Pending) -> bool:
         if not call.run(self._snapshot, pending):
@@ -241,7 +273,8 @@ class Batch:
         return others
 
     def _can_skip_fetch(self, calls: list[Call]) -> bool:
-        return (self._cache.is_trusted or not self._snapshot.used) and all(call.transaction.writes for call in calls)
+        is_blind = not (self._snapshot.used or self._snapshot.guessed)
+        return (is_blind or self._cache.is_trusted) and all(call.transaction.writes for call in calls)
 
     async def _fetch(self) -> bool:
         """Fetch what was missed, and make the snapshot fresh; returns whether the runs so far still hold."""
@@ -249,9 +282,9 @@ class Batch:
         if self._is_fresh:
             query = fetch_of(snapshot.missed, snapshot.revision)
         else:
-            query = fetch_of([*snapshot.missed, *snapshot.used, *self._cache.hot], None)
+            query = fetch_of([*snapshot.missed, *snapshot.used, *snapshot.guessed, *self._cache.hot], None)
         holds = snapshot.learn(query, _decoded(await self._link.read(ForStore(encode(query))), Fetched))
-        if not self._is_fresh and snapshot.used:
+        if not self._is_fresh and (snapshot.used or snapshot.guessed):
             self._cache.is_trusted = holds
         self._is_fresh = True
         return holds
@@ -268,27 +301,33 @@ class Batch:
 
     async def _commit(self, calls: list[Call], took_s: float) -> None:
         snapshot, runs = self._snapshot, [call.transaction for call in calls]
-        ticket = self._ticket((_HOLD_MS << min(self._losses, _LOSSES)) + int(2_000 * took_s))
+        ticket = self._ticket(
+            (_HOLD_MS << min(self._losses, _LOSSES)) + int(2_000 * (took_s + 3 * self._cache.commit_s))
+        )
         command = encode_commit(runs, snapshot, snapshot.revision, ticket)
         for call in calls:
             call.is_sent = True
+        sent = monotonic()
         result = _decoded(await self._link.propose(ForStore(command)), Changed | Retry)
+        self._cache.note_commit(monotonic() - sent)
         self._has_turn = isinstance(result, Retry)
         if not self._has_turn:
             snapshot.committed((key for run in runs for key in run.read_keys), runs[0].pending, result.revision)
             for call in calls:
                 call.end(result.revision)
+            self._losses = 0
             return
         for call in calls:
             call.is_sent = False
         if not result.is_blocked:
             why = "other writers kept changing what this call read: read fewer rows, or try again; nothing was written"
             self._lose(Conflict(why, snapshot.revision))
-        if result.wait_ms:
-            await self._link.sleep(result.wait_ms / 1_000)
+        # The wait began when the leader took the commit.
+        if (wait_s := result.wait_ms / 1_000 - self._cache.commit_s / 2) > 0:
+            await self._link.sleep(wait_s)
 
     def _ticket(self, hold_ms: int) -> Ticket:
-        return Ticket(self._cache.turns_key, self._cache.owner, hold_ms)
+        return Ticket(self._cache.turns_key, self._cache.owner, hold_ms, round(1_000 * self._cache.commit_s))
 
     def _lose(self, error: ClientError) -> None:
         self._losses += 1

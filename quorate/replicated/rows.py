@@ -154,10 +154,10 @@ class Rows:
 
     def _read_replaced(self) -> None:
         """Find the unknown fields of the rows that were assigned without being read."""
-        if len(self._unread) > 1:
-            self._transaction.prefetch(sorted(self._unread))
-        for key in self._unread:
-            if (raw := self._transaction.get(key)) is not None:
+        if not self._unread:
+            return
+        for key, raw in self._transaction.replaced(sorted(self._unread)).items():
+            if raw is not None:
                 row = self._rows[key]
                 try:
                     old = row.codec.decode(raw, key)

@@ -57,7 +57,10 @@ class _Lane:
                 calls.append(self.waiting.popleft())
             await Batch(link, self.cache, calls).settle()
         except ClientError as error:
-            unsent = error if error.certainly_not_applied else NoLeader("no answer came in time; nothing was written")
+            unsent = error
+            if isinstance(error, OutcomeUnknown):
+                unsent = NoLeader("the cluster did not answer in time: try again; nothing was written")
+                unsent.__cause__ = error
             now = time.monotonic()
             for call in calls + [call for call in self.waiting.copy() if call.deadline <= now]:
                 call.end(error=error if call.is_sent else unsent)
@@ -149,7 +152,7 @@ class Runner:
         finally:
             call.is_over = True
             with lanes.lock:
-                if lane and lane.driver is call:
+                if lane is not None and lane.driver is call:
                     lane.hand_over()
         if call.is_long:
             call = Call(method, guard, client._timeout_s, lambda: None)
@@ -162,7 +165,7 @@ class Runner:
         """Call a method from a task. A call that is cancelled after its commit was sent may still take effect."""
         client, loop = self._client, asyncio.get_running_loop()
         over: asyncio.Future[None] = loop.create_future()
-        call = Call(method, guard, client._timeout_s, lambda: over.done() or over.set_result(None))
+        call = Call(method, guard, client._timeout_s, lambda: None if over.done() else over.set_result(None))
         with self._lanes.lock:
             lane = self._lanes.join(scope, loop, call)
         if lane.driver is None:

@@ -30,6 +30,8 @@ class Snapshot:
         self.revision = 0
         self.used: set[Question] = set()
         self.missed: list[Question] = []
+        self.guessed: set[str] = set()
+        self.may_guess = True
         self.on_miss: Callable[[], None] | None = None
         self._known: dict[Question, Any] = {}
 
@@ -58,7 +60,17 @@ class Snapshot:
         count: int = self._answer((start, end))
         return count
 
-    def prefetch(self, questions: Sequence[Question]) -> None:
+    def guess_absent(self, keys: Sequence[str]) -> list[str]:
+        """Those of the keys that are not known, and are taken to be absent."""
+        if not self.may_guess:
+            self._require(keys)
+        unknown = [key for key in keys if key not in self._known]
+        for key in unknown:
+            check_key(key)
+        self.guessed.update(unknown)
+        return unknown
+
+    def _require(self, questions: Sequence[Question]) -> None:
         """Miss all of these at once that are not known."""
         while questions := [question for question in questions if question not in self._known]:
             for question in questions:
@@ -71,21 +83,22 @@ class Snapshot:
 
     def _answer(self, question: Question) -> Any:
         if question not in self._known:
-            self.prefetch([question])
+            self._require([question])
         self.used.add(question)
         return self._known[question]
 
     def learn(self, query: Fetch, answer: Fetched) -> bool:
-        """Take in an answer, and move to its revision; returns whether all that was used is known to be unchanged."""
+        """Take in an answer, and move to its revision; returns whether all that was used or guessed still holds."""
         new: dict[Question, Any] = dict(zip(query.keys, answer.rows, strict=False))
         new.update(zip(query.pages, answer.pages, strict=False))
         new.update(zip(query.counts, answer.counts, strict=False))
         self.missed.clear()
+        guessed_right = not any(row[1] for key, row in new.items() if key in self.guessed)
         if answer.revision == self.revision:
             self._known.update(new)
-            return True
+            return guessed_right
         old, self._known, self.revision = self._known, new, answer.revision
-        return all(old.get(question) == new.get(question) for question in self.used)
+        return guessed_right and all(old.get(question) == new.get(question) for question in self.used)
 
     def committed(self, validated: Iterable[str], pending: Pending, revision: int) -> None:
         """Move to the revision of a commit. The keys that it has validated or set are known there."""
@@ -108,7 +121,12 @@ class Snapshot:
                 if room < 0:
                     break
                 kept[key] = row
-        self._known, self.used, self.missed = kept, set(), []
+        self._known = kept
+        self.forget_runs()
+
+    def forget_runs(self) -> None:
+        """Begin anew to note what is used, guessed and missed."""
+        self.used, self.guessed, self.missed = set(), set(), []
 
 
 def is_long_scan(question: Question) -> bool:

@@ -6,10 +6,11 @@ It reads from one consistent state, notes what it has read, and keeps its writes
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from heapq import merge
+from itertools import tee
 from operator import itemgetter
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 from quorate.key_value import _checked_put, _error, _refuse, check_key
 from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, Write, appended_key
@@ -20,6 +21,8 @@ from transport.limits import COMMAND_BYTES_MAX
 
 _FIRST_PAGE_ROWS: Final = 32
 _PAGE_GROWTH: Final = 8
+
+_Candidates: TypeAlias = Iterator[tuple[str, bytes | None]]
 
 
 class Restart(BaseException):
@@ -62,12 +65,15 @@ class Transaction:
         self.pending = pending or Pending()
         self.writes: dict[str, Write] = {}
         self.read_keys: set[str] = set()
+        self.guessed: set[str] = set()
         self.read_spans: list[Range] = []
         self.counted: list[Range] = []
         self.scanned: set[str] = set()
         """The source's keys in `read_spans`, until they are too many for a commit."""
         self.saw_pending = False
         """Whether it may have read a write of an earlier transaction."""
+        self._cursors: dict[tuple[str, str, bool], _Candidates] = {}
+        """Scans that are past the deleted rows at their start. Without them, draining a queue takes quadratic time."""
 
     @property
     def has_writes(self) -> bool:
@@ -87,18 +93,22 @@ class Transaction:
         write = self._written(key)
         return _sum(key, self._read(key), write) if isinstance(write, int) else write
 
-    def prefetch(self, keys: Iterable[str]) -> None:
-        """Announce keys that will be read, so that a remote source can get them in one round trip."""
-        if prefetch := getattr(self._source, "prefetch", None):
-            prefetch([key for key in keys if key not in self.writes and key not in self.pending.writes])
+    def replaced(self, keys: Sequence[str]) -> dict[str, bytes | None]:
+        """The old values of keys that are about to be set. They must not be shown to the method.
+
+        A remote source may guess that a key is new, and the commit checks that. A fetch would not help a method that
+        makes up another key in each run.
+        """
+        if guess_absent := getattr(self._source, "guess_absent", None):
+            unwritten = [key for key in keys if key not in self.writes and key not in self.pending.writes]
+            self.guessed.update(guess_absent(unwritten))
+        return {key: self.get(key) for key in keys if key not in self.guessed}
 
     def scan(self, start: str, end: str, reverse: bool = False) -> Iterator[tuple[str, bytes]]:
         """The rows of a range in order. Only the part that is consumed counts as read."""
         if start >= end:
             return
-        rows: Iterable[tuple[str, bytes | None]] = self._stored(start, end, reverse=reverse)
-        if written := sorted(self._written_in(start, end), reverse=reverse):
-            rows = merge(rows, [(key, None) for key in written], key=itemgetter(0), reverse=reverse)
+        rows = self._candidates(start, end, reverse=reverse)
         place, previous = len(self.read_spans), None
         self.read_spans.append((start, start))
         for key, stored in rows:
@@ -126,7 +136,7 @@ class Transaction:
 
     def put(self, key: str, value: bytes) -> None:
         """Set a key."""
-        self.writes[key] = _checked_put(key, value)
+        self._set(key, _checked_put(key, value))
 
     def delete(self, key: str) -> None:
         """Remove a key, if it exists."""
@@ -138,7 +148,7 @@ class Transaction:
         check_key(key)
         self.saw_pending |= key in self.pending.writes
         write = self._written(key)
-        self.writes[key] = int(_sum(key, None, write + amount)) if isinstance(write, int) else _sum(key, write, amount)
+        self._set(key, int(_sum(key, None, write + amount)) if isinstance(write, int) else _sum(key, write, amount))
 
     def append(self, prefix: str, value: bytes) -> str:
         """Add a row after all that were appended to a prefix, without reading them; returns its provisional key."""
@@ -165,6 +175,29 @@ class Transaction:
         self.saw_pending |= bool(earlier)
         return earlier | {key for key in self.writes if start <= key < end}
 
+    def _candidates(self, start: str, end: str, *, reverse: bool) -> _Candidates:
+        """The stored rows and the written keys of a range in order. A key that is both comes twice."""
+        rows = self._cursors.get((start, end, reverse))
+        if rows is None:
+            rows = self._stored(start, end, reverse=reverse)
+            if not (written := sorted(self._written_in(start, end), reverse=reverse)):
+                return rows
+            rows = iter(merge(rows, [(key, None) for key in written], key=itemgetter(0), reverse=reverse))
+        kept, ahead = tee(rows)
+        for key, stored in ahead:
+            if self._written(key) is not None:
+                break
+            if stored is not None:
+                self.scanned.add(key)
+            next(kept)
+        self._cursors[start, end, reverse], rows = tee(kept)
+        return rows
+
+    def _set(self, key: str, write: bytes | int) -> None:
+        self.writes[key] = write
+        if self._cursors:
+            self._cursors = {span: rows for span, rows in self._cursors.items() if not span[0] <= key < span[1]}
+
     def _stored(self, start: str, end: str, *, reverse: bool) -> Iterator[tuple[str, bytes]]:
         limit = _FIRST_PAGE_ROWS
         while True:
@@ -182,6 +215,7 @@ def encode_commit(runs: Sequence[Transaction], source: Source, revision: int, ti
     scanned = {key for run in runs for key in run.scanned}
     for key in {key for run in runs for key in run.read_keys} - scanned:
         (commit.absent if source.get(key) is None else commit.present).append(key)
+    commit.absent.extend({key for run in runs for key in run.guessed}.difference(commit.absent))
     ordered = sorted(scanned)
     for start, end in _joined([span for run in runs for span in run.read_spans]):
         commit.scans.append((start, end, bisect_left(ordered, end) - bisect_left(ordered, start)))

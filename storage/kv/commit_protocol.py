@@ -56,11 +56,14 @@ class Fetched(Struct, tag="fetched", array_like=True, frozen=True):
 
 
 class Ticket(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Makes a commit respect the turns in a key (turns.py). hold_ms: how long a turn to book if it loses; 0: none."""
+    """Makes a commit respect the turns in a key (turns.py)."""
 
     key: str
     owner: int
     hold_ms: int
+    """How long a turn to book if it loses; 0: none."""
+    commit_ms: int = 0
+    """How long this client's commits take."""
 
 
 class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unknown_fields=True):

@@ -26,8 +26,9 @@ from transport.util.decoding import UNDECODABLE
 TURNS_MAX: Final = 128
 HOLD_MAX_MS: Final = 10_000
 
-_APART_MS: Final = 30
-_CYCLE_MS: Final = 360
+_APART_MS: Final = 20
+_RUN_COMMITS: Final = 12
+_CYCLE_MS: Final = 500
 """Many turns begin closer together, so that all of them come in about this time."""
 _POLL_MS: Final = 5
 
@@ -86,7 +87,7 @@ class Turns:
             if len(self._turns) >= TURNS_MAX:
                 return _CYCLE_MS
             rivals = [turn.from_ms for turn in self._turns if turn.overlaps(start, end)]
-            from_ms = max(rivals) + min(_APART_MS, _CYCLE_MS // len(rivals)) if rivals else now
+            from_ms = min(max(rivals) + self._apart_ms(len(rivals)), now + HOLD_MAX_MS // 2) if rivals else now
             own = Turn(ticket.owner, start, end, max(now, from_ms), 0)
             self._turns.append(own)
         wait_ms = max(wait_ms, own.from_ms - now)
@@ -99,6 +100,11 @@ class Turns:
         if self._stored is not None:
             self._turns = [turn for turn in self._turns if turn.owner != self._ticket.owner]
             self._save(revision)
+
+    def _apart_ms(self, rivals: int) -> int:
+        """Time for a run of commits if the queue allows it, and at least for a handover."""
+        commit_ms = self._ticket.commit_ms
+        return max(min(max(_APART_MS, _RUN_COMMITS * commit_ms), _CYCLE_MS // rivals), 4 * commit_ms)
 
     def _save(self, revision: int) -> None:
         if not self._turns:

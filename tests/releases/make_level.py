@@ -120,7 +120,7 @@ class Author:
         ranges = [[["a", "c", below(4)]] * self._seldom() for _ in range(2)]
         writes = {self._key(): self._pick((self._value(), below(3), None))}
         appends = [["q/", self._value()]] * self._seldom()
-        ticket = ["turns", below(4), self._pick((0, 500, 5_000))]
+        ticket = ["turns", below(4), self._pick((0, 500, 5_000)), below(50)]
         return ["commit_txn", max(self._revisions.values(), default=0), *keys, *ranges, writes, appends, ticket]
 
     def _seldom(self) -> bool:

@@ -11,6 +11,7 @@ from contextvars import ContextVar
 from functools import partial
 from random import Random
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
@@ -171,6 +172,56 @@ async def test_a_long_method_is_not_restarted_for_each_read(*, scans: bool) -> N
     assert await client.run(total) == len(keys)
     assert len(threads) < 20
     assert threads[-1] != threading.get_ident()
+
+
+async def test_rows_under_random_keys_need_no_fetch() -> None:
+    """They are taken to be new, and the commit finds out if one is not."""
+
+    def extend(tx: Transaction, key: str = "") -> None:
+        key = key or uuid4().hex
+        tx.put(key, (tx.replaced([key]).get(key) or b"") + b"!")
+
+    client = Direct()
+    await client.run_all(*[extend] * 20)
+    assert (client.reads, client.commits, len(client.store)) == (0, 1, 20)
+    client.set("old")
+    await client.run(partial(extend, key="old"))
+    assert await client.run(lambda tx: tx.get("old")) == b"1!"
+
+
+async def test_a_method_that_reads_a_random_key_is_not_restarted_in_vain() -> None:
+    """Its second run shows that it has no use for what was fetched."""
+    client = Direct()
+    assert await client.run(lambda tx: bump(tx, uuid4().hex)) == 1
+    assert client.reads == 2
+
+
+async def test_calls_that_each_read_the_next_row_stay_in_their_batch() -> None:
+    """Run alone, they would all conflict."""
+    client, runs = Direct(), list[int]()
+
+    def take(tx: Transaction) -> int:
+        runs.append(threading.get_ident())
+        return bump(tx, f"t/{bump(tx)}")
+
+    assert await client.run_all(*[take] * 64) == [1] * 64
+    assert set(runs) == {threading.get_ident()}
+    assert len(runs) < 10 * 64
+
+
+async def test_a_drained_range_shows_a_row_that_is_put_back() -> None:
+    """Later scans skip the deleted rows, and the commit still validates them."""
+
+    def drain(tx: Transaction) -> list[str]:
+        while head := next(tx.scan(*TABLE), None):
+            tx.delete(head[0])
+        tx.put("t/7", b"")
+        return [key for key, _ in tx.scan(*TABLE)]
+
+    client = Direct()
+    client.set(*(f"t/{number}" for number in range(1_000)))
+    assert await client.run(drain) == ["t/7"]
+    assert (client.commits, len(client.store)) == (1, 1)
 
 
 async def test_a_slow_call_gets_its_turn_beside_a_busy_writer() -> None:

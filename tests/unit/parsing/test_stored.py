@@ -120,6 +120,13 @@ def test_a_backup_is_read_as_it_was_written(seed: int) -> None:
                 list(BackupReader(BytesIO(broken), "a file").pairs())
 
 
+class UncheckedPairs(Pairs, tag="pairs", frozen=True):
+    """A block whose heads need not fit its keys."""
+
+    def __post_init__(self) -> None:
+        pass
+
+
 def test_any_block_of_a_backup(seed: int) -> None:
     """With a checksum that is right."""
     rng = Random(seed)
@@ -127,7 +134,7 @@ def test_any_block_of_a_backup(seed: int) -> None:
         file = BytesIO(b"QUORATE BACKUP 1\n")
         file.seek(0, 2)
         crc = 0
-        for kind in (Head, Pairs, End):
+        for kind in (Head, UncheckedPairs, End):
             block = damaged(encode(value_of(kind, rng)), rng) if rng.random() < 0.5 else encode(value_of(kind, rng))
             crc = crc32(block, crc)
             file.write(struct.pack(">II", len(block), crc) + block)

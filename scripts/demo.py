@@ -1,4 +1,4 @@
-"""`make demo`: start three servers, kill the leader during writes, and look for every acknowledged write.
+"""`make demo`: start three servers, kill the leader during writes, and look for every acknowledged write and booking.
 
 The servers are real processes with real files, as with `cluster up`. All of them are removed at the end.
 """
@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from uuid import UUID, uuid4
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
@@ -21,6 +22,7 @@ import click
 from actors.config import DEFAULT_PORT
 from commands.cluster import READY_POLL_S, StatusReader, cluster_view, rows, wait_until_ready
 from commands.local_cluster import LocalCluster, LocalServer, PortTakenError, Settings
+from quorate import Replicated, SyncClient, Table, command, query
 from storage.kv.protocol import Found, decode_result, get, put
 from transport.client.errors import ClientError
 from transport.client.one_server import OneServerClient
@@ -41,6 +43,29 @@ reader = StatusReader(None)
 
 class DemoError(QuorateError):
     """Something did not happen that the demo promises."""
+
+
+class SeatTakenError(Exception):
+    """The seat has been booked before."""
+
+
+class Desk(Replicated, name="desk"):
+    """A program's own state: the ticket of each booked seat."""
+
+    seats: Table[str, UUID]
+
+    @command
+    def book(self, seat: str) -> UUID:
+        """Book a free seat, and return its ticket."""
+        if seat in self.seats:
+            raise SeatTakenError(seat)
+        self.seats[seat] = uuid4()
+        return self.seats[seat]
+
+    @query
+    def ticket(self, seat: str) -> UUID | None:
+        """The ticket of a seat, or None if it is free."""
+        return self.seats.get(seat)
 
 
 def main() -> None:
@@ -67,7 +92,12 @@ def show(cluster: LocalCluster) -> None:
     say(f"   {FIRST_KEYS} durable writes in {took:.1f} s, one after the other; every server has them all")
 
     leader = with_role(cluster.servers, "leader")
-    step(f"3. Killing {leader.name}, the leader, with SIGKILL, while a client goes on writing")
+    step("3. Booking a seat in a Python class of this program: class Desk(Replicated)")
+    with SyncClient(leader.address, timeout_s=WAIT_TIMEOUT_S) as client:
+        ticket = Desk.on(client).book("A7")
+    say(f'   desk.book("A7") returns the ticket {ticket}')
+
+    step(f"4. Killing {leader.name}, the leader, with SIGKILL, while a client goes on writing")
     survivors = [server for server in cluster.servers if server is not leader]
     with Writer(survivors[0]) as writer:
         writer.write_for(WRITE_BEFORE_KILL_S)
@@ -79,13 +109,16 @@ def show(cluster: LocalCluster) -> None:
     say(f"   writes were refused for {refused_s:.2f} s; then {successor.name} led, and took them")
 
     expected |= writer.acknowledged
-    step(f"4. Looking for every one of the {len(expected)} acknowledged keys")
+    step(f"5. Looking for every one of the {len(expected)} acknowledged keys")
     check(survivors, expected)
     say(f"   all there, on {' and on '.join(server.name for server in survivors)}")
 
-    step(f"5. Starting {leader.name} again, with the line it was started with")
+    step(f"6. Asking a new Desk, connected to {successor.name}")
+    check_desk(successor, ticket)
+
+    step(f"7. Starting {leader.name} again, with the line it was started with")
     took = timed(lambda: start_again(cluster))
-    check([leader], expected, lambda client, query: client.read_stale(query).answer)
+    check([leader], expected, lambda client, request: client.read_stale(request).answer)
     say(f"   {took:.1f} s later it has caught up: all {len(expected)} keys are in its own copy")
     say(cluster_view(rows(cluster, reader)))
 
@@ -195,6 +228,21 @@ def check(
                 found = decode_result(read(client, get(key)))
                 if not isinstance(found, Found) or found.value != value.encode():
                     raise DemoError(f"{server.name} answers {found} for {key}, acknowledged as {value!r}")
+
+
+def check_desk(server: LocalServer, ticket: UUID) -> None:
+    """Raise DemoError unless the booking has survived, and keeps its seat from being booked again."""
+    with SyncClient(server.address, timeout_s=WAIT_TIMEOUT_S) as client:
+        desk = Desk.on(client)
+        if (found := desk.ticket("A7")) != ticket:
+            raise DemoError(f"seat A7 has the ticket {found}, but was booked with {ticket}")
+        say(f'   desk.ticket("A7") is still {found}')
+        try:
+            desk.book("A7")
+        except SeatTakenError as error:
+            say(f'   desk.book("A7") raises {error!r}')
+        else:
+            raise DemoError("seat A7 was booked twice")
 
 
 def status(server: LocalServer) -> Mapping[str, Any]:

@@ -284,7 +284,7 @@ def read_settings(given: NodeConfig | str | os.PathLike[str] | None) -> NodeConf
         raise ConfigError(error.format_message() if isinstance(error, click.UsageError) else str(error)) from None
     config = evolve(given if isinstance(given, NodeConfig) else DEFAULTS, **options)
     config.check()
-    for line in _doubts_about_variables(config):
+    for line in _environment_warnings(config):
         _log.warning("%s", line)
     return config
 

@@ -68,6 +68,7 @@ class Hosted:
             client = SyncClient(_address(worker.config), key=worker.config.key_file, timeout_s=self._timeout_s)
             client._make = partial(_HostedClient, worker, key=client._key, timeout_s=self._timeout_s)
             stack.enter_context(client)
+            client._thread()  # It connects now, to know the other hosts before this one's server dies.
             self._stack = stack.pop_all()
         return client
 

@@ -70,9 +70,7 @@ def test_four_uvicorn_workers_share_a_server_until_ctrl_c(host: Host) -> None:
         assert "got a signal" not in host.log
 
 
-@pytest.mark.parametrize(
-    "options", ["plain:app", "plain:app --preload", "wsgi:app"], ids=["sole", "preload", "django"]
-)
+@pytest.mark.parametrize("options", ["plain:app", "plain:app --preload", "wsgi:app"], ids=["sole", "preload", "django"])
 def test_gunicorn_recycles_workers_and_the_server_stays(host: Host, options: str) -> None:
     """Each worker serves one request."""
     (host.folder / "gunicorn.conf.py").write_text(

@@ -210,3 +210,16 @@ def test_no_aiohttp_with_known_request_smuggling_is_allowed(version: str) -> Non
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["dependencies"]
     (aiohttp,) = (one for one in map(Requirement, dependencies) if one.name == "aiohttp")
     assert version not in aiohttp.specifier
+
+
+@pytest.mark.long
+def test_the_wheel_hosts_a_server(installed: Path, tmp_path: Path) -> None:
+    """The server's process finds Quorate's modules, and not the program's of the same names."""
+    (tmp_path / "storage.py").write_text("raise RuntimeError")
+    program = (
+        "from quorate import NodeConfig, hosted\n"
+        f"with hosted(NodeConfig('data', bind='127.0.0.1:{free_ports(2)}'), timeout_s=60) as client:\n"
+        "    print('revision', client.kv.put('seat', 'ann'))"
+    )
+
+    assert "revision 1" in run(installed, "-c", program, cwd=tmp_path)

@@ -21,10 +21,10 @@ LATE ?= 1
 # What is imported again and again is compiled once, here too where Python is told to keep nothing of it.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo test unit simulate mutate live chaos linearizable platform neighbours soak page recipes beat etcd patroni operating package deployments distance lint format check bench bench-before bench-etcd bench-serf scale snapshots growth failover gossip-scale reference clean
+.PHONY: help setup demo test unit simulate mutate live chaos linearizable platform neighbours soak page recipes beat etcd patroni operating package deployments distance lint format check bench bench-before bench-etcd bench-replicated bench-serf scale snapshots growth failover gossip-scale reference clean
 
 help:           ## Show the targets
-	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
+	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 18
 
 setup: $(READY) ## Create .venv and install the dependencies
 
@@ -142,6 +142,9 @@ bench-before: $(READY) ## Compare with the release before and etcd, side by side
 
 bench-etcd: $(ETCD_READY) ## Compare etcd's API, by gRPC and JSON, with etcd's own (3 minutes), into docs/performance.md
 	@$(RUN) -m bench.etcd_api --out docs/results
+
+bench-replicated: $(READY) ## Compare replicated classes with keys and PySyncObj (2 minutes), into docs/performance.md; ROWS="lone 64" only prints some
+	@$(RUN) -m bench.replicated $(or $(ROWS),--out docs/results)
 
 bench-serf: $(BENCH_READY) ## Compare the membership with Debian's serf (25 minutes), into docs/performance.md
 	@$(RUN) -m bench.serf --out docs/results

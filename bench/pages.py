@@ -23,6 +23,8 @@ from bench.reports.failover import FailoverResult
 from bench.reports.failover import table as failover_table
 from bench.reports.growth import load
 from bench.reports.growth import table as growth_table
+from bench.reports.replicated import ReplicatedResult
+from bench.reports.replicated import table as replicated_table
 from bench.reports.scale import ScaleResult
 from bench.reports.scale import table as scale_table
 from bench.reports.serf import SERF, SerfResult
@@ -41,6 +43,7 @@ MEMBERSHIP = "membership.json"
 GROWTH = "growth.csv"
 SCALE = "scale.json"
 BLOCKING = "blocking.json"
+REPLICATED = "replicated.json"
 SIDES = "sides.json"
 BACKUPS = "backups.json"
 
@@ -169,6 +172,7 @@ def of_membership(result: SerfResult) -> str:
 RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make bench": (COMPARED, lambda path: of_loads(read(path, Result))),
     "make bench-etcd": (ETCD_API, lambda path: etcd_api_tables(read(path, EtcdApiResult))),
+    "make bench-replicated": (REPLICATED, lambda path: replicated_table(read(path, ReplicatedResult))),
     "make failover": (FAILOVERS, lambda path: of_failovers(read(path, FailoverResult))),
     "make bench-serf": (MEMBERSHIP, lambda path: of_membership(read(path, SerfResult))),
     "make growth": (GROWTH, lambda path: growth_table(load(path))),

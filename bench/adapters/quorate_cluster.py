@@ -18,14 +18,15 @@ SETTLE_TIMEOUT_S = 30.0
 
 
 class QuorateCluster:
-    """Three servers with their data in `folder`."""
+    """Three servers with their data in `folder`. app: their state machine, as for `start --app`."""
 
     name = "Quorate"
 
-    def __init__(self, folder: Path, ports: Ports) -> None:
+    def __init__(self, folder: Path, ports: Ports, app: str = "") -> None:
         self._cluster = LocalCluster(folder)
         self._settings = Settings(
-            base_port=ports.base([PORT_STEP * index + extra for index in range(SERVERS) for extra in (0, 1)])
+            base_port=ports.base([PORT_STEP * index + extra for index in range(SERVERS) for extra in (0, 1)]),
+            app=app,
         )
         self._lock = ExitStack()
         self._reader = StatusReader(None)

@@ -6,13 +6,14 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
+from threading import Condition
 from typing import Any, TypeVar
 
 from quorate.client import Client
 from quorate.sync_client import SyncClient
 from transport.client.blocking import CLOSED
 from transport.client.errors import Unreachable
-from transport.util.greenlets import make_signal
+from transport.util.greenlets import make_signal, original
 
 T = TypeVar("T")
 
@@ -25,6 +26,8 @@ def async_client(client: Client | SyncClient) -> Client:
 def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
     """Start a coroutine, from any thread.  It is cancelled with the future, or when the client is closed."""
     future: Future[T] = Future()
+    # Two real threads share it, and gevent's lock would take a wait for the other one for a deadlock.
+    future._condition = Condition(original("_thread", "RLock")())
 
     def begin() -> None:
         task = client._spawn(work())
@@ -57,11 +60,12 @@ def call_soon(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -
 
 def wait_for(future: Future[T]) -> T:
     """Block this thread or greenlet until the future has its result.  An interrupt cancels the future."""
-    is_done = make_signal()
-    future.add_done_callback(lambda _: is_done.release())
+    is_done, is_waiting = make_signal(), True
+    future.add_done_callback(lambda _: is_waiting and is_done.release())
     try:
         is_done.acquire()
     except BaseException:
+        is_waiting = False
         future.cancel()
         raise
     return future.result()

@@ -145,6 +145,10 @@ class Excerpt:
         """Forget the counts of the spans that are not known whole."""
         self._counts.clear()
 
+    def forget_spans(self) -> None:
+        """Keep the rows that are here, but take in no new ones."""
+        self._edges.clear()
+
     def shrink(self, size: int) -> None:
         """Forget enough to fit into this many bytes."""
         del self._edges[: -2 * _SPANS_KEPT]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from contextvars import ContextVar
@@ -21,6 +22,8 @@ class Fence:
         self.name = name
         self.lock = lock
         self.guard = Guard(lock.key, lock.token)
+        self.pid = os.getpid()
+        """A forked child inherits the context, and under gevent the running work too."""
         self.is_over = False
         self.waits: set[Future[None]] = set()
 
@@ -39,7 +42,7 @@ def current_guard() -> Guard | None:
     fence = FENCE.get()
     if fence is None:
         return None
-    if fence.is_over or not fence.lock.is_held:
+    if fence.is_over or fence.pid != os.getpid() or not fence.lock.is_held:
         raise LeaseLost(f"the singleton {shortened(fence.name)} no longer runs in this process")
     return fence.guard
 

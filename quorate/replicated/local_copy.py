@@ -39,6 +39,7 @@ GATHER_S: Final = 0.005
 IDLE_S: Final = 600.0
 """A copy that no query has used for this long is dropped."""
 
+_GROWTH_BYTES: Final = 256 << 10
 _RECENT_BYTES: Final = LIST_BYTES_MAX // 4
 
 _decode_changes: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
@@ -64,6 +65,8 @@ class LocalCopy:
         """The latest changes, with their sizes.  They update what a query has fetched while the copy moved on."""
         self._recent_bytes = 0
         self._recent_after = view.excerpt.revision
+        self._grown = 0
+        """The bytes that changes have added, as opposed to queries."""
         self._watch: asyncio.Task[None] | None = None
         self._copies[prefix] = self
         client._spawn(self._follow()).add_done_callback(self._end)
@@ -138,6 +141,11 @@ class LocalCopy:
             # The server may have more, and may have left out the earlier records that tell an insert from an update.
             excerpt.forget_counts()
         excerpt.advance(answer.changes, answer.revision)
+        self._grown = max(0, self._grown + excerpt.size - self.view.excerpt.size)
+        if self._grown > max(_GROWTH_BYTES, excerpt.size // 2):
+            # Otherwise a table that began small would be copied whole, though queries read only a few rows.
+            excerpt.forget_spans()
+            self._grown = 0
         self._remember(answer, size)
         self._publish(excerpt, fresh_at)
         return bool(answer.changes)

@@ -26,7 +26,7 @@ from quorate.replicated.fence import FENCE, Fence
 from quorate.sync_client import SyncClient
 from transport.client.errors import ClientError, Unreachable
 from transport.telemetry.logs import logger
-from transport.util.greenlets import original
+from transport.util.greenlets import thread_starter
 
 RESTART_S: Final = 1.0
 
@@ -104,6 +104,7 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
     def _begin(self, home: asyncio.AbstractEventLoop | None) -> None:
         if self._pid == os.getpid():
             raise RuntimeError("this singleton is started already")
+        self._start_thread = thread_starter()
         client, stopping = async_client(self._client), asyncio.Event()
         self._ended = submit(client, partial(self._serve, client, home, stopping))
         self._ask_to_stop = partial(call_soon, client._loop, stopping.set)
@@ -131,7 +132,8 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
             run = None
             try:
                 async with client.lock(self._name, ttl_s=self._ttl_s, value=holder) as lock:
-                    run = _Run(self._work, Fence(self._name, lock), home)
+                    run = _Run(Fence(self._name, lock))
+                    self._start_thread(partial(run.call, self._work, home))
                     await self._supervise(client, run)
             except ClientError as error:
                 _log.warning("singleton %r does not hold its lock, and tries again: %s", self._name, error)
@@ -154,18 +156,14 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
 
 
 class _Run:
-    """One run of the work.  It is called on a new thread.  If that gives an awaitable, it is awaited on `home`, or
-    without one on a loop of that thread.
-    """
+    """One run of the work, on a thread of its own."""
 
-    def __init__(self, work: Callable[[], object], fence: Fence, home: asyncio.AbstractEventLoop | None) -> None:
+    def __init__(self, fence: Fence) -> None:
         self.has_ended = asyncio.Event()
         self.has_failed = asyncio.Event()
         self._fence = fence
         self._loop = asyncio.get_running_loop()
         self._task: asyncio.Task[object] | None = None
-        # A real thread: under gevent, a greenlet that the client's loop starts would never run.
-        original("_thread", "start_new_thread")(self._call, (work, home))
 
     def cancel(self) -> None:
         """Refuse its further calls, and cancel it if it is a coroutine."""
@@ -173,7 +171,8 @@ class _Run:
         if self._task is not None:
             call_soon(self._task.get_loop(), self._task.cancel)
 
-    def _call(self, work: Callable[[], object], home: asyncio.AbstractEventLoop | None) -> None:
+    def call(self, work: Callable[[], object], home: asyncio.AbstractEventLoop | None) -> None:
+        """Call the work.  If it gives an awaitable, that runs on `home`, or without one on a new loop."""
         FENCE.set(self._fence)
         try:
             result = work()

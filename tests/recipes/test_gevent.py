@@ -18,7 +18,8 @@ PROGRAM = """
 from gevent import monkey
 monkey.patch_all()
 import os, sys, gevent
-from quorate import SyncClient
+from quorate import SyncClient, singleton
+from tests.support.bank import Bank
 
 client = SyncClient(*sys.argv[1:], timeout_s=20)
 
@@ -39,6 +40,20 @@ with client.lock("turn"):
     assert update.get().changes[0].value == b"1"
     assert not waiting.ready()
 assert waiting.get()
+
+bank = Bank.on(client)
+
+def fill():
+    for rows in bank.count.watch():
+        if rows < 20:
+            bank.set({rows: 1})
+
+with singleton(client, "filler", fill):
+    for rows in bank.count.watch():
+        bank.post("a call that shares a commit with the singleton's")
+        if rows == 20:
+            break
+assert bank.count.stale().answer == 20
 
 child = os.fork()
 if not child:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
-from threading import Lock
+from threading import Lock, Thread
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -33,6 +34,14 @@ def run_apart(function: Callable[[], T]) -> T:
     gevent: Any = import_module("gevent")
     result: T = gevent.get_hub().threadpool.apply(function)
     return result
+
+
+def thread_starter() -> Callable[[Callable[[], object]], object]:
+    """Lets any thread start a function beside the caller: on a daemon thread, or as a greenlet of the caller's hub."""
+    if not _are_threads_green():
+        return lambda function: Thread(target=function, daemon=True).start()
+    gevent: Any = import_module("gevent")
+    return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
 
 
 def _are_threads_green() -> bool:

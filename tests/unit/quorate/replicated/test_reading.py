@@ -121,3 +121,17 @@ def test_copies_stay_within_their_limits(client: SyncClient, monkeypatch: pytest
     wait_until("they share the room", lambda: sum(copy.view.excerpt.size for copy in copies) <= 20_000)
     monkeypatch.setattr(local_copy, "IDLE_S", 0)
     wait_until("unused copies are dropped", lambda: not copies)
+
+
+def test_a_copy_does_not_grow_with_a_table(client: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_copy, "_GROWTH_BYTES", 1_000)
+    bank = Bank.on(client, "growing")
+    assert bank.count.stale().answer == 0
+
+    bank.set(dict.fromkeys(range(10), 1))
+    wait_until("the copy counts 10", lambda: bank.count.stale().answer == 10)
+    bank.set(dict.fromkeys(range(300), 1))
+    wait_until("the copy counts 300", lambda: bank.count.stale().answer == 300)
+
+    (copy,) = async_client(client)._copies.values()
+    assert copy.view.excerpt.size < 3_000

@@ -32,7 +32,7 @@ def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]]) -> Future
     def begin() -> None:
         task = client._spawn(work())
         task.add_done_callback(end)
-        future.add_done_callback(lambda _: task.done() or call_soon(client._loop, task.cancel))
+        future.add_done_callback(lambda _: None if task.done() else call_soon(client._loop, task.cancel))
 
     def end(task: asyncio.Task[T]) -> None:
         error = Unreachable(CLOSED) if task.cancelled() else task.exception()

@@ -39,7 +39,9 @@ def read_stale(client: Client, prefix: str, query: Callable[[Transaction], R]) -
 
 async def read_stale_async(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R]:
     """The answer to a query, for a task."""
-    return _read_locally(client, prefix, query) or await asyncio.to_thread(_read_fetching, client, prefix, query)
+    if stale := _read_locally(client, prefix, query):
+        return stale
+    return await asyncio.to_thread(_read_fetching, client, prefix, query)
 
 
 def _read_locally(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R] | None:

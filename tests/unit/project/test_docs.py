@@ -28,7 +28,17 @@ LINES = [
     (page, found[1]) for page, line in COMMANDS if (found := re.match(r"python cli\.py (.+?)(?: \| .*| \\)?$", line))
 ]
 README_WORDS = 1_200
-OPTIONS_OF_OTHERS = {"--initial-cluster", "--preload", "--threads", "--wait", "--workers"}  # etcd, Patroni, gunicorn
+# Those of etcd, Patroni, gunicorn and uvicorn.
+OPTIONS_OF_OTHERS = {
+    "--initial-cluster",
+    "--preload",
+    "--threads",
+    "--wait",
+    "--workers",
+    "--reload",
+    "--reuse-port",
+    "--user",
+}
 OPTIONS_OF_OTHERS |= {"--config-file", "--bump-revision", "--mark-compacted", "--now"}  # etcd, etcdutl, systemctl
 
 

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from quorate import SyncClient
+from quorate import Refused, SyncClient, singleton
+from tests.cluster.test_keys import generate
 from tests.support.bank import Bank
 from tests.support.cluster import Cluster
 from tests.support.command import environment
@@ -106,3 +107,22 @@ def test_work_moves_on_when_its_process_stands_still_or_dies(cluster: Cluster) -
         for worker in workers:
             with worker:
                 worker.kill()
+
+
+def test_a_key_for_one_instance_and_one_lock_is_enough(cluster: Cluster, tmp_path: Path) -> None:
+    """Watches, copies and singletons ask for nothing outside of these prefixes."""
+    cluster.key = generate(tmp_path / "cluster.key")
+    rights = "--role", "write", "--prefix", "replicated/bank/acme/", "--prefix", "lock/job/"
+    key = generate(tmp_path / "acme.key", "--client-of", str(cluster.key), *rights)
+
+    def fill() -> None:
+        for step, rows in enumerate(bank.count.watch()):
+            if rows == step < 3:
+                bank.set({rows: 1})
+
+    with SyncClient(cluster.form(1).leader().address, key=key, timeout_s=30) as client:
+        bank = Bank.on(client, "acme")
+        with singleton(client, "job", fill):
+            wait_until("the copy has all rows", lambda: bank.count.stale().answer == 3)
+        with pytest.raises(Refused):
+            Bank.on(client, "other").count.stale()

@@ -19,7 +19,7 @@ from quorate.version import __version__
 if TYPE_CHECKING:
     from actors.config import ConfigError, NodeConfig
     from actors.server.node import Node
-    from actors.server.node_status import Member, Status
+    from actors.server.status_types import Member, Status
     from quorate.client import Client
     from quorate.errors import Compacted, Conflict, LeaseLost, LockBusy, StoreFull
     from quorate.key_value import KeyValue

@@ -3,5 +3,5 @@
 - actor.py, messages.py: the actor, which asks gossip and Raft, and carries the change out
 - plan.py: the rules: what to change next, and why
 - readiness.py: when a server that has started has the vote that it needs to be ready
-- handover.py: what a stopping server does with its leadership and its vote
+- stop_plan.py: what a stopping server does with its leadership and its vote
 """

@@ -15,10 +15,10 @@ from typing import Any
 from actors.events.messages import Decided
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
 from actors.raft.messages import Configure, LeaderChanged, RaftView, ViewRequest, WhoLeads
-from actors.reconciler.handover import StopNotices
 from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer, StopNotice, WhoStops
 from actors.reconciler.plan import Decision, Planner, Policy
 from actors.reconciler.readiness import Readiness
+from actors.reconciler.stop_plan import StopNotices
 from actors.runtime.actor import Actor, AskError, Context, Sender, handles
 from transport.telemetry.logs import logger
 from transport.wire import Json

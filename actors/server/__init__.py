@@ -1,6 +1,6 @@
 """One server, put together from the actors of the other folders.
 
-- node.py, node_status.py: `Node`, and what it reports to the program that embeds it
+- node.py, status_types.py: `Node`, and what it reports to the program that embeds it
 - wiring.py: the supervision tree
 - process.py, systemd.py: a process that runs one server, and its notifications to systemd
 - stopping.py: stopping in order

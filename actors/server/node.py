@@ -36,7 +36,7 @@ from actors.leaving import Leaving
 from actors.runtime.actor import AskError, Timeout
 from actors.runtime.system import System
 from actors.server.faults import LinkFaults
-from actors.server.node_status import Member, Status
+from actors.server.status_types import Member, Status
 from actors.server.stopping import Stopping
 from actors.server.wiring import Wiring, import_etcd, import_http, import_rest
 from storage.disk.data_dir import DataDir

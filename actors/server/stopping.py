@@ -1,6 +1,6 @@
 """Stopping in order: what a server does before its actors end, also after it has left for good (actors/leaving.py).
 
-1. It hands over its leadership and its vote, and leaves if it is meant to (actors/reconciler/handover.py).  A leader
+1. It hands over its leadership and its vote, and leaves if it is meant to (actors/reconciler/stop_plan.py).  A leader
    stays until the others know the new one: the outcome of a write that was forwarded to a stopped server is unknown.
 2. HTTP and etcd's API take no new connections, and close each open one with its next answer.
 3. The gateway answers all open requests.  A program's own state is then saved in a snapshot.
@@ -19,9 +19,9 @@ from actors.gossip.member import Status
 from actors.gossip.messages import MembersRequest, MembersView
 from actors.leaving import LeaveError, Leaving
 from actors.raft.messages import RaftStatusRequest, RaftView, TakeSnapshot, TransferLeadership, ViewRequest
-from actors.reconciler.handover import Handover, Step
 from actors.reconciler.messages import StopNotice, WhoStops
 from actors.reconciler.plan import Policy
+from actors.reconciler.stop_plan import Handover, Step
 from actors.runtime.actor import AskError
 from transport.protocol import Code, Response, decode_payload, encode_payload
 from transport.telemetry.logs import logger

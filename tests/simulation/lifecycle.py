@@ -17,9 +17,9 @@ from actors.gossip.member import Status
 from actors.gossip.messages import MembersView
 from actors.raft.status import raft_view
 from actors.reconciler.actor import WAITING_PASS_S
-from actors.reconciler.handover import Handover
 from actors.reconciler.messages import StopNotice
 from actors.reconciler.readiness import Readiness
+from actors.reconciler.stop_plan import Handover
 from actors.server import stopping
 from tests.simulation.gossip import CLUSTER_ID
 from tests.simulation.guarded import GuardedProcess

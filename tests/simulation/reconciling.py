@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 from actors.raft.messages import Configure, LeaderChanged
 from actors.raft.status import raft_view
 from actors.reconciler.actor import NEXT_PASS_S, PASS_EVERY_S, WAITING_PASS_S
-from actors.reconciler.handover import StopNotices
 from actors.reconciler.messages import StopNotice
 from actors.reconciler.plan import Planner
+from actors.reconciler.stop_plan import StopNotices
 
 if TYPE_CHECKING:
     from tests.simulation.guarded import GuardedProcess

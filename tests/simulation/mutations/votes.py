@@ -9,9 +9,9 @@ from attrs import evolve
 
 from actors.raft.messages import ServerView
 from actors.reconciler import plan, readiness
-from actors.reconciler.handover import Handover, StopNotices
 from actors.reconciler.plan import Cluster, Policy, Proposals
 from actors.reconciler.readiness import Readiness
+from actors.reconciler.stop_plan import Handover, StopNotices
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from actors.reconciler.handover import NOTICE_S, TOGETHER_S, VOTE_WAIT_S, Handover, StopNotices
 from actors.reconciler.messages import StopNotice
+from actors.reconciler.stop_plan import NOTICE_S, TOGETHER_S, VOTE_WAIT_S, Handover, StopNotices
 from tests.unit.actors.reconciler.harness import LATER_S, NOW, Stage, member, policy, server, view
 
 

@@ -1,0 +1,112 @@
+"""Replicated calls are strictly serializable on real servers. The checker is in tests/serializability."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import sys
+from collections import Counter
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from bench.harness.fleet import Fleet
+from quorate import SyncClient
+from quorate.testing import Servers
+from tests.serializability.callers import call_in_every_way, read_history
+from tests.serializability.checker import Call, check
+from tests.serializability.venue import Venue
+from tests.support.cluster import Cluster
+from tests.support.waiting import pass_time, wait_until
+
+pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
+
+FAULTS = ["kill caller", "pause caller", "kill leader", "pause leader"] * 2 + ["kill all servers"]
+
+
+def check_against(addresses: list[str], history: list[Call]) -> None:
+    """Compare a history with what the cluster holds."""
+    with SyncClient(*addresses, timeout_s=60) as client:
+        journal, final = Venue.on(client).ending()
+    print(Counter({call.id: call.outcome for call in history}.values()))
+    check(history, journal, final)
+    assert journal
+
+
+def test_threads_and_tasks(seed: int) -> None:
+    """They share clients, and conflict with each other."""
+    history: list[Call] = []
+    with Servers() as servers:
+        asyncio.run(call_in_every_way(servers.addresses, str(seed), history.append, 20))
+        check_against(servers.addresses, history)
+
+
+class Processes:
+    """Three calling processes. A killed one is replaced by one with a new seed and file."""
+
+    def __init__(self, folder: Path, addresses: list[str], seed: int) -> None:
+        self.files = [folder / f"{seed}-{index}" for index in range(3 + FAULTS.count("kill caller"))]
+        program = [sys.executable, "-m", "tests.serializability.callers"]
+        self.fleet = Fleet(folder, [[*program, file.name, str(file), *addresses] for file in self.files])
+        self.running = [0, 1, 2]
+        for file in self.files:
+            file.touch()
+        for index in self.running:
+            self.fleet.start_one(index)
+
+    def replace(self, index: int) -> None:
+        """Kill one, and start the next."""
+        self.fleet.signal(index, signal.SIGKILL)
+        self.running.append(self.running[-1] + 1)
+        self.running.remove(index)
+        self.fleet.start_one(self.running[-1])
+
+    def wait_for_commits(self, paused: int | None = None) -> None:
+        """Return when each has made 30 more commands."""
+        goals = {index: self._commits(index) + 30 for index in self.running if index != paused}
+        wait_until("every caller commits", lambda: all(self._commits(at) >= goal for at, goal in goals.items()), 120)
+
+    def _commits(self, index: int) -> int:
+        self.fleet.process(index)  # raises with the log of a caller that has crashed
+        return self.files[index].read_bytes().count(b'"committed"')
+
+
+def inflict(fault: str, cluster: Cluster, callers: Processes, rng: Random) -> None:
+    """Cause one fault, and end it."""
+    caller, leader = rng.choice(callers.running), cluster.leader()
+    if fault == "kill caller":
+        callers.replace(caller)
+    elif fault == "pause caller":
+        callers.fleet.signal(caller, signal.SIGSTOP)
+        callers.wait_for_commits(paused=caller)
+        callers.fleet.signal(caller, signal.SIGCONT)
+    elif fault == "pause leader":
+        leader.pause()
+        callers.wait_for_commits()
+        leader.resume()
+    else:
+        victims = [leader] if fault == "kill leader" else cluster.servers
+        for server in victims:
+            server.kill()
+        pass_time(rng.uniform(0, 3))  # sometimes longer than the callers' timeout
+        for server in victims:
+            server.start()
+
+
+@pytest.mark.long
+def test_processes_under_kills_and_pauses(cluster: Cluster, seed: int, tmp_path: Path) -> None:
+    """Callers and servers die and freeze in the middle of calls, and every caller goes on committing."""
+    rng, addresses = Random(seed), [server.address for server in cluster.form().servers]
+    callers = Processes(tmp_path, addresses, seed)
+    try:
+        callers.wait_for_commits()
+        for fault in rng.sample(FAULTS, len(FAULTS)):
+            print(fault)
+            inflict(fault, cluster, callers, rng)
+            callers.wait_for_commits()
+    finally:
+        callers.fleet.stop()
+    check_against(addresses, [call for file in callers.files for call in read_history(file)])
+    cluster.same_state()
+    cluster.check_no_alarm()

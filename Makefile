@@ -21,7 +21,7 @@ LATE ?= 1
 # What is imported again and again is compiled once, here too where Python is told to keep nothing of it.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo test unit simulate mutate live chaos linearizable platform neighbours soak page recipes beat etcd patroni operating package deployments distance lint format check bench bench-before bench-etcd bench-replicated bench-serf scale snapshots growth failover gossip-scale reference clean
+.PHONY: help setup demo test unit simulate mutate live chaos linearizable platform bookings neighbours soak page recipes beat etcd patroni operating package deployments distance lint format check bench bench-before bench-etcd bench-replicated bench-serf scale snapshots growth failover gossip-scale reference clean
 
 help:           ## Show the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 18
@@ -82,6 +82,10 @@ linearizable: $(READY) ## Chaos on real servers under the linearizability checke
 
 platform: $(READY) ## Replace all servers ROUNDS=20 times by probe and signal, then scale; HOSTS=1: on hosts of their own (root)
 	@$(RUN) -m tests.autoscaler --rounds $(ROUNDS) $(if $(HOSTS),--hosts)
+
+bookings: $(READY) ## The example on three hosts takes 10,000 bookings through kills, replacements and an upgrade (root; Debian: iproute2)
+	@$(INSTALL) --editable '.[bookings-tests]'
+	@$(RUN) -m tests.bookings
 
 neighbours: $(READY) ## Misbehaving clients at each port must not harm a steady one (3 minutes); ROWS="grpc json/ranges" runs some
 	@$(RUN) -m bench.neighbours $(ROWS)

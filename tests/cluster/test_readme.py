@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.ports import PortBlock
+from tests.ports import PortBlock, free_ports
 from tests.support.command import PROGRAM, environment
 from tests.support.waiting import wait_until
 from tests.unit.project.running import said
-from tests.unit.project.test_docs import README, programs, section
+from tests.unit.project.test_docs import README, one_with, section
 
 pytestmark = pytest.mark.cluster
 PORTS = (7946, 7956, 7966)
@@ -70,13 +70,21 @@ def terminals(folder: Path) -> Iterator[Terminals]:
         ports.close()
 
 
+def test_the_replicated_class(tmp_path: Path) -> None:
+    """The first program prints what its comment says, and its next run finds the seat booked."""
+    program = f"import os; os.environ['QUORATE_BIND'] = '127.0.0.1:{free_ports(2)}'\n" + one_with("README.md", "hosted")
+
+    assert said(program, tmp_path) == "True False\n"
+    assert said(program.replace('"ann"', '"eve"'), tmp_path) == "False False\n"
+
+
 def test_three_servers_a_killed_leader_and_a_client(tmp_path: Path) -> None:
     """Every line of the section, in its order; a command that comes too early is typed again, as the page says."""
     blocks = re.findall(r"^```console\n(.*?)^```", section(README, "Three servers"), re.MULTILINE | re.DOTALL)
     (activate, *starts), (put, peers), (kill, get, members) = (
         re.findall(r"^\$ (.+)", one, re.MULTILINE) for one in blocks[:3]
     )
-    (program,) = programs("README.md")
+    program = one_with("README.md", "import Client")
     assert activate == ". .venv/bin/activate"
     with terminals(tmp_path) as shell:
         for line in starts:

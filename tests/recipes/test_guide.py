@@ -1,0 +1,118 @@
+"""The programs and command lines of docs/guide.md work as the page has them, and so does its example."""
+
+import json
+import os
+import re
+import signal
+from contextlib import ExitStack
+
+import pytest
+from websockets.sync.client import connect
+
+from tests.bookings.guests import request
+from tests.ports import free_ports
+from tests.recipes.recipe import Shell
+from tests.support.command import ROOT
+from tests.support.waiting import DEADLINE_S, wait_until
+from tests.unit.project.test_docs import programs, section
+
+pytestmark = pytest.mark.recipes
+GUIDE = "docs/guide.md"
+
+
+class Reader(Shell):
+    """A folder with the guide's files, and ports of its own."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        port = free_ports(3)
+        self.bind, self.http = f"127.0.0.1:{port}", f"127.0.0.1:{port + 2}"
+        self.changes = {"8000": str(port + 2), "127.0.0.1:7946": self.bind, "0.0.0.0": "127.0.0.1"}
+        self.changes["--workers 4"] = "--workers 2 --timeout-worker-healthcheck 60"
+        for program in programs(GUIDE):
+            if program.startswith("# "):
+                (folder / program.split()[1]).write_text(program)
+
+    def lines(self, heading):
+        """The command lines of a section, each with the output that the page shows."""
+        text = section(ROOT / GUIDE, heading)
+        text = re.sub("|".join(map(re.escape, self.changes)), lambda found: self.changes[found[0]], text)
+        return re.findall(r"^\$ (.+)\n([^$`].*)?", text, re.MULTILINE)
+
+    def book(self, seat, who):
+        status, text = request(self.http, "PUT", f"/seats/{seat}?who={who}")
+        return status == 200 and json.loads(text)
+
+
+def test_the_class_is_tested_in_memory(tmp_path):
+    """No server runs."""
+    reader = Reader(tmp_path / "laptop")
+    ((line, _),) = reader.lines("Test it without a server")
+
+    assert "1 passed" in reader.said(line)
+
+
+def test_one_host_books_sends_mail_and_restarts_with_version_2(tmp_path):
+    """The booking is still there, and has the new field's default."""
+    reader = Reader(tmp_path / "laptop")
+    (serve, _), *calls = reader.lines("Serve it")
+    serve = f"env QUORATE_BIND={reader.bind} {serve}"
+    with reader.running(serve):
+        reader.wait_said(f"curl {reader.http}/count", "0")
+        for line, shown in calls:
+            assert re.sub(r"[-0-9a-f]{36}", "…", reader.said(line)) == shown
+        wait_until("the mail", lambda: "Dear ann, seat A7 is yours." in reader.log)
+        booking = reader.book("A7", "ann")
+
+    desk = tmp_path / "laptop/desk.py"
+    desk.write_text(re.sub(r"@dataclass\n(.+\n)+", programs(GUIDE)[-1], desk.read_text()))
+    with reader.running(serve):
+        assert wait_until("an answer", lambda: reader.book("A7", "ann")) == booking | {"price": None}
+
+
+def test_two_of_three_hosts_go_on(tmp_path):
+    """They have the booking that the killed one took, and send the next mail."""
+    first, second, third = readers = [Reader(tmp_path / name) for name in "abc"]
+    with ExitStack() as stack:
+        running = []
+        for reader in readers:
+            reader.changes |= {f"10.0.0.{number}:7946": one.bind for number, one in enumerate(readers, start=1)}
+            reader.changes |= {"BIND=10.0.0.1:7946": f"BIND={reader.bind}", "cluster.key": "../cluster.key"}
+            reader.changes["--workers 4"] = ""
+            generate, *exports, serve = (line for line, _ in reader.lines("Run it on three hosts"))
+            if reader is first:
+                reader.said(generate)
+            variables = " ".join(line.removeprefix("export ") for line in exports)
+            running.append(stack.enter_context(reader.running(f"env {variables} {serve}")))
+        wait_until("all are ready", lambda: all(request(one.http, "GET", "/ready")[0] == 200 for one in readers))
+        booking = wait_until("a booking", lambda: first.book("A7", "ann"))
+
+        os.killpg(running[0].pid, signal.SIGKILL)
+        running[0].wait()
+
+        assert wait_until("the same booking", lambda: second.book("A7", "ann")) == booking
+        wait_until("another booking", lambda: third.book("A8", "bob"))
+        wait_until("its mail", lambda: "Dear bob" in second.log + third.log)
+
+
+def test_the_example_shows_a_booking_on_open_pages(tmp_path):
+    """It also mails it, and refuses a rival, an unknown seat and an address that would add a header."""
+    reader = Reader(tmp_path / "laptop")
+    ((serve, _),) = reader.lines("The whole example")
+
+    def book(seat, email):
+        return request(reader.http, "PUT", f"/shows/1/seats/{seat}", {"email": email})[0]
+
+    with reader.running(f"env QUORATE_BIND={reader.bind} {serve} --app-dir {ROOT}"):
+        reader.wait_said(f"curl {reader.http}/totals", '{"booked":0,"unsent":0}')
+        assert "<title>Book a seat" in request(reader.http, "GET", "/")[1]
+        with connect(f"ws://{reader.http}/shows/1/taken", proxy=None) as page:
+            assert page.recv(DEADLINE_S) == "[]"
+            assert book("A7", "ann@example.org") == 200
+            assert page.recv(DEADLINE_S) == '["A7"]'
+        assert book("A7", "bob@example.org") == 409
+        assert book("Z7", "bob@example.org") == 422
+        assert book("A8", "bob@example.org\nBcc: eve@example.org") == 422
+        reader.wait_said(f"curl {reader.http}/totals", '{"booked":1,"unsent":0}')
+    assert reader.log.count("To: ann@example.org") == 1
+    assert "Traceback" not in reader.log

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.package
 PYTHONS = re.findall(r"Python :: (3\.\d+)", " ".join(PROJECT["project"]["classifiers"]))
 OPTIONAL = PROJECT["project"]["optional-dependencies"]
 TOOLS = [one for one in OPTIONAL["dev"] if one.startswith(("pytest", "hypothesis", "trustme"))]
+REPLICATED = [f"tests/unit/quorate/replicated/test_{name}.py" for name in ("classes", "versions")]
 IMPORT_ALL = """
 import importlib, pkgutil, quorate
 for module in pkgutil.walk_packages(quorate.__path__, "quorate."):
@@ -35,18 +36,23 @@ def works(python, folder, *tests, **variables):
 
 @pytest.mark.parametrize("version", PYTHONS)
 def test_a_python_with_the_newest_dependencies(version, wheel, tmp_path):
-    """Pythons differ in asyncio, and in the moments at which a signal is handled."""
+    """Pythons differ in asyncio, in annotations, and in the moments at which a signal is handled."""
     python = install(tmp_path, f"{wheel}[grpc,otel]", *TOOLS, python=find_python(version, tmp_path))
     assert run(python, "--version", cwd=tmp_path).startswith(f"Python {version}.")
-    works(python, tmp_path, "tests/cluster/test_sync_client.py")
+    works(python, tmp_path, "tests/cluster/test_sync_client.py", *REPLICATED)
 
 
 def test_the_lowest_dependencies(wheel, tmp_path):
     """All at once, on the lowest Python: for later ones some have no wheels."""
     pins = lowest([*PROJECT["project"]["dependencies"], *OPTIONAL["grpc"], *OPTIONAL["otel"]])
     python = install(tmp_path, f"{wheel}[grpc,otel]", *pins, *TOOLS, python=find_python(PYTHONS[0], tmp_path))
-    units = ("cli/test_commands", "cli/test_top", "gateway/test_grpc_messages", "gateway/test_metrics")
-    works(python, tmp_path, *(f"tests/unit/{name}.py" for name in units), "tests/cluster/test_console.py")
+    units = (
+        "commands/test_commands",
+        "commands/test_top",
+        "actors/etcd/test_grpc_codec",
+        "actors/gateway/test_metrics",
+    )
+    works(python, tmp_path, *(f"tests/unit/{name}.py" for name in units), "tests/cluster/test_console.py", *REPLICATED)
 
 
 def test_the_lowest_sqlite(wheel, tmp_path):

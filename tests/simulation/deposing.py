@@ -3,11 +3,15 @@
 A leader that is merely cut off steps down at about the time when the others elect, so a storm seldom has two leaders
 that serve.  Here its followers are also told that its process is dead.  They elect at once and take writes, while the
 old leader still answers clients from its old state.
+
+In every second round the successor is cut off too, as soon as it is elected.  It then leads without knowing what is
+committed.
 """
 
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
 from typing import Final
 
 from attrs import evolve
@@ -17,7 +21,7 @@ from tests.simulation.process import Process
 from tests.simulation.simulation import Simulation
 from tests.simulation.weather import Weather
 
-ROUNDS: Final = 3
+ROUNDS: Final = 6
 TIMING: Final = RAFT_TIMING["wan"]
 """The profile in which a leader takes longest to miss its majority."""
 IN_FLIGHT_S: Final = 0.02
@@ -53,20 +57,36 @@ class DeposingRun(Simulation):
         self.clock.run_until(self.clock.now + TIMING.election_max_s)
         for client in self.clients:
             client.start()
-        for _ in range(ROUNDS):
+        for number in range(ROUNDS):
             self.clock.run_until(self.clock.now + self.rng.uniform(1.0, 1.5))
             if leaders := self.leaders():
-                self._depose(self.rng.choice(leaders))
+                self._depose(self.rng.choice(leaders), cuts_successor=number % 2 == 1)
 
-    def _depose(self, leader: Process) -> None:
-        self.trace.note(self.clock.now, f"fault: {leader.id} is cut off and taken for dead")
+    def _depose(self, leader: Process, *, cuts_successor: bool) -> None:
         others = [process for process in self.processes.values() if process is not leader]
-        links = {link for other in others for link in ((leader.id, other.id), (other.id, leader.id))}
-        self.network.cut(links)
+        applied = leader.server.applied
+        self._wait(lambda: leader.server.applied > applied)  # it has answered a write; the others learn that later
+        self.trace.note(self.clock.now, f"fault: {leader.id} is cut off and taken for dead")
+        cuts = [self._cut_off(leader)]
         self.clock.run_until(self.clock.now + IN_FLIGHT_S)
         for other in others:
             other.peer_gone(leader.id)
+        if cuts_successor:
+            self._wait(lambda: any(other.leads for other in others))
+            cuts += [self._cut_off(other) for other in others if other.leads]
         self.clock.run_until(self.clock.now + TIMING.election_min_s)
         if len(self.leaders()) > 1:
             self.count("leader deposed without its knowledge")
-        self.network.mend(links)
+        for links in cuts:
+            self.network.mend(links)
+
+    def _cut_off(self, one: Process) -> set[tuple[str, str]]:
+        links = {link for other in self.processes if other != one.id for link in ((one.id, other), (other, one.id))}
+        self.network.cut(links)
+        return links
+
+    def _wait(self, condition: Callable[[], bool]) -> None:
+        """Let time pass until the condition holds, in steps shorter than a message takes."""
+        deadline = self.clock.now + TIMING.election_min_s
+        while not condition() and self.clock.now < deadline:
+            self.clock.run_until(self.clock.now + 0.0002)

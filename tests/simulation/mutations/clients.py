@@ -96,7 +96,7 @@ def a_leaders_word_confirms_a_read() -> Patch:
     return patch.object(client_attested, "is_confirmed", lambda leader, words: True)
 
 
-@MUTATIONS.row(20, seed=261)
+@MUTATIONS.row(20, scenario="deposing", seed=2)
 def a_new_leader_attests_at_once() -> Patch:
     """a leader answers attested reads before an entry of its term is committed"""
 

@@ -16,7 +16,7 @@ from tests.simulation.mutations.table import Patch, Table
 MUTATIONS = Table()
 
 
-@MUTATIONS.row(7, seed=3)
+@MUTATIONS.row(7, seed=13)
 def votes_of_anybody_count() -> Patch:
     """votes are counted without asking who gave them, or how often"""
     original = Election.on_reply
@@ -89,7 +89,7 @@ def leader_without_a_majority_leads_on() -> Patch:
     return patch.object(Leader, "hears_quorum", lambda self: True)
 
 
-@MUTATIONS.row(11, seed=5)
+@MUTATIONS.row(11, seed=17)
 def proposals_are_taken_during_a_transfer() -> Patch:
     """a leader that hands over takes proposals all the while"""
     return patch.object(Transfer, "is_under_way", PropertyMock(return_value=False))

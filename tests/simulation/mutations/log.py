@@ -85,7 +85,7 @@ def every_mismatch_sends_again() -> Patch:
     return patch.object(Progress, "void", void)
 
 
-@MUTATIONS.row(5, seed=34)
+@MUTATIONS.row(5, seed=21)
 def conflict_steps_back_one_entry() -> Patch:
     """a diverged follower names the entry before, not the first of the conflicting term"""
     return patch.object(Journal, "first_index_of_term", lambda self, index: index)

@@ -51,7 +51,7 @@ def an_older_terms_entry_is_committed_by_counting() -> Patch:
     return patch.object(Engine, "advance_commit", advance)
 
 
-@MUTATIONS.row(22, story="actors/raft/test_guard_membership.py::test_change_waits_for_the_disk_and_goes")
+@MUTATIONS.row(22, story="actors/raft/test_guard_membership_changes.py::test_change_waits_for_the_disk_and_goes")
 def a_change_leaves_before_it_is_on_the_leaders_disk() -> Patch:
     """a change is sent before the leader's own disk has it (it takes a crash in that very moment)"""
     return patch.object(Leader, "_has_unsaved_change", PropertyMock(return_value=False))

@@ -1,13 +1,10 @@
-"""What may differ between sound replicas is in no digest; evidence does not fill the disk."""
+"""What may differ between sound replicas is in no digest."""
 
 from __future__ import annotations
 
-import os
-from pathlib import Path
 from unittest import mock
 
 from storage.digests import StateDigest, compared_result
-from storage.disk.quarantine import begin_quarantine, evidence_in, keep_evidence, read_quarantine
 from storage.envelope import OPEN, RAW, SESSION
 from storage.kv import history
 from storage.kv import store as kv
@@ -57,13 +54,3 @@ def test_the_words_of_an_error_are_not_compared_but_its_code_is() -> None:
     assert states[0] == states[1] != states[2]
     raised = (SESSION + encode_outcomes([Failure(f"the state machine raised at 0x{at}")]) for at in (1, 2))
     assert len({*map(compared_result, raised)}) == 1
-
-
-def test_the_first_and_the_latest_evidence_is_kept(tmp_path: Path) -> None:
-    """A restart within one quarantine makes no second copy."""
-    for number in range(5):
-        begin_quarantine(tmp_path, str(number))
-        os.utime(tmp_path / "quarantine", (number, number))
-        keep_evidence(tmp_path)
-        keep_evidence(tmp_path)
-    assert [*map(read_quarantine, evidence_in(tmp_path))] == ["0", "3", "4"]

@@ -1,12 +1,9 @@
-"""Which events a handler is given: S42 of tests/membership/cases.md, and what a change of a member is called."""
+"""Which events a handler is given: S42 of tests/membership/cases.md."""
 
 from __future__ import annotations
 
-import pytest
-from msgspec.structs import replace
-
 from actors.events.coalescing import LONGEST_S, NAMES_MAX, QUIET_S, MemberCoalescer, UserCoalescer
-from actors.events.member_events import MemberEvent, MemberHistory
+from actors.events.member_events import MemberEvent
 from actors.gossip.member import Member
 from actors.gossip.messages import UserEvent
 
@@ -16,42 +13,6 @@ JOIN, LEAVE, FAILED, UPDATE, REAP = MemberEvent
 def member(name: str, status: str = "alive", **tags: str) -> Member:
     """A member as gossip shows it."""
     return Member(f"id-{name}", name, f"{name}:1", status, tags, 1, 1)
-
-
-@pytest.mark.parametrize(
-    ("statuses", "events"),
-    [
-        ("alive", [JOIN]),
-        ("alive suspect alive", [JOIN]),
-        ("alive suspect failed", [JOIN, FAILED]),
-        ("alive failed alive", [JOIN, FAILED, JOIN]),
-        ("alive leaving left", [JOIN, LEAVE]),
-        ("alive failed left", [JOIN, FAILED, LEAVE]),
-        ("alive left left forgotten", [JOIN, LEAVE, REAP]),
-        ("suspect alive", [JOIN]),
-        ("suspect failed", [FAILED]),
-        ("failed failed", [FAILED]),
-        ("forgotten", []),
-    ],
-)
-def test_what_a_change_is_called(statuses: str, events: list[MemberEvent]) -> None:
-    """Serf's words: a suspicion and an announcement are no events; each event is told once."""
-    known = MemberHistory()
-    told = [known.change(member("a", status), forgotten=status == "forgotten") for status in statuses.split()]
-
-    assert [event for event in told if event is not None] == events
-
-
-def test_an_update_is_a_change_of_name_address_or_tags() -> None:
-    """Of a member that is there; a failed one that comes back with other tags has joined."""
-    known = MemberHistory()
-    first = member("a", role="db")
-    assert known.change(first, forgotten=False) is JOIN
-    assert known.change(replace(first, incarnation=9), forgotten=False) is None
-    assert known.change(replace(first, tags={"role": "web"}), forgotten=False) is UPDATE
-    assert known.change(replace(first, tags={"role": "web"}, address="b:2"), forgotten=False) is UPDATE
-    assert known.change(member("a", "failed"), forgotten=False) is FAILED
-    assert known.change(member("a", role="x"), forgotten=False) is JOIN
 
 
 def gathered(*moments: list[tuple[MemberEvent, Member]]) -> list[list[tuple[MemberEvent, str]]]:

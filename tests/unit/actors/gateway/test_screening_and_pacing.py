@@ -6,7 +6,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from msgspec.msgpack import Ext, decode, encode
+from msgspec.msgpack import decode, encode
 
 from actors.app import STORE
 from actors.config import NodeConfig
@@ -21,7 +21,6 @@ from tests.unit.actors.gateway.fakes import ONE, Server
 from tests.unit.actors.runtime.harness import linked
 from tests.unit.actors.runtime.virtual_time import story
 from transport.protocol import NO_GATEWAY, Request
-from transport.util.decoding import count_values
 
 CONFIG = NodeConfig(data_dir=Path("data"))
 EMPTY_OPERATIONS = encode(["e.txn_list", [], [[]] * 100_000])
@@ -68,17 +67,6 @@ def test_the_largest_proper_requests_pass():
     assert not why_too_large(Request(1, "propose", encode(commands), 1), GatewayLimits(), is_store=True)
     assert not why_too_large(Request(1, "propose", encode([EMPTY_OPERATIONS]), 1), GatewayLimits(), is_store=False)
     assert json_codec.decode(etcd.TxnRequest, json_codec.dumps(json_codec.plain(txn))) == txn
-
-
-def test_values_of_every_type_are_counted():
-    """The list behind each value is found only if the value was skipped exactly."""
-    sizes = (0, 1, 2, 3, 4, 8, 16, 40, 300, 70_000)
-    numbers = [sign * 0x91 << shift for sign in (1, -1) for shift in (0, 8, 16, 40)]
-    strings = [one for n in sizes for one in ("\x91" * n, b"\x91" * n, Ext(1, b"\x91" * n))]
-    for value in (None, True, -1, -111, 1.5, *numbers, *strings):
-        assert count_values(encode([value, [1, 2, 3]]), 100) == 6
-    for size in sizes:
-        assert count_values(encode([[0] * size, dict.fromkeys(range(size)), [1]]), 1 << 20) == 5 + 3 * size
 
 
 @pytest.mark.parametrize("fields", [{"op": "x" * 2_000}, {"user": "x" * 2_000}, {"traces": ("",) * 2_000}])

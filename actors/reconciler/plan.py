@@ -403,7 +403,8 @@ def _addition(cluster: Cluster, member: Member) -> Proposals:
 def _votes(cluster: Cluster) -> Proposals:
     """The promotion or demotion that is due, and why each server votes or does not.
 
-    1. A spare vote is taken at once from a voter that is stopping.
+    1. A spare vote is taken at once from a voter that is stopping.  If its stop would end the quorum, silent voters
+       lose their votes first, down to `--min-voters`.
     2. If too many vote, one is demoted, one that is not up before others.
     3. If a voter is lost and a standby is fit to vote, the lost one is demoted first: a dead voter only makes the
        majority larger.  An even number of voters up to `--min-voters` gets the standby in addition, which makes it odd.
@@ -423,6 +424,10 @@ def _votes(cluster: Cluster) -> Proposals:
 def _surplus(cluster: Cluster, voters: list[ServerView]) -> Proposals:
     policy = cluster.policy
     others = [voter for voter in voters if not cluster.is_local(voter)]
+    staying = [voter for voter in voters if cluster.is_up(voter) and voter.id not in cluster.stopping]
+    if cluster.stopping_voters and len(voters) > policy.voters_min and len(staying) * 2 <= len(voters):
+        for voter in filter(cluster.is_silent, voters):
+            yield _unless_needed(cluster, "demote", voter, "demoting: it is down, and a stop would end the quorum")
     if policy.has_spare_vote(len(voters)):
         for voter in others:
             if voter.id in cluster.stopping:

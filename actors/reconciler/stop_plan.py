@@ -6,6 +6,7 @@ It tells all members that it stops, so that no leader, present or next, counts o
 2. A leader transfers leadership to a voter that stays.
 3. A voter waits while the leader can give its vote to a standby, or can do without it (plan.py).
 4. With `--leave-on-stop`, it leaves the cluster.
+5. Without it, a voter that the quorum needs waits while the leader can take the votes of silent servers.
 """
 
 from collections import Counter
@@ -90,7 +91,7 @@ class Handover:
         if is_patient and self._may_lose_vote(view, staying):
             return Step("wait")
         if not self.leaves:
-            return Step("stop")
+            return Step("wait" if is_patient and self._may_save_quorum(now, view, staying) else "stop")
         return Step("leave" if view.is_leader and now - self.began >= TOGETHER_S else "wait")
 
     def _runs(self, server: ServerView, status: str | None, view: RaftView) -> bool:
@@ -103,6 +104,16 @@ class Handover:
     def _fitness(self, server: ServerView, status: str | None) -> tuple[int, bool, int, str]:
         is_up = status == Status.ALIVE and is_heard(server, self.policy.heard_s / 2)
         return -self._tries[server.id], is_up, server.match_index or 0, server.id
+
+    def _may_save_quorum(self, now: float, view: RaftView, staying: Container[ServerView]) -> bool:
+        voters = [server for server in view.servers if server.voter]
+        others = [voter for voter in voters if voter.id != self.server_id]
+        if len(others) == len(voters) or len(voters) <= self.policy.voters_min:
+            return False
+        # A voter that ended just before this stop was heard a moment ago, too.
+        within_s = min(self.policy.heard_s, now - self.began)
+        heard = [voter for voter in others if voter.id == view.local or is_heard(voter, within_s)]
+        return len(heard) < len(others) and sum(voter in staying for voter in heard) * 2 <= len(voters)
 
     def _may_lose_vote(self, view: RaftView, staying: Iterable[ServerView]) -> bool:
         voters = [server.id for server in view.servers if server.voter]

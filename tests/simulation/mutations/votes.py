@@ -82,3 +82,9 @@ def a_fifth_vote_is_added_beside_a_silent_voter() -> Patch:
             return list(original(cluster, standby, is_full=is_full))
 
     return patch.object(plan, "_candidate", candidate)
+
+
+@MUTATIONS.row(15, scenario="platform", seed=92)
+def a_stop_takes_the_quorum_along() -> Patch:
+    """the third of five voters ends at once, although the two dead ones could lose their votes"""
+    return patch.object(Handover, "_may_save_quorum", return_value=False)

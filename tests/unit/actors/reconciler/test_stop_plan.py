@@ -52,6 +52,19 @@ def test_a_stop_cuts_the_waits_for_a_failed_voter_and_a_new_standby_short() -> N
     assert changes_for(stage, "c") == ["add_standby d", "demote b", "promote d"]
 
 
+@pytest.mark.parametrize(
+    ("dead", "stopping", "changes"),
+    [("e", "c", []), ("de", "c", ["demote d", "demote e"]), ("e", "cd", ["demote e", "demote c"])],
+)
+def test_a_voter_that_the_quorum_needs_outlasts_the_votes_of_the_dead(dead, stopping, changes) -> None:
+    """They died a moment ago, so they are not lost yet."""
+    stage = Stage("abcde")
+    stage.become("failed", *dead)
+    assert step_of(stage, stopping) == ("wait" if changes else "stop")
+    assert changes_for(stage, stopping) == changes
+    assert step_of(stage, stopping) == "stop"
+
+
 def test_a_leader_that_takes_no_vote_does_not_hold_a_stop_up_for_long() -> None:
     """It may be of an older release."""
     assert step_of(Stage("abcd"), "d", after_s=VOTE_WAIT_S) == "stop"

@@ -432,6 +432,29 @@ async def a_stalled_reader_keeps_to_its_share_and_is_dropped(server, connect):
     assert lines[0].startswith("dropped the client token:stalled at 127.0.0.1")
 
 
+@rule(Http, Json, Grpc)
+async def a_watch_that_waits_for_room_goes_on(server, connect):
+    """It misses no change."""
+    answers, value = server.memory.budget.answers, b"v" * 300_000
+    answers.share = 1
+    stalled, watcher = await connect("shop", "read"), await connect("shop", "read")
+    for number in range(10):
+        await server.kv.put(f"big/{number}", b"\1" * 1_000_000)
+    watch = await opened(server, watcher.watch("till"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("actors.gateway.memory.STALL_CHECK_S", 0.05)
+        patch.setattr("transport.liveness.CROWDED_STALL_S", DEADLINE_S)
+        for _ in range(2):
+            await stalled.list_without_reading("big/")
+        await until(lambda: answers.waiting)
+        told = asyncio.ensure_future(anext(watch))
+        await server.kv.put("till", value)
+        await until(lambda: sum(map(len, answers.waiting.values())) > 1)
+
+        patch.setattr("transport.liveness.CROWDED_STALL_S", 0.1)
+        assert await told == value
+
+
 @rule(Json, Grpc)
 async def a_long_range_comes_in_parts_at_one_revision(server, connect):
     """All is deleted and compacted while it is read.  The other two ports answer page by page."""

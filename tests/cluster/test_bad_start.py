@@ -88,9 +88,9 @@ def emptied(content: bytes) -> bytes:
 
 
 def flipped(content: bytes) -> bytes:
-    """A part of a page in the midst is another one."""
-    middle = len(content) // 2
-    return content[:middle] + bytes(byte ^ 0xFF for byte in content[middle : middle + 64]) + content[middle + 64 :]
+    """The stored values have changed.  Bytes at a fixed place might be unused, and then no damage."""
+    assert b"v" * 64 in content
+    return content.replace(b"v" * 64, b"w" * 64)
 
 
 def test_a_corrupt_raft_db(cluster: Cluster) -> None:

@@ -112,8 +112,8 @@ class KeyValue:
     async def put_many(self, pairs: Mapping[str, bytes | str], *, timeout_s: float | None = None) -> int:
         """Set 1 to 128 keys at once, all or none of them; returns the revision that they share.
 
-        Together the keys and values may have 1 MiB, less up to 16 bytes for each key.  If they have more, TooLarge is
-        raised, and nothing is sent.
+        Together the keys and values may have 1.5 MiB, or a little less than 1 MiB in a cluster below level 3.  If they
+        have more, TooLarge is raised, and nothing is changed.
         """
         if not isinstance(pairs, Mapping):
             raise TypeError(f"put_many takes a mapping of keys to values, not {type(pairs).__name__}")

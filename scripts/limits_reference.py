@@ -59,12 +59,24 @@ SECTIONS: Final = {
         Limit("a key, or a prefix of keys", _size, "storage.kv.protocol KEY_BYTES_MAX", "refused"),
         Limit("a value, or the body of an HTTP request", _size, "storage.kv.protocol VALUE_BYTES_MAX", "refused"),
         Limit(
+            "a value below [level 3](upgrades.md#levels-and-formats)",
+            _size,
+            "storage.kv.protocol OLD_VALUE_BYTES_MAX",
+            "refused",
+        ),
+        Limit(
             "keys of a `put_many`; comparisons of a transaction; operations in its `then`, and in its `otherwise`",
             _count,
             "storage.kv.protocol TXN_OPS_MAX",
             "refused",
         ),
         Limit("one command or query, with its framing", _size, "transport.limits COMMAND_BYTES_MAX", "refused"),
+        Limit(
+            "a command below [level 3](upgrades.md#levels-and-formats)",
+            _size,
+            "transport.limits OLD_COMMAND_BYTES_MAX",
+            "refused",
+        ),
         Limit(
             "all values that a transaction reads",
             _size,

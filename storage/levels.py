@@ -38,6 +38,7 @@ NEW_AT: Final = {
         "rising revisions after a recovery",
         "leases within prefixes",
         "replicated classes",
+        "values of 1.5 MiB",
     ),
 }
 """What users gain with each level, as `status` says it."""

@@ -6,8 +6,11 @@ from typing import Final
 
 from attrs import asdict, frozen
 
-COMMAND_BYTES_MAX: Final = 1024 * 1024
-"""The largest command that a client may propose: held by the store, by clients and by Raft's entries."""
+COMMAND_BYTES_MAX: Final = (1536 + 64) * 1024
+"""The largest command that a client may propose: a request of 1.5 MiB, which is etcd's limit, and its framing."""
+
+OLD_COMMAND_BYTES_MAX: Final = 1024 * 1024
+"""The same in a cluster below level 3 (storage/levels.py)."""
 
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024
 """The largest frame between servers and clients, as ZeroMQ counts it."""

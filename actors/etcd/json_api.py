@@ -36,13 +36,14 @@ from actors.http.metrics import CONTENT_TYPE, UNMATCHED, HttpCounts, exposition
 from actors.http.sending import PART_BYTES, Output, respond
 from quorate.version import __version__
 from storage.kv.etcd_protocol import TOO_LARGE, LeaseKeepAliveRequest, RangeResponse, RevisionsRequest
+from transport.limits import COMMAND_BYTES_MAX
 from transport.util.text import shortened
 
 if TYPE_CHECKING:
     from actors.etcd.services import Services
     from transport.address import Address
 
-BODY_BYTES_MAX: Final = 3 << 19
+BODY_BYTES_MAX: Final = COMMAND_BYTES_MAX * 3 // 2
 """The largest command in base64, and room for names."""
 SHORT_BYTES_MAX: Final = 16 << 10
 """The size limit of a request in a stream, and of one that needs no token."""

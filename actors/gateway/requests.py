@@ -91,7 +91,7 @@ _NO_LEADER_TEXT: Final = "no leader answered in time"
 _TEXTS: Final[dict[str, str]] = {
     Code.NO_LEADER: f"{_NO_LEADER_TEXT}; nothing was changed",
     Code.OVERLOADED: "too many requests are in progress; nothing was changed, try again later",
-    Code.TOO_LARGE: "a command is larger than the cluster accepts; nothing was changed",
+    Code.TOO_LARGE: "a command over 1 MiB needs a cluster at level 3: upgrade every server; nothing was changed",
     Code.SESSION_EXPIRED: "the session has expired, nothing was applied this time",
 }
 

@@ -10,14 +10,14 @@ from typing import Final
 import msgspec
 
 from storage.envelope import ENVELOPE_BYTES_MAX
-from transport.limits import COMMAND_BYTES_MAX
+from transport.limits import COMMAND_BYTES_MAX, OLD_COMMAND_BYTES_MAX
 from transport.util.decoding import decoder
 
-WRAPPED_BYTES_MAX: Final = COMMAND_BYTES_MAX + ENVELOPE_BYTES_MAX
-"""The largest command in its envelope."""
-
 ENTRY_BYTES_MAX: Final = COMMAND_BYTES_MAX + 1024
-"""The largest entry: many small commands, or one of WRAPPED_BYTES_MAX with its framing."""
+"""The largest entry: the largest command, with its envelope and framing."""
+
+BATCH_BYTES_MAX: Final = OLD_COMMAND_BYTES_MAX
+"""The size limit of several commands in one entry, at every level."""
 
 COMMANDS_PER_ENTRY_MAX: Final = 4096
 
@@ -40,6 +40,11 @@ class ForeignEntryError(Exception):
 
 class EntryTooLargeError(ValueError):
     """An entry of more than ENTRY_BYTES_MAX (docs/raft.md, row 6)."""
+
+
+def wrapped_bytes_max(level: int) -> int:
+    """The largest command, in its envelope, that a cluster takes at a level."""
+    return (COMMAND_BYTES_MAX if level >= 3 else OLD_COMMAND_BYTES_MAX) + ENVELOPE_BYTES_MAX
 
 
 def check_size(data: bytes) -> None:
@@ -92,7 +97,7 @@ def batches(proposals: Sequence[tuple[int, bytes]]) -> list[Sequence[tuple[int, 
     start = size = 0
     for position, (_, command) in enumerate(proposals):
         framed = len(command) + 5  # msgpack's largest length prefix
-        if position > start and (size + framed > COMMAND_BYTES_MAX or position - start >= COMMANDS_PER_ENTRY_MAX):
+        if position > start and (size + framed > BATCH_BYTES_MAX or position - start >= COMMANDS_PER_ENTRY_MAX):
             found.append(proposals[start:position])
             start, size = position, 0
         size += framed

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from actors.raft.applier import Applier
 from actors.raft.core import RaftCore
-from actors.raft.entries import WRAPPED_BYTES_MAX, ForeignEntryError, batches, decode_commands
+from actors.raft.entries import ForeignEntryError, batches, decode_commands, wrapped_bytes_max
 from actors.raft.turn import LogClock
 from storage.envelope import SESSION
 from transport.protocol import Numbers, numbers_of
@@ -194,10 +194,11 @@ class Proposals:
         if not self._log_clock.is_known:
             self._applier.refuse([key for key, _ in proposals], "overloaded")
             return
-        too_large = [key for key, command in proposals if len(command) > WRAPPED_BYTES_MAX]
+        bytes_max = wrapped_bytes_max(self._core.state.configuration.level)
+        too_large = [key for key, command in proposals if len(command) > bytes_max]
         if too_large:
             self._applier.refuse(too_large, "too_large")
-            proposals = [item for item in proposals if len(item[1]) <= WRAPPED_BYTES_MAX]
+            proposals = [item for item in proposals if len(item[1]) <= bytes_max]
         for batch in batches(proposals) if proposals else ():
             keys, commands = zip(*batch, strict=True)
             appended = self._core.propose(self._now(), self._log_clock.entry(self._now(), commands))

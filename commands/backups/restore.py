@@ -51,9 +51,10 @@ def restore(remote: Remote, file: str, force: bool, replace: bool) -> None:
                 restore_state(remote, wanted, checked, force=force, replace=replace)
                 remote.show(report_of(file, checked), lambda done: f"restored {summary(done)}", err=file == STDIO)
                 return
-            deleted = restore_keys(remote, wanted, Survey(checked), force=force, replace=replace)
+            survey = Survey(checked)
+            deleted = restore_keys(remote, wanted, survey, force=force, replace=replace)
             if deleted is None:
-                deleted = restore_batches(remote, wanted, force=force, replace=replace)
+                deleted = restore_batches(remote, wanted, survey, force=force, replace=replace)
         except OSError as error:
             raise BackupError(f"cannot restore {_shown(file)}: {error.strerror or error}") from None
     report = report_of(file, checked) | ({"deleted": deleted} if replace else {})

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from actors.etcd.store_client import result_of
 from commands.backups.backup_source import Progress, Source
-from commands.backups.restore_keys import HAS_KEYS, check_cluster, new_history
+from commands.backups.restore_keys import HAS_KEYS, Survey, check_cluster, new_history
 from commands.common.remote import Remote
 from quorate.errors import Conflict, StoreFull
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
@@ -25,21 +25,25 @@ from storage.backup.staging import STAGING_LEVEL
 from storage.kv.etcd_protocol import EtcdError, LeaseGrantRequest, LoadRequest, RaiseRevision
 from storage.kv.keys import key_bytes
 from storage.kv.leases import TTL_MAX_MS
-from storage.kv.protocol import TXN_OPS_MAX, Compare, Delete, Put, encode
+from storage.kv.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Compare, Delete, Put, encode, shown
 from transport.client.errors import NotFound, Refused
-from transport.limits import COMMAND_BYTES_MAX
 from transport.protocol import ForStore
 
 if TYPE_CHECKING:
     from quorate.client import Client
 
-BATCH_BYTES_MAX: Final = COMMAND_BYTES_MAX // 4
+BATCH_BYTES_MAX: Final = 256 << 10
 """The size limit of a batch's keys and values.  A larger pair is a batch by itself."""
 
 
-def restore_batches(remote: Remote, file: BinaryIO, *, force: bool, replace: bool) -> int:
+def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool, replace: bool) -> int:
     """Write the keys of a backup that was checked; returns how many keys were deleted."""
-    cluster_id = _reader(file).head.cluster_id
+    cluster_id = survey.head.cluster_id
+    if survey.large_key and remote.ask("status").get("level", 1) < STAGING_LEVEL:
+        raise BackupError(
+            f"the value of {shown(survey.large_key)} is over {OLD_VALUE_BYTES_MAX >> 10:,} KiB, which needs a cluster "
+            "at level 3: upgrade every server; nothing was restored"
+        )
     try:
         with _copy_of_store(remote, cluster_id, force=force) if replace else nullcontext() as present:
             return asyncio.run(_restore(remote, file, present, force=force))
@@ -192,7 +196,7 @@ async def _put(client: Client, batch: list[Pair], *, force: bool) -> None:
         await client.kv.put_many(dict(batch))
         return
     if len(batch) == 1:
-        # Not as a transaction: beside the largest value there is no room for a comparison.
+        # Not as a transaction: below level 3 there is no room for a comparison beside the largest value.
         key, value = batch[0]
         try:
             await client.kv.put(key, value, revision=0)

@@ -31,7 +31,7 @@ from storage.backup.store_draft import PART_KEYS_MAX, Records
 from storage.kv.etcd_protocol import EtcdError, KeyValue, LeaseLeasesRequest, LeaseLeasesResponse, ResponseHeader
 from storage.kv.keys import all_key_bytes, key_bytes
 from storage.kv.keyspace import PLAUSIBLE_US, Keyspace
-from storage.kv.protocol import STORE_FULL, encode
+from storage.kv.protocol import OLD_VALUE_BYTES_MAX, STORE_FULL, encode
 from storage.kv.records import first_head, is_lock, key_value, record_of
 from transport.client.errors import Refused
 from transport.protocol import encode_payload
@@ -52,8 +52,11 @@ class Survey:
     def __init__(self, backup: BackupReader) -> None:
         self.head = backup.head
         self.parts = 0
+        self.large_key = ""
+        """A key whose value is too large for a cluster below level 3."""
         renumbered = []
         for pairs in backup.pairs():
+            self.large_key = next((key for key, value in pairs if len(value) > OLD_VALUE_BYTES_MAX), self.large_key)
             self.parts += len([*_cuts(pairs)])
             renumbered += [
                 (kv.create_revision, kv.key)

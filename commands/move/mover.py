@@ -71,7 +71,7 @@ class Mover:
             raise QuorateError("the source is the target of a move that has not ended: are the two swapped?")
         if self._replace and not source.keys:
             raise QuorateError("the source has no keys, so --replace would only empty the target: are the two swapped?")
-        target.check_fit(source.keys.values(), len(await source.endpoints.leases()))
+        await target.check_fit(source.keys.values(), len(await source.endpoints.leases()))
         target.check_gap(source.revision - await target.endpoints.revision())
         await target.begin(replace=self._replace)
 
@@ -112,7 +112,7 @@ class Mover:
         leases |= {one.lease for one in changes if one.lease}
         if ended := target.leases.keys() - leases:
             ended -= {one.lease for one in source.keys.values()}
-        target.check_fit(changes, len(leases))
+        await target.check_fit(changes, len(leases))
         target.check_gap(revision - target.revision)
         target.expect(await target.endpoints.revision())
         await for_each(leases - target.leases.keys(), self._copy_lease)

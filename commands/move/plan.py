@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import Struct
 
 from storage.kv.keys import key_text
-from storage.kv.protocol import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
+from storage.kv.protocol import KEY_BYTES_MAX, TXN_OPS_MAX
 from transport.util.text import shortened
 
 BATCH_BYTES_MAX: Final = 256 << 10
@@ -67,13 +67,13 @@ def replay(copied: Mapping[bytes, Key], changes: Iterable[Key], revision: int) -
             yield at, batch
 
 
-def misfits(keys: Iterable[Key]) -> Iterator[str]:
+def misfits(keys: Iterable[Key], value_bytes_max: int) -> Iterator[str]:
     """The keys that are too large for Quorate, each with the reason."""
     for one in keys:
         if (size := len(key_text(one.key).encode())) > KEY_BYTES_MAX:
             yield f"key {shown(one.key)} has {size:,} bytes as text, over {KEY_BYTES_MAX:,}"
-        elif len(one.value) > VALUE_BYTES_MAX:
-            yield f"the value of {shown(one.key)} has {len(one.value):,} bytes, over {VALUE_BYTES_MAX:,}"
+        elif len(one.value) > value_bytes_max:
+            yield f"the value of {shown(one.key)} has {len(one.value):,} bytes, over {value_bytes_max:,}"
 
 
 def differences(source: Mapping[bytes, Key], target: Mapping[bytes, Key], *, may_fall: bool = False) -> Iterator[str]:

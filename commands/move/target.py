@@ -13,13 +13,21 @@ from __future__ import annotations
 import asyncio
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any, Final
 
 from commands.move.endpoints import EVERY_KEY, NO_SUCH_METHOD, Endpoints, RefusedError, for_each
 from commands.move.plan import Key, batches, listed, misfits, replay, shown
-from storage.kv.etcd_protocol import COMPACTED, LEASE_EXISTS, LEASE_NOT_FOUND, LOAD_KEYS_MAX, RESOURCE_EXHAUSTED
+from storage.kv.etcd_protocol import (
+    COMPACTED,
+    LEASE_EXISTS,
+    LEASE_NOT_FOUND,
+    LOAD_KEYS_MAX,
+    RESOURCE_EXHAUSTED,
+    TOO_LARGE,
+)
 from storage.kv.leases import LEASES_MAX
+from storage.kv.protocol import OLD_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from transport.errors import QuorateError
 from transport.util.text import counted
 
@@ -44,7 +52,7 @@ class Target(ABC):
         self._renewed_at: dict[int, float] = {}
 
     @abstractmethod
-    def check_fit(self, keys: Iterable[Key], lease_count: int) -> None:
+    async def check_fit(self, keys: Collection[Key], lease_count: int) -> None:
         """Raise QuorateError with all that is known to be too large."""
 
     @abstractmethod
@@ -128,10 +136,24 @@ class Target(ABC):
 
 
 class _Quorate(Target):
-    def check_fit(self, keys: Iterable[Key], lease_count: int) -> None:
+    _value_bytes_max = OLD_VALUE_BYTES_MAX
+
+    async def check_fit(self, keys: Collection[Key], lease_count: int) -> None:
+        if any(len(one.value) > self._value_bytes_max for one in keys) and await self._takes_large_values():
+            self._value_bytes_max = VALUE_BYTES_MAX
         too_many = [f"there are {lease_count:,} leases, over {LEASES_MAX:,}"] if lease_count > LEASES_MAX else []
-        if faults := listed([*too_many, *misfits(keys)]):
+        if faults := listed([*too_many, *misfits(keys, self._value_bytes_max)]):
             raise QuorateError(f"the source does not fit into Quorate: {faults}. Change that at the source")
+
+    async def _takes_large_values(self) -> bool:
+        """Whether the cluster is at level 3 or above, by a large load that no store carries out."""
+        try:
+            await self.endpoints.call("quorate/load", kvs=[Key(MARKER, value=bytes(VALUE_BYTES_MAX))], after=-1)
+        except RefusedError as error:
+            if error.why != TOO_LARGE:
+                raise
+            return False
+        return True
 
     def check_gap(self, revisions: int) -> None:
         """Accept any gap: one load sets any revision, and drops the history."""
@@ -157,7 +179,7 @@ class _Etcd(Target):
         self._copied: dict[bytes, Key] = {}
         self._compacted = 0
 
-    def check_fit(self, keys: Iterable[Key], lease_count: int) -> None:
+    async def check_fit(self, keys: Collection[Key], lease_count: int) -> None:
         """Check nothing: etcd's limits are its settings, which only a refusal shows."""
 
     def check_gap(self, revisions: int) -> None:

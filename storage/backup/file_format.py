@@ -34,7 +34,7 @@ from transport.util.decoding import Decode, decoder
 MAGIC: Final = b"QUORATE BACKUP 1\n"
 STATE_MAGIC: Final = b"QUORATE BACKUP 2\n"
 BLOCK_BYTES_MAX: Final = 8 << 20
-"""A block has a page of the store, which is at most 2 MiB; a longer one is damage."""
+"""A block has a page of the store, which is under 3 MiB; a longer one is damage."""
 
 _PREFIX: Final = Struct(">II")
 

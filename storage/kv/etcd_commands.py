@@ -78,7 +78,7 @@ class EtcdKv:
 
     def _put(self, put: etcd.PutRequest) -> etcd.Result:
         keys = self.keys
-        rules.check_put(put)
+        rules.check_put(put, keys.value_bytes_max)
         check_lease(keys, put.lease)
         record = keys.record(put.key) if put.prev_kv or put.ignore_value or put.ignore_lease else None
         before = None if record is None else keys.key_value(put.key, record)
@@ -147,7 +147,7 @@ class EtcdKv:
 
     def _load(self, request: etcd.LoadRequest) -> etcd.Result:
         if request.after == self.keys.revision:
-            rules.check_load(request)
+            rules.check_load(request, self.keys.value_bytes_max)
             for kv in request.kvs:
                 check_lease(self.keys, kv.lease)
             self.keys.sweeps.clear()  # they would take loaded keys for old ones

@@ -14,7 +14,7 @@ from typing import Final
 from storage.kv import etcd_protocol as etcd
 from storage.kv.etcd_protocol import EtcdError, KeyValue, RangeRequest, SortOrder
 from storage.kv.keys import KEY_BYTES_MAX, Span, key_text
-from storage.kv.protocol import TXN_OPS_MAX, put_fault
+from storage.kv.protocol import TXN_OPS_MAX, VALUE_BYTES_MAX, put_fault
 from storage.kv.records import REVISION_MAX
 
 # In the order of SortTarget, CompareTarget and CompareResult.
@@ -23,25 +23,25 @@ _COMPARED: Final = tuple(map(attrgetter, ("version", "create_revision", "mod_rev
 _TESTS: Final = (eq, gt, lt, ne)
 
 
-def check_put(put: etcd.PutRequest) -> None:
-    """Raise EtcdError if every store refuses this put."""
+def check_put(put: etcd.PutRequest, bytes_max: int) -> None:
+    """Raise EtcdError if every store refuses this put. bytes_max: the size limit of a value."""
     check_key(put.key)
     if put.ignore_value and put.value:
         raise EtcdError(*etcd.VALUE_PROVIDED)
     if put.ignore_lease and put.lease:
         raise EtcdError(*etcd.LEASE_PROVIDED)
-    if len(put.key) > KEY_BYTES_MAX or put_fault(key_text(put.key), put.value):
+    if len(put.key) > KEY_BYTES_MAX or put_fault(key_text(put.key), put.value, bytes_max):
         raise EtcdError(*etcd.TOO_LARGE)
 
 
-def check_load(load: etcd.LoadRequest) -> None:
+def check_load(load: etcd.LoadRequest, bytes_max: int) -> None:
     """Raise EtcdError if every store refuses this load."""
     if len(load.kvs) > etcd.LOAD_KEYS_MAX:
         raise EtcdError(*etcd.TOO_MANY_OPS)
     if not load.after < load.revision <= REVISION_MAX // 2:
         raise EtcdError(etcd.INVALID_ARGUMENT, f"quorate: a load has to raise the revision, up to {REVISION_MAX // 2}")
     for kv in load.kvs:
-        check_put(etcd.PutRequest(kv.key, kv.value))
+        check_put(etcd.PutRequest(kv.key, kv.value), bytes_max)
         is_possible = 0 < kv.create_revision <= kv.mod_revision <= load.revision and 0 < kv.version <= REVISION_MAX
         if kv.version and not is_possible:
             raise EtcdError(etcd.INVALID_ARGUMENT, "quorate: a loaded key has an impossible revision or version")
@@ -53,16 +53,16 @@ def check_key(key: bytes) -> None:
         raise EtcdError(*etcd.EMPTY_KEY)
 
 
-def check_txn(txn: etcd.TxnRequest) -> None:
+def check_txn(txn: etcd.TxnRequest, bytes_max: int = VALUE_BYTES_MAX) -> None:
     """Raise EtcdError if every store refuses this transaction, for a fault in any branch."""
     if [*islice(etcd.parts_of(txn), etcd.NESTED_OPS_MAX, etcd.NESTED_OPS_MAX + 1)]:
         raise EtcdError(*etcd.TOO_MANY_OPS)
-    _check_parts(txn, TXN_OPS_MAX)
+    _check_parts(txn, TXN_OPS_MAX, bytes_max)
     _writes(txn.success)
     _writes(txn.failure)
 
 
-def _check_parts(txn: etcd.TxnRequest, room: int) -> None:
+def _check_parts(txn: etcd.TxnRequest, room: int, bytes_max: int) -> None:
     room -= max(len(txn.compare), len(txn.success), len(txn.failure))
     if room < 0:
         raise EtcdError(*etcd.TOO_MANY_OPS)
@@ -71,9 +71,9 @@ def _check_parts(txn: etcd.TxnRequest, room: int) -> None:
             case None:
                 raise EtcdError(*etcd.KEY_NOT_FOUND)
             case etcd.TxnRequest():
-                _check_parts(part, room)
+                _check_parts(part, room, bytes_max)
             case etcd.PutRequest():
-                check_put(part)
+                check_put(part, bytes_max)
             case _:
                 check_key(part.key)
 

@@ -67,7 +67,7 @@ class Transaction:
 
     def run(self, request: etcd.TxnRequest) -> etcd.TxnResponse:
         """Do all of it, or raise EtcdError and change nothing."""
-        rules.check_txn(request)
+        rules.check_txn(request, self._keys.value_bytes_max)
         branch = self._choose(request)
         self._check([*_operations(branch)])
         try:

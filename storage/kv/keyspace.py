@@ -14,6 +14,7 @@ from storage.kv.etcd_protocol import KeyValue
 from storage.kv.history import History
 from storage.kv.keys import Span, is_one_key, is_text
 from storage.kv.leases import Lease, Leases
+from storage.kv.protocol import OLD_VALUE_BYTES_MAX
 from storage.kv.records import first_head, is_lock, key_value, next_record, put_records, record_of, revision_of
 from storage.kv.sorted_map import SortedMap
 
@@ -50,6 +51,8 @@ class Keyspace:
     """Whether the cluster is at level 3 or above."""
     finishes_steps: bool = False
     """Whether it is at level 3 or above, where a large delete goes on by itself and a lease's locks go last."""
+    value_bytes_max: int = OLD_VALUE_BYTES_MAX
+    """The size limit of a value at the cluster's level."""
     sweeps: list[Sweep] = field(factory=list)
     """The large deletes in progress, the oldest first."""
     has_spelled_keys: bool = False

@@ -9,7 +9,7 @@ of a missing key) leaves the count alone.
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from itertools import chain
+from itertools import chain, repeat
 from typing import Any, Final, Literal, TypeAlias, Union, get_args
 
 import msgspec
@@ -19,14 +19,15 @@ from storage.kv.commit_protocol import Commit, Fetch, Fetched, Retry
 from storage.kv.keys import KEY_BYTES_MAX as KEY_BYTES_MAX
 from storage.kv.keys import Span, key_bytes, prefix_span, span_of
 from storage.kv.leases import Rights
-from transport.limits import COMMAND_BYTES_MAX
 from transport.util.decoding import UNDECODABLE, Decode, decoder
 from transport.util.public import public
 
 NUMBER_MAX = (1 << 63) - 1
 """The largest revision, and the largest id of a lease."""
-VALUE_BYTES_MAX = COMMAND_BYTES_MAX - (4 << 10)
+VALUE_BYTES_MAX = 1_536 << 10
 """Leaves room in a command for the longest key and the framing."""
+OLD_VALUE_BYTES_MAX = 1_020 << 10
+"""The same in a cluster below level 3 (storage/levels.py)."""
 TXN_OPS_MAX = 128
 """Comparisons, and operations of either outcome, in one transaction."""
 TXN_ANSWER_BYTES_MAX = 8 << 20
@@ -448,36 +449,37 @@ def watch(key: str, after: int, *, is_prefix: bool = False) -> bytes:
 # --- faults -----------------------------------------------------------------------------------------------------------
 #
 # What is wrong with a command: found by the store, and by a client before it sends the command.
+# bytes_max is the size limit of a value, which depends on the cluster's level.
 
 _SURELY_SHORT_CHARS: Final = KEY_BYTES_MAX // 4
 """A character takes up to four bytes, so only longer keys have to be measured in bytes."""
 
 
-def puts_fault(keys: Collection[str], values: Collection[bytes]) -> Failed | None:
+def puts_fault(keys: Collection[str], values: Collection[bytes], bytes_max: int = VALUE_BYTES_MAX) -> Failed | None:
     """Why the store refuses these keys, with the values at their places; None if it takes them."""
     fault = _count_fault(len(keys))
     if fault:
         return fault
     if len(values) != len(keys):
         return Failed("bad_request", f"{len(keys)} keys and {len(values)} values; each key takes one")
-    if not surely_fit(keys, values):
-        fault = next(filter(None, map(put_fault, keys, values)), None)
+    if not surely_fit(keys, values, bytes_max):
+        fault = next(filter(None, map(put_fault, keys, values, repeat(bytes_max))), None)
     return fault or _repeat_fault(keys)
 
 
-def surely_fit(keys: Collection[str], values: Collection[bytes]) -> bool:
+def surely_fit(keys: Collection[str], values: Collection[bytes], bytes_max: int) -> bool:
     """Whether the longest key and value show that none has a `put_fault`, which is quicker than a look at each."""
-    return all(keys) and max(map(len, keys)) <= _SURELY_SHORT_CHARS and max(map(len, values)) <= VALUE_BYTES_MAX
+    return all(keys) and max(map(len, keys)) <= _SURELY_SHORT_CHARS and max(map(len, values)) <= bytes_max
 
 
-def put_fault(key: str, value: bytes) -> Failed | None:
+def put_fault(key: str, value: bytes, bytes_max: int = VALUE_BYTES_MAX) -> Failed | None:
     """Why the store refuses this key and value; None if it takes them."""
     if not key:
         return Failed("bad_request", "a key must not be empty")
     if len(key) > _SURELY_SHORT_CHARS and (fault := length_fault(key)):
         return fault
-    if len(value) > VALUE_BYTES_MAX:
-        return Failed("too_large", f"a value of {len(value)} bytes; the limit is {VALUE_BYTES_MAX}")
+    if len(value) > bytes_max:
+        return Failed("too_large", f"a value of {len(value)} bytes; the limit is {bytes_max}")
     return None
 
 
@@ -488,7 +490,7 @@ def length_fault(key: str) -> Failed | None:
     return None
 
 
-def txn_fault(command: Txn) -> Failed | None:
+def txn_fault(command: Txn, bytes_max: int = VALUE_BYTES_MAX) -> Failed | None:
     """Why the store refuses this transaction, whatever its state; None if it takes it."""
     if not command.then and not command.otherwise:
         return Failed("bad_request", "0 operations at once; there is nothing to do")
@@ -498,17 +500,17 @@ def txn_fault(command: Txn) -> Failed | None:
     for compare in command.when:
         if (compare.of == "value") is not isinstance(compare.operand, bytes):
             return Failed("bad_request", f"the {compare.of} of a key cannot be compared with {compare.operand!r}")
-    return _ops_fault(command.then) or _ops_fault(command.otherwise)
+    return _ops_fault(command.then, bytes_max) or _ops_fault(command.otherwise, bytes_max)
 
 
-def _ops_fault(ops: Sequence[Op]) -> Failed | None:
+def _ops_fault(ops: Sequence[Op], bytes_max: int) -> Failed | None:
     written: list[str] = []
     for one in ops:
         if type(one) is Get:
             if one.revision:
                 return Failed("bad_request", "a transaction reads what is, not an earlier revision")
             continue
-        fault = put_fault(one.key, one.value) if type(one) is Put else None
+        fault = put_fault(one.key, one.value, bytes_max) if type(one) is Put else None
         if fault:
             return fault
         written.append(one.key)

@@ -26,6 +26,7 @@ from storage.kv.protocol import (
     LIST_LIMIT_MAX,
     LIST_PASSED_MAX,
     NUMBER_MAX,
+    OLD_VALUE_BYTES_MAX,
     OVER_QUOTA,
     STORE_FULL,
     TXN_ANSWER_BYTES_MAX,
@@ -165,7 +166,7 @@ class KeyValueStore(StateMachine):
                 values += put.values
             else:
                 return None
-        if not surely_fit(keys, values):
+        if not surely_fit(keys, values, self._keys.value_bytes_max):
             return None
         self._keys.put_all(revisions, all_key_bytes(keys), values)
         return [*map(encode, map(Changed, range(first, first + len(puts))))]
@@ -175,6 +176,7 @@ class KeyValueStore(StateMachine):
         self._decode_command = msgspec.msgpack.Decoder(commands_at(level)).decode
         self._keys.has_versions = level >= 2
         self._keys.has_wide_records = self._keys.finishes_steps = level >= 3
+        self._keys.value_bytes_max = VALUE_BYTES_MAX if level >= 3 else OLD_VALUE_BYTES_MAX
         self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
         self._ended_keys_max = ENDED_KEYS_MAX if level >= 2 else maxsize
         self._answer_bytes_max = TXN_ANSWER_BYTES_MAX if level >= 2 else maxsize
@@ -233,7 +235,7 @@ class KeyValueStore(StateMachine):
         """Replace everything. Raises BadSnapshotError."""
         keys = read_snapshot(chunks)
         keys.has_versions |= self._keys.has_versions
-        keys.has_wide_records = self._keys.has_wide_records
+        keys.has_wide_records, keys.value_bytes_max = self._keys.has_wide_records, self._keys.value_bytes_max
         keys.finishes_steps |= self._keys.finishes_steps
         self._keys = self._etcd.keys = keys
         self.time_ms = keys.time_ms
@@ -242,14 +244,14 @@ class KeyValueStore(StateMachine):
 
     def _put(self, command: Put) -> KvResult:
         key, lease, keys = command.key, command.lease, self._keys
-        fault = put_fault(key, command.value) or (self._lease_fault(command) if lease else None)
+        fault = put_fault(key, command.value, keys.value_bytes_max) or (self._lease_fault(command) if lease else None)
         if fault:
             return fault
         keys.put(keys.revision + 1, key.encode() if key.isascii() else key_bytes(key), command.value, lease)
         return Changed(keys.revision)
 
     def _put_many(self, command: PutMany) -> KvResult:
-        fault = puts_fault(command.keys, command.values)
+        fault = puts_fault(command.keys, command.values, self._keys.value_bytes_max)
         if fault:
             return fault
         self._keys.put_all([self._keys.revision + 1] * len(command.keys), all_key_bytes(command.keys), command.values)
@@ -260,7 +262,7 @@ class KeyValueStore(StateMachine):
         return Changed(self._keys.revision) if is_removed else not_found(command.key)
 
     def _cas(self, command: Cas) -> KvResult:
-        fault = put_fault(command.key, command.new)
+        fault = put_fault(command.key, command.new, self._keys.value_bytes_max)
         if fault:
             return fault
         record = self._record(command.key)
@@ -270,7 +272,7 @@ class KeyValueStore(StateMachine):
         return self._set(command.key, command.new)
 
     def _put_if(self, command: PutIf) -> KvResult:
-        fault = put_fault(command.key, command.value)
+        fault = put_fault(command.key, command.value, self._keys.value_bytes_max)
         if fault:
             return fault
         revision = revision_of(self._record(command.key))
@@ -285,7 +287,8 @@ class KeyValueStore(StateMachine):
         return self._delete(command)
 
     def _txn(self, command: Txn) -> KvResult:
-        fault = txn_fault(command) or next(filter(None, map(self._lease_fault, command.then + command.otherwise)), None)
+        fault = txn_fault(command, self._keys.value_bytes_max)
+        fault = fault or next(filter(None, map(self._lease_fault, command.then + command.otherwise)), None)
         if fault:
             return fault
         succeeded = all(map(self._holds, command.when))
@@ -325,7 +328,7 @@ class KeyValueStore(StateMachine):
     def _answer_fault(self, ops: Sequence[Op]) -> Failed | None:
         """Refuse a too large answer: every server keeps it for a retry, in the room for other clients' answers."""
         gets = [op.key for op in ops if type(op) is Get]
-        if len(gets) * VALUE_BYTES_MAX <= self._answer_bytes_max:
+        if len(gets) * self._keys.value_bytes_max <= self._answer_bytes_max:
             return None
         written = {op.key: len(op.value) for op in ops if type(op) is Put}
         size = sum(max(len(self._record(key) or b""), written.get(key, 0)) for key in gets)

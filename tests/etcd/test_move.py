@@ -82,7 +82,7 @@ def fill(address):
     for key in (b"lock/z", b"lock/a", b"gone", b"lock/m", b"lock/z", b"lock/z"):
         call(address, "kv/put", key=key, value=key, lease=LEASE)
     call(address, "kv/txn", success=[{"request_put": {"key": bytes([byte, 255])}} for byte in range(100)])
-    call(address, "kv/put", key=b"z" * KEY_BYTES_MAX, value=b"v" * VALUE_BYTES_MAX)
+    call(address, "kv/put", key=b"z" * KEY_BYTES_MAX, value=b"v" * (VALUE_BYTES_MAX - 4_096))
     call(address, "kv/deleterange", key=b"gone")
 
 
@@ -240,13 +240,21 @@ def test_the_last_step_waits_for_writers(etcd, quorate):
         assert move.wait(DEADLINE_S) == 130
 
 
-def test_mistakes_change_nothing(etcd, quorate):
+@pytest.fixture
+def roomy_etcd(tmp_path):
+    """An etcd that takes larger values than Quorate."""
+    with real_etcd(tmp_path / "roomy", "--max-request-bytes", str(2 << 20)) as address:
+        yield address
+
+
+def test_mistakes_change_nothing(roomy_etcd, quorate):
     """Each gets one line."""
+    etcd = roomy_etcd
     call(etcd, "kv/put", key=b"large", value=b"v" * (VALUE_BYTES_MAX + 1))
     call(etcd, "kv/put", key=b"k" * (KEY_BYTES_MAX + 1))
 
     line = run("move", etcd, quorate).error
-    assert "has 2,049 bytes as text, over 2,048; the value of 'large' has 1,044,481 bytes" in line
+    assert "has 2,049 bytes as text, over 2,048; the value of 'large' has 1,572,865 bytes" in line
     assert "same cluster" in run("move", etcd, etcd, "--replace").error
     assert "swapped" in run("move", quorate, etcd, "--replace").error
     assert run("move", f"127.0.0.1:{free_ports(1)}", quorate).code == 3

@@ -24,8 +24,8 @@ from transport.protocol import SESSION_OPEN
         ({str(number): "" for number in range(129)}, TooLarge, "129 keys at once; the limit is 1 to 128"),
         ({"a": "", "": ""}, BadRequest, "a key must not be empty"),
         ({"a": "", "k" * 2_049: ""}, TooLarge, "a key of 2049 bytes; the limit is 2048"),
-        ({"a": "", "b": bytes(1 << 20)}, TooLarge, "a value of 1048576 bytes; the limit is"),
-        ({"a": bytes(600_000), "b": bytes(600_000)}, TooLarge, "2 keys of 12000.. bytes together; the limit is"),
+        ({"a": "", "b": bytes(2 << 20)}, TooLarge, "a value of 2097152 bytes; the limit is"),
+        ({"a": bytes(900_000), "b": bytes(900_000)}, TooLarge, "2 keys of 18000.. bytes together; the limit is"),
     ],
     ids=["none", "many", "empty", "long", "large", "heavy"],
 )
@@ -40,7 +40,7 @@ async def test_many_keys_beyond_a_limit(pairs: dict[str, bytes | str], kind: typ
 
 async def test_what_no_server_takes_is_not_sent() -> None:
     """Whichever call it is given to, and without a server that answers: the refusal names the limit."""
-    long, large = "k" * 2_049, bytes(1 << 20)
+    long, large = "k" * 2_049, bytes(2 << 20)
     with FakeServer(lambda request: None if request.op != "status" else ok(request, {})) as server:
         async with Client(server.address) as client:
             blocking = SyncClient(server.address)
@@ -55,9 +55,9 @@ async def test_what_no_server_takes_is_not_sent() -> None:
                     ("2048", partial(kv.list_down, long)),
                     ("2048", partial(kv.txn, [], [Put(long, b"")])),
                     ("1 to 128", partial(kv.txn, [], [Get("a")] * 129)),
-                    ("1044480", partial(kv.txn, [], [Put("a", large)])),
-                    ("1048576", partial(kv.txn, [], [Put("a", large[:700_000]), Put("b", large[:700_000])])),
-                    ("1048576", partial(kv.list, start="k" * (1 << 20))),
+                    ("1572864", partial(kv.txn, [], [Put("a", large)])),
+                    ("1638400", partial(kv.txn, [], [Put("a", large[:900_000]), Put("b", large[:900_000])])),
+                    ("1638400", partial(kv.list, start="k" * (2 << 20))),
                 ]
                 for limit, call in calls:
                     with pytest.raises(TooLarge, match=f"the limit is {limit}"):

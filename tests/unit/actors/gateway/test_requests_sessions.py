@@ -7,6 +7,7 @@ import pytest
 from actors.gateway.messages import Forward
 from storage.envelope import EXPIRED, MALFORMED, OPEN, SESSION, wrap_queries
 from tests.unit.actors.gateway.harness import CLIENT, PEER, Bench
+from transport.limits import COMMAND_BYTES_MAX
 from transport.protocol import (
     LINEARIZABLE,
     SESSION_ID_BYTES,
@@ -171,12 +172,12 @@ def test_many_small_commands_fit_an_entry_or_are_refused() -> None:
     """An envelope goes into the log as it is, so it has the limit of a command."""
     bench = Bench()
     bench.lead()
-    propose(bench, payload=encode_commands(SessionCommands(ID, 1, 1, [bytes(1 << 19)] * 3)))
+    propose(bench, payload=encode_commands(SessionCommands(ID, 1, 1, [bytes(1 << 19)] * 4)))
     assert bench.code(1) == "too_large"
 
     again = Bench()
     again.lead()
-    propose(again, payload=encode_commands(SessionCommands(ID, 1 << 62, 1 << 62, [bytes(1 << 20)])))
+    propose(again, payload=encode_commands(SessionCommands(ID, 1 << 62, 1 << 62, [bytes(COMMAND_BYTES_MAX)])))
     assert again.code(1) == ""
 
 

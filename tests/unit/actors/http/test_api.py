@@ -182,6 +182,7 @@ async def test_what_is_no_http_is_one_line_of_the_log(caplog: pytest.LogCaptureF
     assert "\n" not in record.getMessage()
 
 
+@pytest.mark.filterwarnings("ignore:Sending a large body")
 async def test_the_largest_value_and_one_byte_more(http: Http) -> None:
     """The limit is the store's; beyond it 413 with the limit in the text, however the body is sent."""
 
@@ -189,6 +190,7 @@ async def test_the_largest_value_and_one_byte_more(http: Http) -> None:
         yield bytes(VALUE_BYTES_MAX)
         yield bytes(size - VALUE_BYTES_MAX)
 
+    http.gateway.store.at_cluster_level(3)
     assert (await http("PUT", "/v1/kv/a", data=bytes(VALUE_BYTES_MAX)))[0] == 200
     for path, method in (("/v1/kv/a", "PUT"), ("/v1/txn", "POST")):
         for body in (bytes(VALUE_BYTES_MAX + 1), chunks(VALUE_BYTES_MAX + 1), chunks(VALUE_BYTES_MAX * 2)):

@@ -137,8 +137,10 @@ async def test_a_list_in_several_lines_is_one(http: Http) -> None:
     ] == 412
 
 
+@pytest.mark.filterwarnings("ignore:Sending a large body")
 async def test_the_largest_value_at_the_longest_key(http: Http) -> None:
     """A condition takes no room from them."""
+    http.gateway.store.at_cluster_level(3)
     path, value = "/v1/kv/" + "k" * KEY_BYTES_MAX, bytes(VALUE_BYTES_MAX)
     for headers in ({"If-None-Match": "*"}, {"If-Match": '"1"'}):
         assert (await http("PUT", path, data=value, headers=headers))[0] == 200

@@ -148,7 +148,7 @@ class TestLists:
         for number in range(LIST_LIMIT_MAX + 5):
             store.apply(put(f"many/{number:05}", b""))
         for number in range(5):
-            store.apply(put(f"wide/{number}", bytes(VALUE_BYTES_MAX)))
+            store.apply(put(f"wide/{number}", bytes(1_000_000)))
 
         assert len(self.keys(read(store, list_keys("many/", limit=10**6)))[0]) == LIST_LIMIT_MAX
         keys, following = self.keys(read(store, list_keys("wide/")))
@@ -165,6 +165,7 @@ class TestLimits:
 
     def test_the_largest_key_and_value_fit_into_a_command(self) -> None:
         store = KeyValueStore()
+        store.at_cluster_level(3)
         command = put_if("k" * KEY_BYTES_MAX, bytes(VALUE_BYTES_MAX), 0)
 
         assert len(command) <= COMMAND_BYTES_MAX

@@ -102,7 +102,7 @@ async def test_the_key_value_store() -> None:
             assert await client.kv.delete("a")
             assert not await client.kv.delete("a")
             with pytest.raises(TooLarge, match="limit"):
-                await client.kv.put("a", bytes(1 << 20))
+                await client.kv.put("a", bytes(2 << 20))
 
 
 async def test_many_keys_at_once() -> None:

@@ -13,6 +13,7 @@ from actors.etcd.cluster import Cluster
 from actors.etcd.keys import Keys, Leases
 from actors.etcd.locks import Locks
 from actors.etcd.methods import METHODS, Kind, Method
+from actors.etcd.snapshot import Snapshots
 from actors.etcd.watch import Watches
 
 HEAD: Final = """\
@@ -38,7 +39,7 @@ HEAD: Final = """\
 | `GET /health` | no token | 200 if the server is ready, else 503; `?serializable=true` needs no leader |
 | `GET /metrics` | any token | [Quorate's metrics](metrics.md) |"""
 
-_SERVICES: Final = {kind.__name__.lower(): kind for kind in (Auth, Cluster, Keys, Leases, Locks, Watches)}
+_SERVICES: Final = {kind.__name__.lower(): kind for kind in (Auth, Cluster, Keys, Leases, Locks, Snapshots, Watches)}
 
 
 def etcd_reference() -> str:

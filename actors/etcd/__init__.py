@@ -4,6 +4,7 @@
 - services.py: a call's way to its handler; sizes.py: the memory that its result may need
 - keys.py, watch.py, locks.py: the services KV and Lease, Watch, Lock and Election
 - cluster.py, auth.py: Cluster and Maintenance, Auth and the rights of a caller
+- snapshot.py: a backup as the stream of Maintenance/Snapshot
 - store_client.py: requests about keys and leases, as commands and queries of the store
 - backend.py: requests to the gateway, in batches
 - actor.py: the port

@@ -24,6 +24,7 @@ from actors.etcd.auth import Caller
 from actors.etcd.cluster import API_VERSION
 from actors.etcd.errors import EtcdError
 from actors.etcd.json_codec import decode, dumps, plain
+from actors.etcd.messages import Empty
 from actors.etcd.methods import METHODS, Kind, Method, Needs
 from actors.etcd.store_client import LongRange
 from actors.gateway.budget import FREE_BYTES
@@ -268,7 +269,9 @@ async def _requests(method: Method, request: web.BaseRequest, caller: Caller) ->
         if len(rest) > SHORT_BYTES_MAX:
             raise EtcdError(*TOO_LARGE)
         await asyncio.sleep(0)
-    if rest or deadline:
+    if deadline and not rest and method.request is Empty:
+        yield Empty()
+    elif rest or deadline:
         raise EtcdError(errors.INVALID_ARGUMENT, f"quorate: the body ends without a whole {method.request.__name__}")
 
 

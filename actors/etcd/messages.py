@@ -161,6 +161,13 @@ class HashKVResponse(Reply):
     compact_revision: int = 0
 
 
+class SnapshotResponse(Reply):
+    """A piece of a backup.  remaining_bytes: at least so many follow; 0 only in the last piece."""
+
+    remaining_bytes: int = 0
+    blob: bytes = b""
+
+
 class MoveLeaderRequest(Struct):
     """Make this voter the leader."""
 

@@ -68,7 +68,6 @@ _JOIN: Final = "a server joins by itself: start it with --peer"
 _LEAVE: Final = "servers are removed at their own port: use `quorate leave`, or `quorate force-leave` for a dead one"
 _MOVE: Final = "a server tells its address itself: start it again with another --bind or --advertise"
 _PROMOTE: Final = "a standby gets a vote by itself, up to --max-voters"
-_BACKUP: Final = "the store is not in etcd's file format: use `quorate backup FILE`, or `quorate move` to fill an etcd"
 _RELEASES: Final = "etcd's releases mean nothing here: see docs/upgrades.md"
 _SWITCH: Final = "authentication is on where a server is started with --http-tokens FILE"
 _USERS: Final = "users and roles are the tokens of --http-tokens FILE: use `quorate tokens generate`, or edit the file"
@@ -120,7 +119,8 @@ METHODS: Final = (
            Needs.READ_ALL),
     Method("Maintenance/MoveLeader", "maintenance/transfer-leadership", m.MoveLeaderRequest, m.Reply,
            "cluster.move_leader", Needs.WRITE_ALL),
-    Method("Maintenance/Snapshot", "maintenance/snapshot", kind=Kind.SERVER_STREAM, instead=_BACKUP),
+    Method("Maintenance/Snapshot", "maintenance/snapshot", m.Empty, m.SnapshotResponse, "snapshots.save",
+           Needs.READ_ALL, Kind.SERVER_STREAM),
     Method("Maintenance/Downgrade", "maintenance/downgrade", instead=_RELEASES),
 
     Method("Auth/Authenticate", "auth/authenticate", m.AuthenticateRequest, m.AuthenticateResponse, "auth.authenticate",
@@ -146,7 +146,7 @@ METHODS: Final = (
 )
 # fmt: on
 
-_ONLY_READ: Final = ("Auth/UserList", "Auth/RoleList", "Maintenance/Snapshot")
+_ONLY_READ: Final = ("Auth/UserList", "Auth/RoleList")
 CHANGES: Final = frozenset(
     one for one in METHODS if (one.instead or one.needs is Needs.WRITE_ALL) and one.name not in _ONLY_READ
 )

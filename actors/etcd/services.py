@@ -17,6 +17,7 @@ from actors.etcd.locks import Locks
 from actors.etcd.messages import AlarmRequest, MoveLeaderRequest
 from actors.etcd.methods import CHANGES, METHODS, Method
 from actors.etcd.sizes import result_bytes_max
+from actors.etcd.snapshot import Snapshots
 from actors.etcd.watch import Watches
 from transport.links.port import peer_host
 from transport.telemetry import tracing
@@ -53,6 +54,7 @@ class Services:
         self.watches = Watches(backend)
         self.locks = Locks(backend, self.leases)
         self.cluster = Cluster(backend)
+        self.snapshots = Snapshots(backend)
         self.auth = Auth(admission.tokens)
         self._handlers = {method: attrgetter(method.handler)(self) for method in METHODS if method.handler}
         self.trace: Callable[[Method, Headers, Awaitable[Any]], Awaitable[Any]] | None = None

@@ -1,6 +1,7 @@
 """The file of a backup: every key with its value, as they were at one revision.
 
-It is written and read as a stream. commands/backups/backup.py writes it, and commands/backups/restore.py reads it.
+It is written and read as a stream. commands/backups/backup.py and actors/etcd/snapshot.py write it, and
+commands/backups/restore.py reads it.
 
     QUORATE BACKUP 1\n                      the format and its version
     blocks, each: length, CRC-32, payload   both big-endian, 4 bytes; the payload is MessagePack
@@ -14,6 +15,9 @@ version and lease. Release 0.1.0 writes neither, 0.2.0 no heads, and both pass o
 The backup of a program's own state machine begins with QUORATE BACKUP 2. Its head has the log's index as revision, and
 ends with the app's name and the log's time. In place of pairs it has ["chunks", [chunk of the snapshot, ...]].
 
+A backup for etcd's clients begins with QUORATE BACKUP 3. It has the blocks of the first kind, and then what those
+clients look for: zeros up to a multiple of 512 bytes, and the SHA-256 of all bytes so far.
+
 The CRC of a block goes on from that of the block before it, so a block cannot be missing, repeated or moved unnoticed.
 A file without its end, or with anything after it, is refused.
 """
@@ -21,8 +25,9 @@ A file without its end, or with anything after it, is refused.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from hashlib import sha256
 from struct import Struct
-from typing import BinaryIO, Final, TypeAlias, TypeVar
+from typing import BinaryIO, Final, Protocol, TypeAlias, TypeVar
 from zlib import crc32
 
 import msgspec
@@ -33,10 +38,15 @@ from transport.util.decoding import Decode, decoder
 
 MAGIC: Final = b"QUORATE BACKUP 1\n"
 STATE_MAGIC: Final = b"QUORATE BACKUP 2\n"
+DIGEST_MAGIC: Final = b"QUORATE BACKUP 3\n"
 BLOCK_BYTES_MAX: Final = 8 << 20
 """A block has a page of the store, which is under 3 MiB; a longer one is damage."""
 
+_MAGICS: Final = MAGIC, STATE_MAGIC, DIGEST_MAGIC
 _PREFIX: Final = Struct(">II")
+_SECTOR_BYTES: Final = 512
+_BOLT_BEGIN: Final = bytes(8) + b"\x04" + bytes(7) + b"\xed"
+"""How etcd's own database begins: the header of a meta page with number 0, and the first byte of its magic."""
 
 Pair = tuple[str, bytes]
 
@@ -113,16 +123,41 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode: Decode[Block] = decoder(Block)
 
 
-class BackupWriter:
-    """Writes one backup. What it raises is the file's OSError."""
+class Output(Protocol):
+    """Where a backup is written to."""
 
-    def __init__(self, file: BinaryIO, head: Head) -> None:
+    def write(self, data: bytes, /) -> object:
+        """Take all of these bytes."""
+
+
+class _Digest:
+    """The SHA-256 of a file, for its trailer."""
+
+    def __init__(self) -> None:
+        self._hash = sha256()
+        self._size = 0
+
+    def add(self, data: bytes) -> None:
+        self._hash.update(data)
+        self._size += len(data)
+
+    def trailer(self) -> bytes:
+        padding = bytes(-self._size % _SECTOR_BYTES)
+        self.add(padding)
+        return padding + self._hash.digest()
+
+
+class BackupWriter:
+    """Writes one backup. What it raises is the file's OSError. with_digest: for etcd's clients; only of keys."""
+
+    def __init__(self, file: Output, head: Head, *, with_digest: bool = False) -> None:
         self.head = head
         self.keys = 0
         self.bytes = 0
         self._file = file
         self._crc = 0
-        file.write(STATE_MAGIC if head.app else MAGIC)
+        self._digest = _Digest() if with_digest else None
+        self._write(DIGEST_MAGIC if with_digest else STATE_MAGIC if head.app else MAGIC)
         self._block(head)
 
     def add(self, pairs: list[Pair], ttls_ms: dict[str, int] | None = None, heads: list[bytes] | None = None) -> None:
@@ -139,12 +174,19 @@ class BackupWriter:
     def end(self) -> None:
         """Write the end. The file is not synced yet."""
         self._block(End(self.keys, self.bytes))
+        if self._digest:
+            self._file.write(self._digest.trailer())
 
     def _block(self, block: Block) -> None:
         payload = _encode(block)
         self._crc = crc32(payload, self._crc)
-        self._file.write(_PREFIX.pack(len(payload), self._crc))
-        self._file.write(payload)
+        self._write(_PREFIX.pack(len(payload), self._crc))
+        self._write(payload)
+
+    def _write(self, data: bytes) -> None:
+        self._file.write(data)
+        if self._digest:
+            self._digest.add(data)
 
 
 def _why_not_a_backup(begin: bytes) -> str:
@@ -153,8 +195,10 @@ def _why_not_a_backup(begin: bytes) -> str:
         return "it is empty"
     if begin.startswith(b"\x1f\x8b"):
         return "it is compressed; unpack it with gunzip first"
-    if begin.startswith((b"\xff\xfe", MAGIC.rstrip() + b"\r", STATE_MAGIC.rstrip() + b"\r")):
+    if begin.startswith((b"\xff\xfe", *(magic.rstrip() + b"\r" for magic in _MAGICS))):
         return "a program that expects text has changed it, such as > in PowerShell; copy it as binary data"
+    if begin == _BOLT_BEGIN:
+        return "it is a snapshot of etcd itself; restore it into an etcd, and copy the keys with `quorate move`"
     return f"it does not begin with {MAGIC.decode().strip()!r}"
 
 
@@ -174,8 +218,11 @@ class BackupReader:
         """The record heads of the latest block of pairs; empty in the backup of an earlier release."""
         self._crc = 0
         magic = file.read(len(MAGIC))
-        if magic not in (MAGIC, STATE_MAGIC):
+        if magic not in _MAGICS:
             raise NoBackupError(f"{name} is no backup of this release: {_why_not_a_backup(magic)}")
+        self._digest = _Digest() if magic == DIGEST_MAGIC else None
+        if self._digest:
+            self._digest.add(magic)
         head = self._block()
         if not isinstance(head, Head):
             raise self._damaged("it has no head")
@@ -205,6 +252,10 @@ class BackupReader:
             yield block
         if (block.keys, block.bytes) != (self.keys, self.bytes):
             raise self._damaged(f"it has {self.keys} keys, and {block.keys} were written")
+        if self._digest:
+            trailer = self._digest.trailer()
+            if self._take(len(trailer)) != trailer:
+                raise self._damaged("it does not match its SHA-256")
         if self._file.read(1):
             raise self._damaged("something follows its end")
 
@@ -235,6 +286,8 @@ class BackupReader:
                 read = f"{self.bytes} bytes" if self.parts else f"{self.keys} keys"
                 raise self._damaged(f"it ends in the middle, after {read}: it was cut off")
             taken += more
+        if self._digest:
+            self._digest.add(taken)
         return taken
 
     def _damaged(self, why: str) -> BackupError:

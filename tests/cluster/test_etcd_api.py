@@ -202,7 +202,7 @@ async def test_an_election_is_observed(api):
 
 
 async def test_maintenance(api):
-    """Status, checksums, alarms, and what to use instead of a snapshot."""
+    """Status, checksums and alarms."""
     status, before = await api("maintenance/status"), await api("maintenance/hashkv")
     await api("kv/put", key=b"first")
 
@@ -212,7 +212,6 @@ async def test_maintenance(api):
     assert (await api("maintenance/hash"))["hash"] != before["hash"]
     for path in ("alarm", "defragment", "defragment"):
         assert (await api(f"maintenance/{path}")).keys() == {"header"}
-    assert "quorate backup" in (await api("maintenance/snapshot"))["error"]
     assert await (await api.http.get("/health?serializable=true")).json() == {"health": "true"}
     assert "quorate_raft_term" in await (await api.http.get("/metrics")).text()
 

@@ -18,6 +18,7 @@ import pytest
 
 from tests.etcd.servers import endpoint, form
 from tests.support.cluster import Cluster
+from tests.support.command import run
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S, wait_until
 
@@ -219,7 +220,6 @@ def test_the_lead_is_moved(ctl: Etcdctl, shared: Cluster) -> None:
         ("member remove 1", "quorate leave"),
         ("member update 1 --peer-urls=http://127.0.0.1:1", "--bind"),
         ("member promote 1", "--max-voters"),
-        ("snapshot save FILE", "quorate backup"),
         ("auth enable", "--http-tokens"),
         ("auth disable", "--http-tokens"),
         ("user add u:p", "quorate tokens"),
@@ -233,11 +233,46 @@ def test_the_lead_is_moved(ctl: Etcdctl, shared: Cluster) -> None:
         ("role revoke-permission r k", "quorate tokens"),
     ],
 )
-def test_other_commands_say_what_to_use(shared: Cluster, tmp_path: Path, command: str, advice: str) -> None:
+def test_other_commands_say_what_to_use(shared: Cluster, command: str, advice: str) -> None:
     """`migrate`, `snapshot restore` and `snapshot status` are missing here: they work on files, and ask no server."""
-    said = Etcdctl(shared.servers[0])(command.replace("FILE", str(tmp_path / "saved")), "secret\n", fails=True)
+    said = Etcdctl(shared.servers[0])(command, "secret\n", fails=True)
 
     assert advice in said.splitlines()[-1]
+
+
+def test_a_snapshot_is_a_backup(three: Cluster, tmp_path: Path) -> None:
+    """It is saved from a follower.  etcdctl refuses a file whose size leaves no room for a SHA-256."""
+    follower, file = three.followers()[0], tmp_path / "snapshot.db"
+    ctl = Etcdctl(follower)
+    for number in range(5):
+        three.leader().put(f"k{number}", os.urandom(700_000))
+    ctl(f"put leased v --lease={ctl.json('lease grant 600')['ID']:x}")
+    before = ctl.json("get --from-key a")["kvs"]
+
+    assert ctl(f"snapshot save {file}") == f"Snapshot saved at {file}"
+    ctl("del --prefix k")
+    ctl("put later v")
+
+    assert "is sound: 6 keys" in run("check", str(file)).out
+    assert follower.cli("restore", str(file), "--replace").code == 0
+    assert ctl.json("get --from-key a")["kvs"] == before
+
+
+def test_a_server_without_a_majority_gives_no_snapshot(three: Cluster, tmp_path: Path) -> None:
+    """It cannot know whether its copy has all acknowledged writes."""
+    survivor, other = three.followers()
+    for server in (three.leader(), other):
+        server.kill()
+
+    assert "etcdserver:" in Etcdctl(survivor)(f"snapshot save {tmp_path}/snapshot.db", fails=True)
+    assert not [*tmp_path.glob("snapshot.db*")]
+
+
+def test_a_snapshot_of_etcd_itself_is_recognized(etcd: str, tmp_path: Path) -> None:
+    """Both come from the same command."""
+    Etcdctl(etcd)(f"snapshot save {tmp_path}/snapshot.db")
+
+    assert "quorate move" in run("check", f"{tmp_path}/snapshot.db").error
 
 
 def test_a_user_is_a_token(cluster: Cluster, tmp_path: Path) -> None:

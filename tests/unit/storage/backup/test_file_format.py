@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import random
+from hashlib import sha256
 from io import BytesIO
 
 import pytest
@@ -16,10 +17,10 @@ PAGES: list[list[Pair]] = [[("a", b"1"), ("ä/b", b"\xff\x00")], [("c", b"")], [
 HEAD = Head(17, "c1", 1.5, "1.0")
 
 
-def written() -> bytes:
+def written(*, with_digest: bool = False) -> bytes:
     """A backup of three pages."""
     file = BytesIO()
-    writer = BackupWriter(file, HEAD)
+    writer = BackupWriter(file, HEAD, with_digest=with_digest)
     for page in PAGES:
         writer.add(page)
     writer.end()
@@ -37,9 +38,23 @@ def test_what_was_written_is_read() -> None:
     assert BackupReader(BytesIO(written()), "file").head == HEAD
 
 
-def test_a_backup_cut_off_anywhere_is_refused() -> None:
+def test_a_backup_for_etcds_clients_ends_with_its_digest() -> None:
+    """They know it by the size.  The padding and the digest are checked too."""
+    whole = written(with_digest=True)
+
+    assert read(whole) == read(written())
+    assert (len(whole) % 512, whole[-32:]) == (32, sha256(whole[:-32]).digest())
+    for at in (-33, -1):
+        damaged = bytearray(whole)
+        damaged[at] ^= 1
+        with pytest.raises(BackupError, match="SHA-256"):
+            read(bytes(damaged))
+
+
+@pytest.mark.parametrize("with_digest", [False, True])
+def test_a_backup_cut_off_anywhere_is_refused(with_digest: bool) -> None:
     """At every byte: the end alone says that nothing is missing."""
-    whole = written()
+    whole = written(with_digest=with_digest)
     for length in range(len(whole)):
         with pytest.raises(BackupError, match="file is"):
             read(whole[:length])

@@ -1,0 +1,104 @@
+"""Maintenance/Snapshot: a backup (storage/backup/file_format.py) as a stream, for `etcdctl snapshot save`.
+
+The keys come page by page from a frozen view (actors/raft/backups.py), as for the command `backup`.  The next page is
+read when the client has taken the one before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import suppress
+from hashlib import sha256
+from typing import TYPE_CHECKING, Final
+
+from msgspec import convert
+
+from actors.etcd import errors
+from actors.etcd import messages as m
+from actors.etcd.backend import TIMEOUT_S, Backend
+from actors.etcd.errors import EtcdError
+from actors.etcd.store_client import PAGE_BYTES_MAX
+from actors.raft.backups import UNREAD_S, VIEWS_MAX
+from quorate.version import __version__
+from storage.backup.file_format import BackupPage, BackupWriter, Head
+from storage.kv.etcd_protocol import ResponseHeader, RevisionsRequest
+
+if TYPE_CHECKING:
+    from actors.etcd.auth import Caller
+
+PIECE_BYTES: Final = 32 << 10
+"""As in etcd.  etcdctl knows a whole file by its size, 32 over a multiple of 512: only the last piece makes it so."""
+
+_DIGEST_BYTES: Final = sha256().digest_size
+_BEHIND: Final = errors.UNAVAILABLE, "quorate: this server is behind its cluster: save the snapshot from another one"
+_VIEW_LOST: Final = (
+    f"quorate: this server has no view of the store for the snapshot: it keeps {VIEWS_MAX} at once, each for "
+    f"{UNREAD_S:g} s without a read, and none while it repairs its copy; save it again"
+)
+
+
+class Snapshots:
+    """The method Snapshot of the service Maintenance."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    async def save(self, requests: AsyncIterator[m.Empty], caller: Caller) -> AsyncGenerator[m.SnapshotResponse]:
+        """Stream a backup for `quorate restore`.  It has all acknowledged writes, so it needs a leader."""
+        await anext(requests)
+        await self._catch_up()
+        view = secrets.randbits(63)
+        page = await self._page(caller, view, "")
+        cluster_id = (await self._backend.ask("status", {}))["cluster_id"]
+        header, file = ResponseHeader(revision=page.revision), _Unsent()
+        writer = BackupWriter(file, Head(page.revision, cluster_id, time.time(), __version__), with_digest=True)
+        while True:
+            writer.add(page.pairs, page.ttls_ms, page.heads)
+            start = page.next
+            del page  # a slow reader must not keep it twice
+            if not start:
+                writer.end()
+            while len(file) > _DIGEST_BYTES + (PIECE_BYTES if start else 0):
+                piece = file.take(min(PIECE_BYTES, len(file) - _DIGEST_BYTES))
+                yield m.SnapshotResponse(header, len(file), piece)
+            if not start:
+                break
+            page = await self._page(caller, view, start)
+        yield m.SnapshotResponse(header, 0, file.take(_DIGEST_BYTES))
+        with suppress(EtcdError):  # only a metric depends on it
+            await self._backend.ask("backup.done", {})
+
+    async def _catch_up(self) -> None:
+        """Wait until this server's copy has all acknowledged writes.  A follower's may be late."""
+        store = self._backend.store
+        acknowledged = (await store.call(RevisionsRequest())).revision
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                while (await store.call(RevisionsRequest(serializable=True))).revision < acknowledged:  # noqa: ASYNC110
+                    await asyncio.sleep(0.02)
+        except TimeoutError:
+            raise EtcdError(*_BEHIND) from None
+
+    async def _page(self, caller: Caller, view: int, start: str) -> BackupPage:
+        caller.answer.release()  # so that the client's other calls get their turn
+        await caller.answer.wait(PAGE_BYTES_MAX + PIECE_BYTES)
+        try:
+            return convert(await self._backend.ask("backup", {"view": view, "start": start}), BackupPage)
+        except EtcdError as error:
+            if error.code == errors.UNKNOWN:
+                raise EtcdError(errors.UNAVAILABLE, _VIEW_LOST) from None
+            raise
+
+
+class _Unsent(bytearray):
+    """The bytes of the file that the client has not got yet."""
+
+    write = bytearray.extend
+
+    def take(self, size: int) -> bytes:
+        taken = bytes(self[:size])
+        del self[:size]
+        return taken

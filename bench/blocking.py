@@ -1,4 +1,4 @@
-"""The blocking client's threads beside as many tasks of the asyncio client, etcd, and the blocking client of d1b26c3.
+"""The blocking client's threads beside as many tasks of the asyncio client, and etcd.
 
     python -m bench.blocking [--out docs/results]
 
@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Final
 
 from bench.harness.ports import Ports
-from bench.pages import BLOCKING
-from bench.side_by_side import ROOT, CheckoutSide, EtcdSide, Side, arguments, checkout_of, compare, publish
+from bench.pages import BLOCKING, keep, write
+from bench.reports.side_by_side import table
+from bench.side_by_side import ROOT, CheckoutSide, EtcdSide, Side, arguments, compare
 from bench.workloads.loads import Kind, Load
 
 CALLERS: Final = (1, 8, 64)
@@ -25,25 +26,24 @@ class ThreadsSide(CheckoutSide):
     program = "threads_client.py"
 
 
-class OneThreadSide(ThreadsSide):
-    """The blocking client of d1b26c3, which serves one thread."""
-
-    callers_max = 1
-
-
 def main() -> None:
     """Measure, print, and keep the table."""
-    options = arguments(__doc__).parse_args()
+    parser = arguments(__doc__)
+    parser.add_argument("--out", type=Path, help="the folder that keeps the result, and has its page")
+    options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="quorate-blocking-") as name:
         folder, ports = Path(name), Ports()
         sides: list[Side] = [
             ThreadsSide("`SyncClient`", ROOT, folder / "threads", ports),
             CheckoutSide("`Client`", ROOT, folder / "tasks", ports),
             EtcdSide(folder / "etcd", ports),
-            OneThreadSide("`SyncClient` of d1b26c3", checkout_of("d1b26c3", folder), folder / "before", ports),
         ]
         loads = [Load(kind, callers) for kind in Kind for callers in CALLERS]
-        publish(compare(sides, loads, options.rounds, options.seconds), options.out, BLOCKING)
+        result = compare(sides, loads, options.rounds, options.seconds)
+    print(table(result))
+    if options.out:
+        keep(result, options.out / BLOCKING)
+        write(options.out)
 
 
 if __name__ == "__main__":

@@ -44,7 +44,6 @@ GROWTH = "growth.csv"
 SCALE = "scale.json"
 BLOCKING = "blocking.json"
 REPLICATED = "replicated.json"
-SIDES = "sides.json"
 BACKUPS = "backups.json"
 
 
@@ -177,7 +176,6 @@ RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make bench-serf": (MEMBERSHIP, lambda path: of_membership(read(path, SerfResult))),
     "make growth": (GROWTH, lambda path: growth_table(load(path))),
     "make scale": (SCALE, lambda path: scale_table(read(path, ScaleResult))),
-    "make bench-before": (SIDES, lambda path: sides_table(read(path, SidesResult))),
     "python -m bench.backups": (BACKUPS, lambda path: read(path, Timings).table()),
     "python -m bench.blocking": (BLOCKING, lambda path: sides_table(read(path, SidesResult))),
 }

@@ -24,7 +24,6 @@ from bench.harness.machine import look
 from bench.harness.ports import Ports
 from bench.harness.usage import cpu_s
 from bench.needs import COMPARE, require
-from bench.pages import SIDES, keep, write
 from bench.reports.side_by_side import SidesResult, Turn, table
 from bench.workloads.loads import Kind, Load, parse_load
 
@@ -37,7 +36,6 @@ class Side(Protocol):
     """One of the clusters."""
 
     name: str
-    callers_max: int
 
     def start(self) -> None:
         """Start the servers and the client."""
@@ -53,7 +51,6 @@ class CheckoutSide:
     """Three servers and a client of one checkout."""
 
     program = "side_client.py"
-    callers_max = sys.maxsize
 
     def __init__(self, name: str, checkout: Path, folder: Path, ports: Ports) -> None:
         self.name = name
@@ -113,7 +110,6 @@ class EtcdSide:
     """Three servers of etcd, and h2load."""
 
     name = "etcd"
-    callers_max = sys.maxsize
 
     def __init__(self, folder: Path, ports: Ports) -> None:
         require(COMPARE)
@@ -141,11 +137,10 @@ def compare(sides: Sequence[Side], loads: Sequence[Load], rounds: int, seconds: 
     with running(sides):
         # Gets come first: etcd 3.4 spends more on gets after a burst of puts.
         for load in sorted(loads, key=lambda load: load.kind is Kind.PUT):
-            able = [side for side in sides if load.callers <= side.callers_max]
-            for side in able:
+            for side in sides:
                 side.turn(load, seconds)  # warms up
             for round_ in range(rounds):
-                for side in reversed(able) if round_ % 2 else able:
+                for side in reversed(sides) if round_ % 2 else sides:
                     turns[load.name].setdefault(side.name, []).append(side.turn(load, seconds))
     return SidesResult(began, machine, rounds, seconds, turns)
 
@@ -167,16 +162,7 @@ def arguments(docstring: str | None) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(description=(docstring or "").partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=14)
     parser.add_argument("--seconds", type=float, default=0.4, help="of each turn")
-    parser.add_argument("--out", type=Path, help="the folder that keeps the result, and has its page")
     return parser
-
-
-def publish(result: SidesResult, folder: Path | None, file: str) -> None:
-    """Print a result, and put it into the page of a folder, if there is one."""
-    print(table(result))
-    if folder:
-        keep(result, folder / file)
-        write(folder)
 
 
 def _side(text: str, folder: Path, ports: Ports) -> Side:
@@ -196,7 +182,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="quorate-sides-") as folder:
         ports = Ports()
         sides = [_side(text, Path(folder), ports) for text in options.sides]
-        publish(compare(sides, loads, options.rounds, options.seconds), options.out, SIDES)
+        print(table(compare(sides, loads, options.rounds, options.seconds)))
 
 
 if __name__ == "__main__":

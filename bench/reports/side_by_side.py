@@ -44,7 +44,7 @@ def table(result: SidesResult) -> str:
         "|---" * (2 + len(others)) + "|",
     ]
     for load, sides in result.turns.items():
-        cells = [_beside(sides[first], sides[other]) if other in sides else "" for other in others]
+        cells = [_beside(sides[first], sides[other]) for other in others]
         lines.append(f"| {' | '.join([parse_load(load).label, _rate(sides[first]), *cells])} |")
     return "\n".join(lines)
 

@@ -9,6 +9,7 @@ BENCH_READY := $(VENV)/.bench-ready
 PAGE_READY := $(VENV)/.page-ready
 RECIPES_READY := $(VENV)/.recipes-ready
 ETCD_READY := $(VENV)/.etcd-ready
+FUZZ_READY := $(VENV)/.fuzz-ready
 PATRONI_READY := $(VENV)/.patroni-ready
 PACKAGE_READY := $(VENV)/.package-ready
 ROUNDS ?= 20
@@ -21,7 +22,7 @@ LATE ?= 1
 # What is imported again and again is compiled once, here too where Python is told to keep nothing of it.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo test unit simulate mutate live chaos linearizable platform bookings neighbours soak page recipes beat etcd patroni operating package deployments distance lint format check bench bench-before bench-etcd bench-replicated bench-serf scale snapshots growth failover gossip-scale reference clean
+.PHONY: help setup demo test unit simulate mutate fuzz live chaos linearizable platform bookings neighbours soak page recipes beat etcd patroni operating package deployments distance lint format check bench bench-before bench-etcd bench-replicated bench-serf scale snapshots growth failover gossip-scale reference clean
 
 help:           ## Show the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 18
@@ -69,6 +70,9 @@ simulate: $(READY) ## Thousands of simulated runs with every fault: SEEDS=0-1999
 
 mutate: $(READY) ## Switch each part of the guard off in turn: all of them have to be found out (10 minutes)
 	@$(RUN) -m tests.simulation.mutate
+
+fuzz: $(FUZZ_READY) ## Fuzz HTTP/2's frames and headers for MINUTES=30, guided by coverage
+	@$(RUN) -m tests.fuzz.http2 -max_total_time=$$(($(MINUTES) * 60)) -print_final_stats=1
 
 chaos: $(READY) ## The chaos tests for long: ROUNDS=20 rounds of each story
 	@QUORATE_SEED=random QUORATE_CHAOS_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/chaos -m chaos -rP
@@ -189,6 +193,10 @@ $(RECIPES_READY): $(READY)
 
 $(ETCD_READY): $(READY)
 	@$(INSTALL) --editable '.[etcd-tests]'
+	@touch $@
+
+$(FUZZ_READY): $(READY)
+	@$(INSTALL) --editable '.[fuzz-tests]'
 	@touch $@
 
 $(PATRONI_READY): $(READY)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, suppress
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from msgspec.structs import replace
@@ -14,7 +14,8 @@ from msgspec.structs import replace
 from actors.etcd import errors
 from actors.etcd.errors import EtcdError
 from actors.etcd.grpc import limits
-from actors.etcd.grpc.connection import Call, GrpcConnection
+from actors.etcd.grpc.connection import PREFIX_BYTES, Call, GrpcConnection
+from actors.etcd.grpc.headers import header_block
 from actors.etcd.grpc_codec import Codec
 from actors.etcd.json_api import LATE, PAIRS_PER_TURN, SHORT_BYTES_MAX
 from actors.etcd.methods import METHODS, Kind, Method, Needs
@@ -30,9 +31,6 @@ from transport.util.text import shortened
 if TYPE_CHECKING:
     from actors.etcd.auth import Caller
     from actors.http.actor import Connections
-
-_PREFIX_BYTES: Final = 5
-"""Before each message: whether it is compressed, and its length."""
 
 
 class GrpcApi:
@@ -52,7 +50,7 @@ class GrpcApi:
 
     def connection(self) -> GrpcConnection:
         """The protocol of a new connection."""
-        connection = GrpcConnection(self._serve, self._frames)
+        connection = GrpcConnection(lambda call: call.start(self._serve), self._frames)
         self._connections.add(connection)
         return connection
 
@@ -63,14 +61,17 @@ class GrpcApi:
 
     async def stop(self) -> None:
         """Send the answers that are ready, and end the other calls."""
-        if tasks := [task for connection in self._connections for task in connection.tasks]:
+        if tasks := [call.task for one in self._connections for call in one.calls.values() if call.task]:
             await asyncio.wait(tasks, timeout=0.1)
             for connection in self._connections:
-                connection.connection_lost(None)
+                connection.close()
             await asyncio.wait(tasks, timeout=1.0)
 
     async def _serve(self, call: Call) -> None:
         connection = call.connection
+        if not call.is_grpc:
+            call.end_with(header_block({":status": "415"}))
+            return
         connection.is_refused |= self._port.heard(connection.transport)
         if connection.is_refused:
             connection.go_away()
@@ -128,24 +129,23 @@ class GrpcApi:
         if method.kind is Kind.SERVER_STREAM:
             yield await caller.decode(decode, await _only_message(call, caller, SHORT_BYTES_MAX))
             return
-        while prefix := await call.read(_PREFIX_BYTES, may_end=True):
+        while prefix := await call.read(PREFIX_BYTES, may_end=True):
             yield await caller.decode(decode, await call.read(_size(prefix, SHORT_BYTES_MAX)))
             await asyncio.sleep(0)
 
 
 async def _only_message(call: Call, caller: Caller, bytes_max: int) -> bytes:
     # Most requests come with their headers, and need no timer.
-    prefix = call.read(_PREFIX_BYTES)
-    size = _size(await (prefix if call.received >= _PREFIX_BYTES else _in_time(prefix)), bytes_max)
+    stream, prefix = call.stream, call.read(PREFIX_BYTES)
+    size = _size(await (prefix if len(stream.unread) >= PREFIX_BYTES else _in_time(prefix)), bytes_max)
     if size > FREE_BYTES and not caller.body.take(size):
         with _window(caller) as window:
-            if not window.take(min(size, limits.CALL_WINDOW_BYTES)):
+            if not window.take(len(stream.unread) if stream.is_whole else limits.CALL_WINDOW_BYTES):
                 raise EtcdError(*errors.TOO_MANY_REQUESTS)
-            with call.connection.leaving_unread():
-                await caller.body.wait(size)
+            await caller.body.wait(size)
     reading = call.read(size)
-    message = await (reading if call.received >= _PREFIX_BYTES + size else _in_time(reading))
-    if call.may_have_more:
+    message = await (reading if len(stream.unread) >= size else _in_time(reading))
+    if stream.unread or not stream.is_whole:
         call.count_unread(_window(caller))
     return message
 

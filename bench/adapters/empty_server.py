@@ -56,7 +56,9 @@ async def _tuned(port: int) -> object:
         await call.send(ANSWER)
 
     pace = Pace(asyncio.get_running_loop().time)
-    return await asyncio.get_running_loop().create_server(lambda: GrpcConnection(put, pace), HOST, port)
+    return await asyncio.get_running_loop().create_server(
+        lambda: GrpcConnection(lambda call: call.start(put), pace), HOST, port
+    )
 
 
 async def _aiohttp(port: int) -> object:

@@ -321,7 +321,7 @@ def test_a_server_without_the_extra_says_what_to_install(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In etcdctl's own output. JSON works there, or the server would not count as formed."""
-    (tmp_path / "grpclib.py").write_text("raise ModuleNotFoundError(name='grpclib')")
+    (tmp_path / "hpack.py").write_text("raise ModuleNotFoundError(name='hpack')")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     (server,) = form(cluster, count=1).servers
 

@@ -18,7 +18,8 @@ from h2.connection import H2Connection
 
 from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import GrpcConnection
-from actors.etcd.grpc.port import PREFACE, Undecided
+from actors.etcd.grpc.frames import PREFACE
+from actors.etcd.grpc.port import Undecided
 from actors.etcd.grpc.schema import COMPILED, FileDescriptorSet, messages_of
 from actors.etcd.methods import METHODS
 from actors.gateway.pacing import Pace
@@ -212,7 +213,7 @@ async def test_all_that_http2_allows_is_taken(scene, caplog):
 
 
 async def test_a_breach_of_http2_ends_that_connection(scene, monkeypatch):
-    """Nonsense, headers beyond their limit, and more streams than the server has allowed."""
+    """Nonsense, and headers beyond their limit. A stream more than the server has allowed is refused alone."""
     monkeypatch.setattr("actors.etcd.grpc.connection.CALLS_PER_CONNECTION_MAX", 20)
     good, nonsense, wordy, greedy = await scene.start(), *[await scene.connect() for _ in range(3)]
     nonsense.writer.write(PREFACE + bytes(100))
@@ -220,7 +221,8 @@ async def test_a_breach_of_http2_ends_that_connection(scene, monkeypatch):
     for _ in range(21):
         greedy.open("Watch")
 
-    for client in (nonsense, wordy, greedy):
+    await greedy.until(lambda: events.StreamReset in greedy.events)  # it had not heard of the limit yet
+    for client in (nonsense, wordy):
         client.flush()
         await client.rest()
     for _ in range(19):
@@ -360,7 +362,7 @@ async def test_the_listener_may_have_tls(scene, tmp_path):
         await call.send(call.connection.transport.get_extra_info("peercert")["subject"][0][0][1].encode())
         call.connection.go_away()
 
-    grpc = partial(GrpcConnection, serve, Pace(asyncio.get_running_loop().time))
+    grpc = partial(GrpcConnection, lambda call: call.start(serve), Pace(asyncio.get_running_loop().time))
     listen = asyncio.get_running_loop().create_server
     async with await listen(lambda: Undecided(asyncio.Protocol, grpc), HOST, scene.port, ssl=ours):
         client = await scene.connect(ssl=theirs)

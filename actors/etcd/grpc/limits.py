@@ -7,6 +7,14 @@ MESSAGE_BYTES_MAX: Final = 3 << 19
 ANSWER_BYTES_MAX: Final = (2 << 30) - 1
 """The most that clients of gRPC take."""
 HEADER_BYTES_MAX: Final = 16 << 10
+CONTINUATIONS_MAX: Final = 16
+"""The frames of a header block after its first."""
+SETTINGS_MAX: Final = 32
+"""The settings in one frame.  HTTP/2 and gRPC define a dozen."""
+CONTROL_FRAMES_MAX: Final = 2_048
+"""Pings, settings, resets and the like that a client may send at once, beyond those that answers call for."""
+CONTROL_FRAMES_PER_S: Final = 10_000
+"""How fast further ones of a host are read."""
 CALL_WINDOW_BYTES: Final = 64 << 10
 """What HTTP/2 lets a client send on a call before the server reads it."""
 CALLS_PER_CONNECTION_MAX: Final = 1_024

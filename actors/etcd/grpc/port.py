@@ -1,4 +1,4 @@
-"""gRPC and HTTP/1 on one port.  The first bytes tell them apart, with or without TLS around the listener."""
+"""HTTP/2 and HTTP/1 on one port.  The first bytes tell them apart, with or without TLS around the listener."""
 
 from __future__ import annotations
 
@@ -6,13 +6,10 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, cast
 
+from actors.etcd.grpc.frames import ACK, END_HEADERS, END_STREAM, HEAD, HEAD_BYTES, HEADERS, PREFACE, SETTINGS, frame
 from actors.http.limits import IDLE_S
 
-PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 NO_EXTRA: Final = "this server answers JSON only: for gRPC run pip install '.[grpc]' in its checkout, and restart it"
-
-_HEADERS, _SETTINGS = 1, 4
-_HEAD_BYTES: Final = 9
 
 
 class Undecided(asyncio.BufferedProtocol):
@@ -50,7 +47,7 @@ class Undecided(asyncio.BufferedProtocol):
 class NoGrpc(asyncio.Protocol):
     """Says what to install, as the status of each call.  After any other answer, clients try again and show nothing.
 
-    There is no library for HTTP/2 here, so this skips from frame to frame, and reads none.
+    There is no library for headers here, so this skips from frame to frame, and reads none.
     """
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -58,24 +55,20 @@ class NoGrpc(asyncio.Protocol):
         self._data = bytearray()
         self._at = len(PREFACE)
         self._end = asyncio.get_running_loop().call_later(IDLE_S, self._transport.abort)
-        self._write(_SETTINGS, 0)
-        self._write(_SETTINGS, 0x1)  # acknowledges the client's, which come with the preface
+        self._transport.write(frame(SETTINGS) + frame(SETTINGS, ACK))  # the client's come with the preface
 
     def data_received(self, data: bytes) -> None:
         self._data += data
         if len(self._data) > 128 << 10:
             self._transport.abort()
-        while not self._transport.is_closing() and len(self._data) >= self._at + _HEAD_BYTES:
-            head = self._data[self._at : self._at + _HEAD_BYTES]
-            self._at += _HEAD_BYTES + int.from_bytes(head[:3])
-            if head[3] == _HEADERS:
-                self._write(_HEADERS, 0x5, int.from_bytes(head[5:]), _REFUSAL)  # ends the headers and the stream
+        while not self._transport.is_closing() and len(self._data) >= self._at + HEAD_BYTES:
+            first, _, stream = HEAD.unpack_from(self._data, self._at)
+            self._at += HEAD_BYTES + (first >> 8)
+            if first & 0xFF == HEADERS:
+                self._transport.write(frame(HEADERS, END_HEADERS | END_STREAM, stream, _REFUSAL))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._end.cancel()
-
-    def _write(self, kind: int, flags: int, stream: int = 0, payload: bytes = b"") -> None:
-        self._transport.write(len(payload).to_bytes(3) + bytes([kind, flags]) + stream.to_bytes(4) + payload)
 
 
 _REFUSAL: Final = "".join(

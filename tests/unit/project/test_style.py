@@ -29,6 +29,7 @@ CORE_FOLDERS = {
     "actors/reconciler": {"actor.py"},
 }
 CORE_FILES = (
+    "actors/etcd/grpc/http2.py",
     "actors/gateway/metrics.py",
     "actors/gateway/requests.py",
     "storage/kv/store.py",

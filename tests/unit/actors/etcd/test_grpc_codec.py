@@ -1,14 +1,11 @@
-"""The services' Structs fit proto/, and cached headers are those that were sent."""
+"""The services' Structs fit proto/."""
 
-import random
 from typing import get_args, get_origin
 
 import pytest
-from hpack import Encoder, NeverIndexedHeaderTuple
 from msgspec import Struct
 from msgspec.structs import fields
 
-from actors.etcd.grpc.h2_speedups import ServerH2
 from actors.etcd.grpc.schema import messages_of
 from actors.etcd.grpc_codec import Codec
 from actors.etcd.methods import METHODS
@@ -38,14 +35,3 @@ def test_every_field_of_a_method_is_in_its_messages(method):
 
     assert {field.name for field, _ in answer.ListFields()} == set(method.response.__struct_fields__)
     assert set(method.request.__struct_fields__) <= set(request.DESCRIPTOR.fields_by_name)
-
-
-def test_a_call_never_gets_the_headers_of_another():
-    """The same bytes mean another token once HPACK's table has moved."""
-    chance, encoder, decoder = random.Random(1), Encoder(), ServerH2().decoder
-    for _ in range(3_000):
-        if chance.random() < 0.05:
-            encoder.header_table_size = chance.choice([0, 40, 100, 200])
-        headers = [(b"token", b"%d" % chance.randrange(4)), NeverIndexedHeaderTuple(b":path", b"/a")]
-
-        assert decoder.decode(encoder.encode(headers), raw=True) == headers

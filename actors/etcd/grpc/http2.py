@@ -1,0 +1,345 @@
+"""The server's side of an HTTP/2 connection (RFC 9113), as a pure core: bytes go in, streams and bytes come out.
+
+It knows streams and flow control, and has no push and no priorities.
+
+1. Every breach of the protocol ends the connection, which the RFC allows for errors of one stream too.
+2. A stream holds at most its window of unread bytes, unless its reader asks for more.  The connection's window is given
+   back as bytes arrive, so a stream that is not read never stops the others.
+3. Nothing waits here to be sent: `send_data` takes what the client's windows allow.
+4. Pings, settings, resets and other frames without a part of a request spend credit, which answers earn.  The caller
+   slows down a client that has none left.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from actors.etcd.grpc import frames
+from actors.etcd.grpc.frames import (
+    ACK,
+    CONTINUATION,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    FIRST_WINDOW,
+    GOAWAY,
+    HAS_PRIORITY,
+    HEAD,
+    HEAD_BYTES,
+    HEADERS,
+    INT31,
+    PADDED,
+    PAYLOAD_BYTES_MAX,
+    PING,
+    PREFACE,
+    PRIORITY,
+    PUSH_PROMISE,
+    RST_STREAM,
+    SETTING,
+    SETTINGS,
+    WINDOW_UPDATE,
+    ProtocolError,
+    Reason,
+    content_of,
+    frame,
+)
+from actors.etcd.grpc.headers import HeaderDecoder, Headers
+from actors.etcd.grpc.limits import CONTINUATIONS_MAX, CONTROL_FRAMES_MAX, HEADER_BYTES_MAX, SETTINGS_MAX
+
+CONNECTION_WINDOW: Final = 4 << 20
+_EARNED: Final = 3
+"""The credit for a frame of an answer: a client may follow it with a ping and two updates of windows."""
+_SIZES: Final = {PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
+_SETTING_VALUES: Final = {frames.ENABLE_PUSH: range(2), frames.MAX_FRAME_SIZE: range(PAYLOAD_BYTES_MAX, 1 << 24)}
+
+
+class Stream:
+    """A request and its response.  is_whole: the client has sent all.  is_open: it is neither answered nor reset."""
+
+    __slots__ = ("headers", "id", "is_open", "is_whole", "receive_window", "send_window", "unread")
+
+    def __init__(self, number: int, headers: Headers, send_window: int) -> None:
+        self.id = number
+        self.headers = headers
+        self.unread = bytearray()
+        self.is_whole = False
+        self.is_open = True
+        self.receive_window = FIRST_WINDOW
+        self.send_window = send_window
+
+
+class Http2:
+    """One connection.  Write what `take_output` returns after each call of another method."""
+
+    def __init__(self, streams_max: int) -> None:
+        self.streams: dict[int, Stream] = {}
+        self.output = bytearray()
+        self.send_window = FIRST_WINDOW
+        self.has_new_room = False
+        """Whether the last `receive` may have widened a window for sending."""
+        self.unearned = 0
+        """How many frames of the last `receive` found no credit."""
+        self.is_leaving = False
+        self._streams_max = streams_max
+        self._decode = HeaderDecoder().decode
+        self._input = b""
+        self._has_preface = False
+        self._news: dict[int, Stream] = {}
+        self._last_seen = self._last_taken = 0
+        self._continued: tuple[int, int, list[bytes]] | None = None
+        """Flags, stream and parts of a header block that is not whole yet."""
+        self._received = 0
+        self._first_send_window = FIRST_WINDOW
+        self._credit = CONTROL_FRAMES_MAX
+        settings = {
+            frames.HEADER_TABLE_SIZE: 0,
+            frames.MAX_STREAMS: streams_max,
+            frames.MAX_HEADER_LIST_SIZE: HEADER_BYTES_MAX,
+        }
+        self.output += frame(SETTINGS, payload=b"".join(SETTING.pack(*one) for one in settings.items()))
+        self._widen(0, CONNECTION_WINDOW - FIRST_WINDOW)
+
+    # --- sending ------------------------------------------------------------------------------------------------------
+
+    def take_output(self) -> bytearray:
+        """The bytes to write to the client."""
+        output, self.output = self.output, bytearray()
+        return output
+
+    def send_headers(self, stream: Stream, block: bytes) -> None:
+        """Begin the response of an open stream."""
+        self.output += frame(HEADERS, END_HEADERS, stream.id, block)
+
+    def send_data(self, stream: Stream, data: bytes | memoryview) -> int:
+        """Send one frame of a response, as large as the client's windows allow.  Returns how many bytes it has."""
+        size = min(len(data), PAYLOAD_BYTES_MAX, stream.send_window, self.send_window)
+        if size <= 0:
+            return 0
+        stream.send_window -= size
+        self.send_window -= size
+        self._credit += _EARNED
+        self.output += frame(DATA, 0, stream.id, data[:size])
+        return size
+
+    def end(self, stream: Stream, block: bytes = b"") -> None:
+        """End a response, perhaps with a last header block."""
+        self.output += frame(HEADERS if block else DATA, END_STREAM | (END_HEADERS if block else 0), stream.id, block)
+        self._credit += _EARNED
+        if stream.is_whole:
+            self._close(stream)
+        else:
+            self.reset(stream, Reason.NO_ERROR)
+
+    def respond(self, stream: Stream, headers: bytes, data: bytes, trailers: bytes) -> bool:
+        """Send a whole response to a whole request.  Returns False, and sends nothing, unless it fits one frame now."""
+        size, number = len(data), stream.id
+        if size > PAYLOAD_BYTES_MAX or size > stream.send_window or size > self.send_window:
+            return False
+        self.send_window -= size
+        self._credit += _EARNED
+        self.output += b"".join(
+            (
+                HEAD.pack(len(headers) << 8 | HEADERS, END_HEADERS, number),
+                headers,
+                HEAD.pack(size << 8 | DATA, 0, number),
+                data,
+                HEAD.pack(len(trailers) << 8 | HEADERS, END_HEADERS | END_STREAM, number),
+                trailers,
+            )
+        )
+        self._close(stream)
+        return True
+
+    def reset(self, stream: Stream, reason: Reason) -> None:
+        """Give an open stream up."""
+        self.output += frame(RST_STREAM, 0, stream.id, reason.to_bytes(4))
+        self._close(stream)
+
+    def ping(self) -> None:
+        """Ask for a sign of life."""
+        self.output += frame(PING, payload=bytes(8))
+
+    def go_away(self, reason: Reason = Reason.NO_ERROR) -> None:
+        """Take no more streams.  The client learns which ones it may safely send elsewhere."""
+        self.is_leaving = True
+        self.output += frame(GOAWAY, payload=self._last_taken.to_bytes(4) + reason.to_bytes(4))
+
+    def _close(self, stream: Stream) -> None:
+        stream.is_open = False
+        stream.unread.clear()
+        del self.streams[stream.id]
+
+    def _widen(self, number: int, size: int) -> None:
+        self.output += frame(WINDOW_UPDATE, 0, number, size.to_bytes(4))
+
+    # --- receiving ----------------------------------------------------------------------------------------------------
+
+    def read(self, stream: Stream, size: int) -> bytes | None:
+        """The next `size` bytes of a request, fewer at its end.  None: the client has yet to send them, and may."""
+        data = None
+        if len(stream.unread) >= size or stream.is_whole:
+            data = bytes(memoryview(stream.unread)[:size])
+            del stream.unread[:size]
+        if stream.is_open and not stream.is_whole:
+            wanted = size if data is None and size > FIRST_WINDOW // 2 else 0
+            more = wanted + FIRST_WINDOW - len(stream.unread) - stream.receive_window
+            if more >= FIRST_WINDOW // 4:
+                stream.receive_window += more
+                self._widen(stream.id, more)
+        return data
+
+    def receive(self, data: bytes) -> list[Stream]:
+        """Take bytes of the client.  Returns the streams that began, got bytes or were reset.  Raises ProtocolError."""
+        self.has_new_room, self._credit = False, min(self._credit, CONTROL_FRAMES_MAX)
+        data = self._input + data
+        at, size = 0 if self._has_preface else self._skip_preface(data), len(data)
+        while self._has_preface and size - at >= HEAD_BYTES:
+            first, flags, number = HEAD.unpack_from(data, at)
+            if first >> 8 > PAYLOAD_BYTES_MAX:
+                raise ProtocolError("a frame is too large", Reason.FRAME_SIZE_ERROR)
+            start = at + HEAD_BYTES
+            end = start + (first >> 8)
+            if end > size:
+                break
+            at, kind = end, first & 0xFF
+            if self._continued is not None:
+                self._on_continuation(kind, flags, number & INT31, data[start:end])
+            elif kind == DATA:
+                self._on_data(flags, number & INT31, data[start:end])
+            elif kind == HEADERS:
+                self._on_headers(flags, number & INT31, data[start:end])
+            else:
+                self._on_control(kind, flags, number & INT31, data[start:end])
+        self._input = data[at:]
+        if self._received >= CONNECTION_WINDOW // 4:
+            self._widen(0, self._received)
+            self._received = 0
+        self.unearned, self._credit = max(0, -self._credit), max(0, self._credit)
+        news, self._news = self._news, {}
+        return [*news.values()]
+
+    def _skip_preface(self, data: bytes) -> int:
+        if not PREFACE.startswith(data[: len(PREFACE)]):
+            raise ProtocolError("the preface is wrong")
+        self._has_preface = len(data) >= len(PREFACE)
+        return len(PREFACE) if self._has_preface else 0
+
+    def _on_headers(self, flags: int, number: int, block: bytes) -> None:
+        if flags & (PADDED | HAS_PRIORITY):
+            block = content_of(block, flags)
+        if not flags & END_HEADERS:
+            self._continued = flags & END_STREAM, number, [block]
+            return
+        headers = self._decode(block)
+        if number <= self._last_seen or not number & 1:
+            self._on_trailers(flags, number)
+            return
+        self._last_seen = number
+        if self.is_leaving or len(self.streams) >= self._streams_max:
+            self._credit -= 1
+            self.output += frame(RST_STREAM, 0, number, Reason.REFUSED_STREAM.to_bytes(4))
+            return
+        self._last_taken = number
+        self.streams[number] = self._news[number] = stream = Stream(number, headers, self._first_send_window)
+        if flags & END_STREAM:
+            stream.is_whole = True
+
+    def _on_trailers(self, flags: int, number: int) -> None:
+        if not flags & END_STREAM:
+            raise ProtocolError("headers neither begin a stream nor end one")
+        self._on_data(END_STREAM, number, b"")
+
+    def _on_continuation(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+        assert self._continued is not None, "a block has begun"
+        first_flags, expected, parts = self._continued
+        if kind != CONTINUATION or number != expected:
+            raise ProtocolError("a header block is interrupted")
+        self._credit -= 1
+        parts.append(payload)
+        if len(parts) > 1 + CONTINUATIONS_MAX or sum(map(len, parts)) > HEADER_BYTES_MAX:
+            raise ProtocolError("the headers are too large", Reason.ENHANCE_YOUR_CALM)
+        if flags & END_HEADERS:
+            self._continued = None
+            self._on_headers(first_flags | END_HEADERS, number, b"".join(parts))
+
+    def _on_data(self, flags: int, number: int, payload: bytes) -> None:
+        self._received += len(payload)
+        data = content_of(payload, PADDED) if flags & PADDED else payload
+        stream = self.streams.get(number)
+        if stream is None:
+            self._check_begun(number)
+            self._credit -= 1
+            return
+        if stream.is_whole:
+            raise ProtocolError("data follows the end of a request", Reason.STREAM_CLOSED)
+        stream.receive_window -= len(payload)
+        if stream.receive_window < 0:
+            raise ProtocolError("data exceeds the window", Reason.FLOW_CONTROL_ERROR)
+        stream.unread += data
+        self._news[number] = stream
+        if flags & END_STREAM:
+            stream.is_whole = True
+        elif not data:
+            self._credit -= 1
+
+    def _on_control(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+        """Priorities and unknown frames are ignored.  So is GOAWAY: the client's open streams go on until it closes."""
+        self._credit -= 1
+        if len(payload) != _SIZES.get(kind, len(payload)) or (kind == GOAWAY and len(payload) < 8):
+            raise ProtocolError("a frame has the wrong size", Reason.FRAME_SIZE_ERROR)
+        if kind in (PUSH_PROMISE, CONTINUATION) or kind in ((SETTINGS, PING, GOAWAY) if number else (PRIORITY,)):
+            raise ProtocolError("a frame is out of place")
+        if kind == PING and not flags & ACK:
+            self.output += frame(PING, ACK, 0, payload)
+        elif kind == WINDOW_UPDATE:
+            self._on_window_update(number, int.from_bytes(payload) & INT31)
+        elif kind == SETTINGS:
+            self._on_settings(flags, payload)
+        elif kind == RST_STREAM:
+            self._check_begun(number)
+            if stream := self.streams.get(number):
+                self._news[number] = stream
+                self._close(stream)
+
+    def _on_settings(self, flags: int, payload: bytes) -> None:
+        """Only the window matters: our frames have the size that all accept, and our headers use no table."""
+        if len(payload) % SETTING.size or (flags & ACK and payload):
+            raise ProtocolError("a frame has the wrong size", Reason.FRAME_SIZE_ERROR)
+        if len(payload) > SETTINGS_MAX * SETTING.size:
+            raise ProtocolError("a frame has too many settings", Reason.ENHANCE_YOUR_CALM)
+        if flags & ACK:
+            return
+        window = self._first_send_window
+        for name, value in SETTING.iter_unpack(payload):
+            if name == frames.INITIAL_WINDOW_SIZE:
+                window = _checked(value)
+            elif name in _SETTING_VALUES and value not in _SETTING_VALUES[name]:
+                raise ProtocolError("a setting is out of its range")
+        if change := window - self._first_send_window:
+            for stream in self.streams.values():
+                stream.send_window = _checked(stream.send_window + change)
+            self._credit -= len(self.streams) // 8
+            self._first_send_window, self.has_new_room = window, True
+        self.output += frame(SETTINGS, ACK)
+
+    def _on_window_update(self, number: int, increment: int) -> None:
+        if not increment:
+            raise ProtocolError("a window grows by nothing")
+        self.has_new_room = True
+        if not number:
+            self.send_window = _checked(self.send_window + increment)
+        elif stream := self.streams.get(number):
+            stream.send_window = _checked(stream.send_window + increment)
+        else:
+            self._check_begun(number)
+
+    def _check_begun(self, number: int) -> None:
+        """A frame may be for a stream that has ended, which its client does not know yet, but not for a future one."""
+        if number > self._last_seen or not number & 1:
+            raise ProtocolError("a frame belongs to no stream")
+
+
+def _checked(window: int) -> int:
+    if window > INT31:
+        raise ProtocolError("a window is too large", Reason.FLOW_CONTROL_ERROR)
+    return window

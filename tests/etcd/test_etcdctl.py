@@ -16,7 +16,7 @@ from typing import IO, Any
 
 import pytest
 
-from tests.etcd.servers import endpoint, form
+from tests.etcd.servers import endpoint, form, post
 from tests.support.cluster import Cluster
 from tests.support.command import run
 from tests.support.server import Server
@@ -258,14 +258,13 @@ def test_a_snapshot_is_a_backup(three: Cluster, tmp_path: Path) -> None:
     assert ctl.json("get --from-key a")["kvs"] == before
 
 
-def test_a_server_without_a_majority_gives_no_snapshot(three: Cluster, tmp_path: Path) -> None:
-    """It cannot know whether its copy has all acknowledged writes."""
+def test_a_server_without_a_majority_gives_no_snapshot(three: Cluster) -> None:
+    """Its copy may lack acknowledged writes.  etcdctl would ask again until its own deadline."""
     survivor, other = three.followers()
     for server in (three.leader(), other):
         server.kill()
 
-    assert "etcdserver:" in Etcdctl(survivor)(f"snapshot save {tmp_path}/snapshot.db", fails=True)
-    assert not [*tmp_path.glob("snapshot.db*")]
+    assert post(endpoint(survivor), "maintenance/snapshot", {})[0] == 503
 
 
 def test_a_snapshot_of_etcd_itself_is_recognized(etcd: str, tmp_path: Path) -> None:

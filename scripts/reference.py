@@ -30,9 +30,20 @@ CLI_HEAD: Final = """\
 
 <!-- made by make reference -->
 
-`python cli.py` in a checkout, `quorate` where it is installed. Exit codes: 0 done; 1 failed; 2 wrong usage; 3 no server
-reached; 4 no leader, no quorum or an unknown outcome; 5 unhealthy; 6 the store is full; 70 the server gave up; 122
-another one holds the lock; 130 interrupted.
+The commands of `quorate`. Each also describes itself with `--help`.
+
+| Exit code | Meaning |
+|---|---|
+| 0 | success |
+| 1 | failure |
+| 2 | wrong usage |
+| 3 | no server could be reached |
+| 4 | no leader, no quorum, or the outcome of a write is unknown |
+| 5 | unhealthy |
+| 6 | the store has reached its quota |
+| 70 | the server stopped on an error that it cannot recover from |
+| 122 | the lock is held by someone else |
+| 130 | interrupted |
 
 ## Options of every command for a server
 

@@ -16,9 +16,9 @@ from tests.support.command import ROOT, environment
 pytestmark = pytest.mark.cluster
 
 PAGES = ("operating", "upgrades", "access")
-MAKE_KEY = "python cli.py keys generate cluster.key"
-NOT_PASTED = re.compile(r"cli\.py (start|monitor)\b|TOKEN|--cacert")
-"""What runs until it is stopped, has a place to fill in, or needs TLS (tests/operating/test_tls.py)."""
+MAKE_KEY = "quorate keys generate cluster.key"
+NOT_PASTED = re.compile(r"quorate (start|monitor)\b|TOKEN|--cacert|etcdctl")
+"""What runs until it is stopped, has a place to fill in, or needs TLS (tests/operating/test_tls.py) or etcdctl."""
 
 
 def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:

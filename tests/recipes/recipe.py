@@ -91,7 +91,7 @@ class Recipe(Shell):
     """
 
     def __init__(self, heading: str, folder: Path, changes: Mapping[str, str], page: str = PROGRAMS) -> None:
-        text = (ROOT / "docs" / page).read_text("utf-8").partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+        text = re.split(r"\n##+ ", (ROOT / "docs" / page).read_text("utf-8").partition(f"## {heading}\n")[2])[0]
         if example := re.search(r"\.\./examples/(\w+\.py)", text):
             text += f"\n```python\n# {example[1]}\n{(ROOT / 'examples' / example[1]).read_text('utf-8')}```\n"
         for old, new in changes.items():

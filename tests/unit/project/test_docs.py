@@ -25,7 +25,9 @@ COMMANDS = [
     (name(page), line) for page, text in PAGES.items() for line in re.findall(r"^ *\$ (.+)", text, re.MULTILINE)
 ]
 LINES = [
-    (page, found[1]) for page, line in COMMANDS if (found := re.match(r"python cli\.py (.+?)(?: \| .*| \\)?$", line))
+    (page, found[1])
+    for page, line in COMMANDS
+    if (found := re.match(r"(?:python cli\.py|quorate) (.+?)(?: \| .*| \\)?$", line))
 ]
 README_WORDS = 1_200
 # Those of etcd, Patroni, gunicorn and uvicorn.
@@ -67,7 +69,7 @@ def test_the_readme_is_short() -> None:
 def test_a_command_line_is_understood(page: str, line: str) -> None:
     """Every command exists, and takes the options and arguments that the page gives it."""
     command: click.Command = root
-    context = root.make_context("cli.py", shlex.split(line, comments=True))
+    context = root.make_context("cli.py", shlex.split(line.replace("$lease", "7"), comments=True))
     while isinstance(command, click.Group):
         name, found, rest = command.resolve_command(context, [*context._protected_args, *context.args])
         assert found is not None

@@ -21,8 +21,9 @@ from transport.protocol import encode_payload
 if TYPE_CHECKING:
     from actors.etcd.auth import Caller
 
-API_VERSION: Final = "3.5.0"
-"""The release of etcd whose API this is.  Clients choose paths and features by it."""
+API_VERSION: Final = "3.5.24"
+"""The release of etcd whose API this is.  Clients choose paths and features by it: Kubernetes asks for progress
+only from 3.5.13 on."""
 
 _ALARMS: Final = {
     "storage_error": m.AlarmType.NOSPACE,

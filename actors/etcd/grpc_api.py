@@ -19,6 +19,7 @@ from actors.etcd.grpc.headers import header_block
 from actors.etcd.grpc_codec import Codec
 from actors.etcd.json_api import LATE, PAIRS_PER_TURN, SHORT_BYTES_MAX
 from actors.etcd.methods import METHODS, Kind, Method, Needs
+from actors.etcd.news import Fanout
 from actors.etcd.services import WAITING, Services
 from actors.etcd.store_client import LongRange
 from actors.gateway.budget import FREE_BYTES, Places
@@ -117,10 +118,13 @@ class GrpcApi:
     async def _stream(self, call: Call, method: Method, caller: Caller) -> None:
         if method.kind is not Kind.SERVER_STREAM:
             call.count_unread(_window(caller))
-        requests = self._requests(call, method, caller)
+        requests, encode = self._requests(call, method, caller), self._codecs[method].encode
         async with aclosing(self._services.stream(method, requests, caller)) as responses:
             async for response in responses:
-                await caller.send(call, call.send(self._codecs[method].encode(response)))
+                if type(response) is Fanout:
+                    await caller.send(call, call.send_more(response.as_grpc(encode)))
+                else:
+                    await caller.send(call, call.send(encode(response)))
                 del response  # a quiet stream must not keep its last one
 
     async def _requests(self, call: Call, method: Method, caller: Caller) -> AsyncIterator[Any]:
@@ -131,7 +135,6 @@ class GrpcApi:
             return
         while prefix := await call.read(PREFIX_BYTES, may_end=True):
             yield await caller.decode(decode, await call.read(_size(prefix, SHORT_BYTES_MAX)))
-            await asyncio.sleep(0)
 
 
 async def _only_message(call: Call, caller: Caller, bytes_max: int) -> bytes:

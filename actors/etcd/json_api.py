@@ -26,6 +26,7 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.json_codec import decode, dumps, plain
 from actors.etcd.messages import Empty
 from actors.etcd.methods import METHODS, Kind, Method, Needs
+from actors.etcd.news import Fanout
 from actors.etcd.store_client import LongRange
 from actors.gateway.budget import FREE_BYTES
 from actors.http.actor import ABOUT_THE_SERVER, Connections
@@ -154,7 +155,7 @@ class JsonApi:
                     self._services.stream(method, _requests(method, request, caller), caller)
                 ) as stream:
                     async for message in stream:
-                        await Output(request, caller, response).write(dumps({"result": plain(message)}) + b"\n")
+                        await _write_lines(Output(request, caller, response), message)
                         del message  # a quiet stream must not keep its last one
         except EtcdError as error:
             if not response.prepared:
@@ -215,6 +216,11 @@ async def _encode(response: Any) -> bytes:
     return dumps(plain(replace(response, kvs=[])) | {"kvs": parts})
 
 
+async def _write_lines(output: Output, message: Any) -> None:
+    for line in message.as_json() if type(message) is Fanout else [dumps({"result": plain(message)}) + b"\n"]:
+        await output.write(line)
+
+
 async def _parts(found: LongRange) -> AsyncIterator[bytes]:
     """A long range as JSON, made as it is taken."""
     yield dumps(plain(replace(found.head, kvs=[])))[:-1] + b',"kvs":['
@@ -265,7 +271,6 @@ async def _requests(method: Method, request: web.BaseRequest, caller: Caller) ->
         for body in whole:
             deadline = None
             yield await caller.decode(_DECODERS[method.request], body)
-            await asyncio.sleep(0)
         if len(rest) > SHORT_BYTES_MAX:
             raise EtcdError(*TOO_LARGE)
         await asyncio.sleep(0)

@@ -10,13 +10,14 @@ import asyncio
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
 from actors.etcd import errors
 from actors.etcd.backend import CATCH_UP_S, Backend
 from actors.etcd.errors import EtcdError
+from actors.etcd.pipeline import Pipeline
 from actors.etcd.store_client import PAGE_BYTES_MAX, Reserving, answer_bytes
 from actors.gateway.budget import FREE_BYTES
 from actors.gateway.permissions import EVERY_KEY
@@ -26,6 +27,9 @@ from storage.kv.lease_rights import RANDOM_BITS, mark_of
 if TYPE_CHECKING:
     from actors.etcd.auth import Caller
     from actors.gateway.tokens import Role
+
+RENEWALS_MAX: Final = 16_384
+"""Renewals in progress, beside the first of each stream."""
 
 
 class Keys:
@@ -98,6 +102,7 @@ class Leases:
 
     def __init__(self, backend: Backend) -> None:
         self._store = backend.store
+        self._renewals = Pipeline(RENEWALS_MAX)
 
     async def grant(self, request: kv.LeaseGrantRequest, caller: Caller) -> Any:
         """Begin a lease.  A token for some prefixes cannot choose the id."""
@@ -121,13 +126,14 @@ class Leases:
             raise EtcdError(*errors.DENIED)
         return await self._store.call(request, caller.lease_rights())
 
-    async def keep_alive(
-        self, requests: AsyncIterator[kv.LeaseKeepAliveRequest], caller: Caller
-    ) -> AsyncGenerator[Any]:
-        """Renew leases.  Each renewal is a write to the log."""
-        async for request in requests:
+    def keep_alive(self, requests: AsyncIterator[kv.LeaseKeepAliveRequest], caller: Caller) -> AsyncGenerator[Any]:
+        """Renew leases.  Each renewal is a write to the log.  They are made together, and answered in order."""
+
+        async def renew(request: kv.LeaseKeepAliveRequest) -> Any:
             await self._check(caller, "write", request.ID)
-            yield await self._store.call(request, caller.lease_rights())
+            return await self._store.call(request, caller.lease_rights())
+
+        return self._renewals.results(caller.client, requests, renew)
 
     async def time_to_live(self, request: kv.LeaseTimeToLiveRequest, caller: Caller) -> Any:
         """Say how long a lease still lasts, and list its keys."""

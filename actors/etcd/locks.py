@@ -17,7 +17,7 @@ from actors.etcd import messages as m
 from actors.etcd.auth import Caller, end_of
 from actors.etcd.errors import EtcdError
 from actors.etcd.keys import reserving_for
-from actors.etcd.watch import room_for
+from actors.etcd.store_client import answer_bytes
 from actors.gateway.budget import Places
 from storage.kv import etcd_protocol as kv
 
@@ -102,7 +102,7 @@ class Locks:
         """The present leader as an event; or, after a revision, the changes of its key or of the empty queue."""
         if after:
             span = (leader, b"") if leader else (first.key, first.range_end)
-            return await caller.answer.read(partial(self._changes, caller.client, *span, after), room_for)
+            return await caller.answer.read(partial(self._changes, caller.client, *span, after), _room_for)
         found = await self._store.range(first, reserving_for(caller))
         return kv.Events([kv.Event(kv.EventType.PUT, pair) for pair in found.kvs], found.header.revision)
 
@@ -201,3 +201,8 @@ def _checked(leader: m.LeaderKey | None, caller: Caller) -> m.LeaderKey:
         raise EtcdError(*errors.NO_LEADER_KEY)
     caller.check("write", kv.RangeRequest(leader.key))
     return leader
+
+
+def _room_for(news: kv.Events) -> int:
+    """The memory of events that are being sent: they, and their encoded form."""
+    return 2 * answer_bytes(event.kv for event in news.events)

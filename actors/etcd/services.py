@@ -51,7 +51,7 @@ class Services:
         self.backend = backend
         self.keys = Keys(backend)
         self.leases = Leases(backend)
-        self.watches = Watches(backend)
+        self.watches = Watches(backend, admission.etcd_watchers)
         self.locks = Locks(backend, self.leases)
         self.cluster = Cluster(backend)
         self.snapshots = Snapshots(backend)

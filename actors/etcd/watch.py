@@ -1,104 +1,152 @@
-"""The service Watch.  Each watcher of a stream is a task that asks the gateway for the changes after its revision.
+"""The service Watch.  Watchers get their changes from the server's feed (feed.py).
 
-No queue grows for a slow client.  A stream sends one response at a time; a watcher that has to wait with a large one
-drops it, and asks again when its turn has come.  If the store's history has moved on by then, it is told "compacted".
+1. A stream sends in rounds.  A round brings all watchers that have news to one revision, the feed's cursor at its
+   beginning.  So progress can be named between two rounds, however busy the watchers are.
+2. A watcher that is behind, or whose news find no room in the client's memory, takes its next step in a task.  The
+   stream's other watchers go on meanwhile.
+3. No queue grows for a slow client.  A step that has to wait with large news drops them, and reads them again when its
+   turn has come.  If the store's history has moved on by then, the watcher is told "compacted".
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Iterable, Iterator
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
+from contextlib import aclosing
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from typing import TYPE_CHECKING, Any, Final
-
-from attrs import define, field
-from msgspec.structs import replace
 
 from actors.etcd import errors
 from actors.etcd.errors import EtcdError
+from actors.etcd.feed import Feed, Options, Watcher
 from actors.etcd.messages import WatchCreateRequest, WatchRequest, WatchResponse
-from actors.etcd.store_client import answer_bytes
+from actors.etcd.news import FRAGMENT_BYTES, Fanout, News, room_for
+from actors.etcd.pipeline import Pipeline
 from actors.gateway.budget import FREE_BYTES, Places
+from actors.gateway.memory import Reservation
 from actors.gateway.requests import SMALL_ANSWER_BYTES
-from storage.kv.etcd_protocol import Event, Events, RangeWatch, ResponseHeader
+from storage.kv.etcd_protocol import RangeWatch, ResponseHeader, Revisions
+from storage.kv.keys import span_of
 
 if TYPE_CHECKING:
     from actors.etcd.auth import Caller
     from actors.etcd.backend import Backend
 
 WATCHERS_MAX: Final = 10_000
-_FIRST_WAIT_S: Final = 2.0
-_LAST_WAIT_S: Final = 32.0
-"""The longest poll of a quiet watcher.  Polls start shorter: the gateway keeps a cancelled one to its end."""
 LEADERLESS_S: Final = 3
 """After so long without a leader a stream ends, if its client has asked for that."""
-FRAGMENT_BYTES: Final = 1 << 20
+NOTIFY_S: Final = 30.0
+"""How often a quiet watch with `progress_notify` hears its revision."""
 
 _NO_ID: Final = -1
-_PROBES_MAX: Final = 128
-"""Watchers of one stream whose progress is asked for at a time."""
-_PAIR_BYTES: Final = 64
-"""About what a key's revisions take in a response."""
+_REQUESTS_MAX: Final = 1_024
+"""Requests in progress, beside the first of each stream."""
+_UNSENT_MAX: Final = 64
+"""A stream takes no requests while so many responses wait for its client."""
+_PROGRESS_REQUESTS_MAX: Final = 1_024
+"""A stream forgets the oldest ones when more cannot be answered yet."""
+_FANOUT_BYTES: Final = 48 << 10
+_FANOUT_MAX: Final = 256
+"""A stream sends so many responses, or so many bytes of small ones, before others have a turn."""
 
 
-@define
 class Watches:
     """The service Watch.  places: the watchers of all streams."""
 
-    backend: Backend
-    places: Places = field(factory=Places)
+    def __init__(self, backend: Backend, places: Places) -> None:
+        self.backend = backend
+        self.places = places
+        self.feed = Feed(backend)
+        self.pipeline = Pipeline(_REQUESTS_MAX)
 
-    def watch(self, requests: AsyncIterator[WatchRequest], caller: Caller) -> AsyncGenerator[WatchResponse]:
+    def watch(self, requests: AsyncIterator[WatchRequest], caller: Caller) -> AsyncGenerator[WatchResponse | Fanout]:
         """Follow ranges.  With `progress_notify` a quiet watch hears its revision about twice a minute."""
         return _Stream(self, caller).responses(requests)
 
 
-@define
-class _Watcher:
-    """One watch of a stream.  query.after: the revision sent so far.  seen: the one that the client knows it has."""
-
-    id: int
-    request: WatchCreateRequest
-    query: RangeWatch
-    seen: int
-    task: asyncio.Task[None] = field(init=False)
-
-
 class _Stream:
-    """One client's watchers.  They go on when the client has sent its last request."""
+    """One client's watchers.  They go on when the client has sent its last request.
+
+    A watcher that is not idle is in one of `due`, `_round` and `_steps`.
+    """
 
     def __init__(self, service: Watches, caller: Caller) -> None:
         self._service = service
         self._backend = service.backend
+        self._feed = service.feed
         self._caller = caller
         self._client = caller.client
-        self._watchers: dict[int, _Watcher] = {}
+        self._watchers: dict[int, Watcher] = {}
         self._ids = count()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._outbox: asyncio.Queue[WatchResponse | BaseException] = asyncio.Queue()
-        self._turn = asyncio.Lock()
-        """Held by the watcher whose large response is being sent."""
-        self._queued = 0
-        """Watchers that have the turn, or wait for it."""
+        self._outbox: asyncio.Queue[WatchResponse | Fanout | BaseException] = asyncio.Queue()
+        """All but the news of rounds.  It goes first."""
+        self._woken = asyncio.Event()
 
-    async def responses(self, requests: AsyncIterator[WatchRequest]) -> AsyncGenerator[WatchResponse]:
+        self.due: dict[Watcher, None] = {}
+        """The watchers of the next round."""
+        self._round: deque[Watcher] = deque()
+        self._round_revision = 0
+        self._room = Reservation(caller.admission.memory.budget.answers, self._client)
+        """For the news of a round.  Steps use the caller's."""
+
+        self._steps: dict[Watcher, asyncio.Task[None]] = {}
+        self._turn = asyncio.Lock()
+        """Held by the step whose large news are being sent."""
+        self._queued = 0
+        """Steps that have the turn, or wait for it."""
+
+        self._progress_requests: deque[int] = deque(maxlen=_PROGRESS_REQUESTS_MAX)
+        """For each one that is not answered, the cluster's revision when it came."""
+        self._notified: dict[Watcher, int] = {}
+        """The watchers with `progress_notify`, and what each had seen when they were last looked at."""
+        self._notifying: asyncio.Task[None] | None = None
+
+    async def responses(self, requests: AsyncIterator[WatchRequest]) -> AsyncGenerator[WatchResponse | Fanout]:
         self._start(self._read(requests))
         if self._caller.needs_leader:
             self._start(self._mind_leader())
         try:
             while True:
-                response = await self._outbox.get()
-                if isinstance(response, BaseException):
-                    raise response
-                yield response
-                del response  # a quiet stream must not keep its last one
-                self._outbox.task_done()
+                if not self._outbox.empty():
+                    response = self._outbox.get_nowait()
+                    if isinstance(response, BaseException):
+                        raise response
+                    yield response
+                    del response  # a quiet stream must not keep its last one
+                    self._outbox.task_done()
+                    if (self._outbox.qsize() + 1) % _FANOUT_MAX == 0:
+                        await asyncio.sleep(0)
+                elif self._round:
+                    with self._room:
+                        if deliveries := self._next_deliveries():
+                            yield Fanout(ResponseHeader(revision=self._round_revision), deliveries)
+                        del deliveries
+                    if self._round:
+                        await asyncio.sleep(0)
+                else:
+                    await self._begin_round()
         finally:
-            self._service.places.release(self._client, len(self._watchers))
-            self._watchers.clear()
-            for task in self._tasks:
-                task.cancel()
+            self._close()
+
+    def wake(self) -> None:
+        self._woken.set()
+
+    def fail(self, error: BaseException) -> None:
+        self._post(EtcdError(error.code, error.message) if isinstance(error, EtcdError) else error)
+
+    def _close(self) -> None:
+        self._service.places.release(self._client, len(self._watchers))
+        self._feed.waiting.discard(self)
+        while self._watchers:
+            self._feed.remove(self._watchers.popitem()[1])
+        for task in self._tasks:
+            task.cancel()
+        # Watchers and their stream refer to each other, and only a rare full collection would free unsent news.
+        while not self._outbox.empty():
+            self._outbox.get_nowait()
 
     def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
@@ -109,10 +157,14 @@ class _Stream:
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._tasks.remove(task)
         if not task.cancelled() and (error := task.exception()):
-            self._outbox.put_nowait(error)
+            self._post(error)
+
+    def _post(self, response: WatchResponse | Fanout | BaseException) -> None:
+        self._outbox.put_nowait(response)
+        self.wake()
 
     def _send(self, revision: int, watch_id: int, **fields: Any) -> None:
-        self._outbox.put_nowait(WatchResponse(ResponseHeader(revision=revision), watch_id, **fields))
+        self._post(WatchResponse(ResponseHeader(revision=revision), watch_id, **fields))
 
     async def _mind_leader(self) -> None:
         missed = 0
@@ -124,20 +176,29 @@ class _Stream:
     # --- requests -----------------------------------------------------------------------------------------------------
 
     async def _read(self, requests: AsyncIterator[WatchRequest]) -> None:
-        async for request in requests:
-            if request.create_request is not None:
-                await self._create(request.create_request)
-            elif request.cancel_request is not None:
-                await self._outbox.join()  # unsent events must not outlast their reservation
-                self._cancel(request.cancel_request.watch_id, self._backend.revision)
-            elif request.progress_request is not None:
-                await self._tell_progress()
-            await self._outbox.join()
+        async with aclosing(self._service.pipeline.results(self._client, requests, self._dated)) as dated:
+            async for request, now in dated:
+                if request.create_request is not None:
+                    self._create(request.create_request, now)
+                elif request.cancel_request is not None:
+                    if self._queued:
+                        await self._outbox.join()  # unsent events must not outlast their reservation
+                    self._cancel(request.cancel_request.watch_id, self._backend.revision)
+                elif request.progress_request is not None:
+                    self._progress_requests.append(now.revision)
+                    self.wake()
+                if self._outbox.qsize() >= _UNSENT_MAX:
+                    await self._outbox.join()
 
-    async def _create(self, request: WatchCreateRequest) -> None:
-        now = await self._backend.revisions()
+    async def _dated(self, request: WatchRequest) -> tuple[WatchRequest, Revisions]:
+        """A request, and the cluster's revisions after it came if it needs them."""
+        if request.create_request is None and request.progress_request is None:
+            return request, Revisions(0, 0)
+        return request, await self._backend.revisions()
+
+    def _create(self, request: WatchCreateRequest, now: Revisions) -> None:
         start = request.start_revision or now.revision + 1
-        query = RangeWatch(request.key or b"\0", request.range_end, start - 1, request.prev_kv)
+        query = RangeWatch(request.key or b"\0", request.range_end, start - 1)
         reason = self._why_not(request.watch_id, query)
         if not reason and not self._service.places.take(self._client, WATCHERS_MAX):
             reason = f"quorate: {WATCHERS_MAX} watches are open here: try another server"
@@ -150,8 +211,14 @@ class _Stream:
             self._send(0, watch_id, canceled=True, compact_revision=now.compact_revision or -1)
             self._service.places.release(self._client)
             return
-        watcher = self._watchers[watch_id] = _Watcher(watch_id, request, query, query.after)
-        watcher.task = self._start(self._follow(watcher))
+        watcher = self._watchers[watch_id] = Watcher(watch_id, self, query.after, query.after, request.fragment)
+        options = Options(request.prev_kv, frozenset(request.filters))
+        self._feed.add(watcher, span_of(query.key, query.range_end), options, now.revision)
+        if not watcher.is_idle:
+            self.due[watcher] = None
+        if request.progress_notify:
+            self._notified[watcher] = watcher.seen
+            self._notifying = self._notifying or self._start(self._notify())
 
     def _why_not(self, watch_id: int, query: RangeWatch) -> str:
         try:
@@ -170,44 +237,70 @@ class _Stream:
 
     def _cancel(self, watch_id: int, revision: int, compact_revision: int = 0) -> None:
         if watcher := self._watchers.pop(watch_id, None):
-            watcher.task.cancel()
+            self._feed.remove(watcher)
+            self.due.pop(watcher, None)
+            self._notified.pop(watcher, None)
+            if step := self._steps.pop(watcher, None):
+                step.cancel()
             self._service.places.release(self._client)
             self._send(revision, watch_id, canceled=True, compact_revision=compact_revision)
 
-    async def _tell_progress(self) -> None:
-        """Name a revision that all watchers have reached and none has passed: clients resume them all from there.
+    # --- rounds -------------------------------------------------------------------------------------------------------
 
-        As with etcd, there is no answer while a watcher stays behind, or is ahead of this server.
-        """
-        for _ in range(5):
-            revision = (await self._backend.revisions()).revision
-            watchers = [*self._watchers.values()]
-            reached: list[bool] = []
-            while len(reached) < len(watchers) and all(reached):
-                some = watchers[len(reached) : len(reached) + _PROBES_MAX]
-                reached += await asyncio.gather(*(self._has_reached(one, revision) for one in some))
-            if all(reached) and all(one.seen <= revision for one in watchers):
-                for one in watchers:
-                    one.seen = revision
-                self._send(revision, _NO_ID)
-                return
+    async def _begin_round(self) -> None:
+        if self._progress_requests:
+            self._tell_progress()
+        if self.due or self._round_revision < self._feed.cursor:
+            self._round_revision = self._feed.cursor
+            self._round += self.due
+            self.due.clear()
+        elif self._outbox.empty():
+            if self._progress_requests:
+                self._feed.waiting.add(self)
+            self._woken.clear()
+            await self._woken.wait()
 
-    async def _has_reached(self, watcher: _Watcher, revision: int) -> bool:
-        if watcher.query.after >= revision:
-            return True
+    def _next_deliveries(self) -> list[tuple[int, News]]:
+        """Take the next news of the round, and reserve their memory."""
+        deliveries: list[tuple[int, News]] = []
+        size, reserved = 0, FREE_BYTES
+        for _ in range(_FANOUT_MAX):
+            if not self._round:
+                break
+            watcher = self._round.popleft()
+            if watcher.is_idle:  # it was cancelled
+                continue
+            if watcher.is_behind:
+                self._steps[watcher] = self._start(self._step(watcher))
+                continue
+            news = watcher.next_news()
+            if news.revision > self._round_revision:
+                self.due[watcher] = None
+                continue
+            if size + news.size > reserved:
+                wanted = max(news.size, _FANOUT_BYTES)
+                if reserved > FREE_BYTES or size + news.size > wanted or not self._room.take(room_for(wanted)):
+                    if deliveries:
+                        self._round.appendleft(watcher)
+                        break
+                    self._steps[watcher] = self._start(self._step(watcher))
+                    continue
+                reserved = wanted
+            size += news.size
+            deliveries += _deliveries(watcher, news)
+            watcher.seen = news.last
+            self._feed.advance(watcher, news.revision)
+            if not watcher.is_idle:
+                self._round.append(watcher)
+        if reserved > FREE_BYTES:
+            self._room.take(room_for(size))
+        return deliveries
+
+    # --- steps --------------------------------------------------------------------------------------------------------
+
+    async def _step(self, watcher: Watcher) -> None:
         try:
-            news = await self._backend.store.watch(watcher.query, 0.01)
-        except EtcdError:
-            return False
-        return (not news.events and news.revision >= revision) or watcher.query.after >= revision
-
-    # --- one watcher --------------------------------------------------------------------------------------------------
-
-    async def _follow(self, watcher: _Watcher) -> None:
-        wait_s = _FIRST_WAIT_S
-        try:
-            while True:
-                wait_s = _FIRST_WAIT_S if await self._pass_on(watcher, wait_s) else min(4 * wait_s, _LAST_WAIT_S)
+            revision = await self._pass_on(watcher)
         except EtcdError as error:
             if error.code == errors.RESOURCE_EXHAUSTED:
                 # With this code clients resume their watches; with the other they give them up.
@@ -217,16 +310,21 @@ class _Stream:
             self._cancel(watcher.id, 0, error.compact_revision)
         except asyncio.CancelledError:
             return  # a cancelled task keeps its traceback, and so the events, until the next full collection
+        else:
+            del self._steps[watcher]
+            self._feed.advance(watcher, revision)
+            if not watcher.is_idle:
+                self.due[watcher] = None
+            self.wake()
 
-    async def _pass_on(self, watcher: _Watcher, wait_s: float) -> bool:
-        """Send the next changes; returns whether any came within this time."""
-        store = self._backend.store
-        news: Events | None = await store.watch(watcher.query, wait_s)
+    async def _pass_on(self, watcher: Watcher) -> int:
+        """Send a watcher's next news.  Returns the revision that it has reached."""
+        read = partial(self._feed.read, watcher)
+        news: News | None = await read()
         assert news is not None
-        if _size(news.events) <= FREE_BYTES:
-            await self._deliver(watcher, news, is_quiet=wait_s == _LAST_WAIT_S)
-            return bool(news.events)
-        size = room_for(news)
+        if news.size <= FREE_BYTES:
+            return await self._deliver(watcher, news)
+        size = room_for(news.size)
         if self._queued:
             news = None
         self._queued += 1
@@ -236,48 +334,47 @@ class _Stream:
                     if news is None or not room.take(size):
                         news = None
                         await room.wait(size)
-                        news = await room.read(partial(store.watch, watcher.query, _FIRST_WAIT_S), room_for)
-                    await self._deliver(watcher, news)
+                        news = await room.read(read, lambda again: room_for(again.size))
+                    return await self._deliver(watcher, news)
         finally:
             self._queued -= 1
-        return True
 
-    async def _deliver(self, watcher: _Watcher, news: Events, *, is_quiet: bool = False) -> None:
-        self._caller.check("read", watcher.query)
-        request = watcher.request
-        watcher.query = replace(watcher.query, after=news.revision)
-        # A filter has the number of the type of event that it leaves out.
-        events = [event for event in news.events if int(event.type) not in request.filters]
-        if events:
-            watcher.seen = events[-1].kv.mod_revision
-            parts = [*_fragments(events)] if request.fragment else [events]
-            for part in parts:
-                self._send(news.revision, watcher.id, events=part, fragment=part is not parts[-1])
-        elif is_quiet and request.progress_notify:
-            now = await self._backend.revisions()
-            if watcher.seen <= news.revision <= now.revision:
-                watcher.seen = news.revision
-                self._send(news.revision, watcher.id)
-        await self._outbox.join()
+    async def _deliver(self, watcher: Watcher, news: News) -> int:
+        if news.size:
+            watcher.seen = news.last
+            self._post(Fanout(ResponseHeader(revision=news.revision), _deliveries(watcher, news)))
+            await self._outbox.join()
+        return news.revision
+
+    # --- progress -----------------------------------------------------------------------------------------------------
+
+    def _tell_progress(self) -> None:
+        """Name the last round's revision if all watchers have reached it and none has passed it.
+
+        Clients resume them all from there.  So a request waits while a watcher is behind, or ahead of this server.
+        """
+        asked, watchers = self._progress_requests, self._watchers.values()
+        revision = self._round_revision if watchers else max(asked)
+        if asked[0] > revision or any(one.after < revision for one in chain(self.due, self._steps)):
+            return
+        if all(one.seen <= revision for one in watchers):
+            while asked and asked[0] <= revision:
+                asked.popleft()
+                self._send(revision, _NO_ID)
+
+    async def _notify(self) -> None:
+        while True:
+            await asyncio.sleep(NOTIFY_S)
+            cursor = self._feed.cursor
+            for watcher, seen in self._notified.items():
+                if watcher.is_idle and watcher.seen == seen <= cursor:
+                    watcher.seen = cursor
+                    self._send(cursor, watcher.id)
+                self._notified[watcher] = watcher.seen
+            await self._outbox.join()
 
 
-def room_for(news: Events) -> int:
-    """The memory of events that are being sent: they, and their encoded form."""
-    return _size(news.events) + answer_bytes(kv for one in news.events for kv in (one.kv, one.prev_kv) if kv)
-
-
-def _size(events: Iterable[Event]) -> int:
-    return sum(_PAIR_BYTES + len(kv.key) + len(kv.value) for one in events for kv in (one.kv, one.prev_kv) if kv)
-
-
-def _fragments(events: list[Event]) -> Iterator[list[Event]]:
-    part: list[Event] = []
-    room = FRAGMENT_BYTES
-    for event in events:
-        size = _size([event])
-        if part and size > room:
-            yield part
-            part, room = [], FRAGMENT_BYTES
-        part.append(event)
-        room -= size
-    yield part
+def _deliveries(watcher: Watcher, news: News) -> list[tuple[int, News]]:
+    if watcher.wants_fragments and news.size > FRAGMENT_BYTES:
+        return [(watcher.id, part) for part in news.fragments()]
+    return [(watcher.id, news)]

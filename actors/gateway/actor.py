@@ -334,7 +334,8 @@ class Gateway(Actor):
         return Change(request.op, who, sender.actor or "port", host, details)
 
     def _samples(self) -> Samples:
-        return gateway_samples(self._core, self._watches.count)
+        watches = self._watches.count - self._watches.raw_count + self._admission.etcd_watchers.used
+        return gateway_samples(self._core, watches)
 
     def _operate(self, request: OperatorRequest, sender: Sender, request_id: int, change: Change | None) -> None:
         if self._operations_running >= self._limits.operations_max:

@@ -17,7 +17,7 @@ from os.path import commonprefix
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
-from actors.gateway.budget import Pool
+from actors.gateway.budget import Places, Pool
 from actors.gateway.lease_guard import NoLeasesError, rights_of, with_rights
 from actors.gateway.memory import Memory, Reader, Reservation
 from actors.gateway.pacing import UNPACED_BYTES_MAX, Pace
@@ -80,6 +80,7 @@ class Admission:
         self._proven: dict[KeyGrant, str] = {}
         self._proven_by = self._keyring.ring
         self.memory = Memory()
+        self.etcd_watchers = Places()
         self.open_calls: dict[Caller, asyncio.Task[Any]] = {}
         """The calls that depend on a token, and the tasks that serve them."""
         if tokens is not None:

@@ -8,10 +8,11 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from attrs import define
+from msgspec import Struct
 
 from storage.kv import etcd_protocol as etcd
 from storage.kv.history import KeyChange, KeyChanges
-from storage.kv.keys import ALL_KEYS, Span, is_one_key, shared_prefix, span_of
+from storage.kv.keys import ALL_KEYS, Span, is_one_key, shared_prefix
 from storage.kv.protocol import Changes, Failed, Query, encode
 from storage.kv.records import key_value
 from storage.kv.store import change_of
@@ -21,11 +22,23 @@ from transport.util.decoding import Decode, decoder
 if TYPE_CHECKING:
     from actors.runtime.actor import Sender
 
-decode_watch: Decode[Query | etcd.RangeWatch] = decoder(Query | etcd.RangeWatch)
-
 _MEASURED_CHANGES = 16
 
 _revision = attrgetter("revision")
+
+
+class RawWatch(Struct, tag="raw_watch", array_like=True, frozen=True):
+    """A watch of this server's feed (actors/etcd/feed.py), answered with `KeyChanges` or etcd's `Refusal`.
+
+    until: if not 0, it is also answered when the history has no change of the span up to this revision.
+    """
+
+    span: Span
+    after: int
+    until: int = 0
+
+
+decode_watch: Decode[Query | etcd.RangeWatch | RawWatch] = decoder(Query | etcd.RangeWatch | RawWatch)
 
 
 @define(eq=False)
@@ -38,6 +51,8 @@ class PendingWatch:
     after: int = 0
     is_etcd: bool = False
     prev_kv: bool = False
+    is_raw: bool = False
+    until: int = 0
     is_open: bool = True
     """Whether it has no answer yet."""
 
@@ -53,7 +68,7 @@ class ChangesFor:
     def __init__(self, changes: Sequence[KeyChange], revision: int) -> None:
         self._changes = changes
         self._revision = revision
-        self._encoded: dict[tuple[bool, bool], tuple[int, bytes]] = {}
+        self._encoded: dict[tuple[bool, bool, bool], tuple[int, bytes]] = {}
         """The last answer of each form, with the place of its first change."""
 
     def size(self, average: int) -> int:
@@ -65,18 +80,21 @@ class ChangesFor:
     def response(self, pending: PendingWatch) -> Response:
         """The changes after the watch's revision.  Most watches have the same one, and share the encoded bytes."""
         first = bisect_right(self._changes, pending.after, key=_revision)
-        form = pending.is_etcd, pending.prev_kv
+        form = pending.is_etcd, pending.prev_kv, pending.is_raw
         if form not in self._encoded or self._encoded[form][0] != first:
             self._encoded[form] = first, encode_payload(encode(self._answer(pending, self._changes[first:])))
         return Response(pending.request_id, Code.OK, self._encoded[form][1])
 
-    def _answer(self, pending: PendingWatch, changes: Sequence[KeyChange]) -> Changes | etcd.Events:
+    def _answer(self, pending: PendingWatch, changes: Sequence[KeyChange]) -> Changes | etcd.Events | KeyChanges:
+        if pending.is_raw:
+            return KeyChanges([*changes], self._revision)
         if pending.is_etcd:
-            return etcd.Events([*_events(changes, prev_kv=pending.prev_kv)], self._revision)
+            return etcd.Events([*events_of(changes, prev_kv=pending.prev_kv)], self._revision)
         return Changes([*map(change_of, changes)], self._revision)
 
 
-def _events(changes: Sequence[KeyChange], *, prev_kv: bool) -> Iterator[etcd.Event]:
+def events_of(changes: Sequence[KeyChange], *, prev_kv: bool) -> Iterator[etcd.Event]:
+    """The changes as etcd's watchers see them."""
     # A transaction may change a key twice.  etcd's prev_kv is the key before the revision, in both events.
     records: dict[tuple[int, bytes], bytes | None] = {}
     for one in changes:
@@ -89,14 +107,11 @@ def _events(changes: Sequence[KeyChange], *, prev_kv: bool) -> Iterator[etcd.Eve
 
 
 class PendingWatches:
-    """Watches by span.  A span of several keys is found by the prefix that they share."""
+    """Watches by span."""
 
     def __init__(self, watches: Iterable[PendingWatch] = ()) -> None:
         self._groups: dict[Span, dict[PendingWatch, None]] = {}
-        self._spans: dict[bytes, dict[Span, None]] = {}
-        """The spans, by their shared prefix."""
-        self._prefix_sizes: dict[int, int] = {}
-        """How many of these spans have a prefix of each length."""
+        self._spans = Spans()
         for pending in watches:
             self.add(pending)
 
@@ -114,31 +129,20 @@ class PendingWatches:
         span = pending.span
         if span not in self._groups:
             self._groups[span] = {}
-            if not is_one_key(span):
-                prefix = shared_prefix(span)
-                self._spans.setdefault(prefix, {})[span] = None
-                self._prefix_sizes[len(prefix)] = self._prefix_sizes.get(len(prefix), 0) + 1
+            self._spans.add(span)
         self._groups[span][pending] = None
 
     def remove(self, pending: PendingWatch) -> None:
         """Remove a watch, which must be present."""
         span = pending.span
         del self._groups[span][pending]
-        if self._groups[span]:
-            return
-        del self._groups[span]
-        if not is_one_key(span):
-            prefix = shared_prefix(span)
-            del self._spans[prefix][span]
-            if not self._spans[prefix]:
-                del self._spans[prefix]
-            self._prefix_sizes[len(prefix)] -= 1
-            if not self._prefix_sizes[len(prefix)]:
-                del self._prefix_sizes[len(prefix)]
+        if not self._groups[span]:
+            del self._groups[span]
+            self._spans.remove(span)
 
     def take(self, answer: KeyChanges) -> Iterator[tuple[list[PendingWatch], ChangesFor]]:
         """Remove the watches that these changes answer; yields them by span, with their changes."""
-        for span, concerned in self._by_span(answer.changes).items():
+        for span, concerned in self._spans.by_span(answer.changes).items():
             last = concerned[-1].revision
             taken = [pending for pending in self._groups[span] if pending.after < last]
             for pending in taken:
@@ -152,18 +156,52 @@ class PendingWatches:
             self.remove(pending)
         return taken
 
-    def _by_span(self, changes: Iterable[KeyChange]) -> dict[Span, list[KeyChange]]:
+
+class Spans:
+    """A set of spans, in which those of a key are found.  A span of several keys is found by the prefix they share."""
+
+    def __init__(self) -> None:
+        self._keys: dict[bytes, Span] = {}
+        self._ranges: dict[bytes, dict[Span, None]] = {}
+        """By their shared prefix."""
+        self._prefix_sizes: dict[int, int] = {}
+        """How many ranges have a prefix of each length."""
+
+    def add(self, span: Span) -> None:
+        """Add a span, which must be new."""
+        if is_one_key(span):
+            self._keys[span[0]] = span
+            return
+        prefix = shared_prefix(span)
+        self._ranges.setdefault(prefix, {})[span] = None
+        self._prefix_sizes[len(prefix)] = self._prefix_sizes.get(len(prefix), 0) + 1
+
+    def remove(self, span: Span) -> None:
+        """Remove a span, which must be present."""
+        if is_one_key(span):
+            del self._keys[span[0]]
+            return
+        prefix = shared_prefix(span)
+        del self._ranges[prefix][span]
+        if not self._ranges[prefix]:
+            del self._ranges[prefix]
+        self._prefix_sizes[len(prefix)] -= 1
+        if not self._prefix_sizes[len(prefix)]:
+            del self._prefix_sizes[len(prefix)]
+
+    def by_span(self, changes: Iterable[KeyChange]) -> dict[Span, list[KeyChange]]:
+        """The changes, in order, of each span that has any."""
         by_span: dict[Span, list[KeyChange]] = {}
         by_prefix: dict[bytes, list[KeyChange]] = {}
         for change in changes:
             key = change.key
-            if (span := span_of(key)) in self._groups:
-                by_span.setdefault(span, []).append(change)
+            if key in self._keys:
+                by_span.setdefault(self._keys[key], []).append(change)
             for size in self._prefix_sizes:
-                if size <= len(key) and key[:size] in self._spans:
+                if size <= len(key) and key[:size] in self._ranges:
                     by_prefix.setdefault(key[:size], []).append(change)
         for prefix, concerned in by_prefix.items():
-            by_span.update(_group_by_span(concerned, self._spans[prefix]))
+            by_span.update(_group_by_span(concerned, self._ranges[prefix]))
         return by_span
 
 

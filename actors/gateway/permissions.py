@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from actors.app import STORE
-from actors.gateway.pending_watches import decode_watch
+from actors.gateway.pending_watches import RawWatch, decode_watch
 from storage.kv import etcd_protocol as etcd
 from storage.kv.commit_protocol import Commit, Fetch
 from storage.kv.keys import ALL_KEYS, Span, key_bytes, key_text, shared_prefix, span_of
@@ -111,7 +111,7 @@ def _keys_of(request: Request, app: str) -> list[str]:
     return [key for one in found for key in keys_in(one)]
 
 
-def keys_in(one: Command | Query | etcd.Command | etcd.Query | etcd.RangeWatch) -> Iterable[str]:
+def keys_in(one: Command | Query | etcd.Command | etcd.Query | etcd.RangeWatch | RawWatch) -> Iterable[str]:
     """The keys and prefixes that a command or query is about.  A range counts as the prefix that its keys share."""
     match one:
         case Put() | Get() | Delete() | Cas() | PutIf() | DeleteIf() | Watch():

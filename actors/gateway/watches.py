@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Final
 from attrs import define
 
 from actors.gateway.budget import SMALL_BYTES, Places
-from actors.gateway.pending_watches import ChangesFor, PendingWatch, PendingWatches, decode_watch
+from actors.gateway.pending_watches import ChangesFor, PendingWatch, PendingWatches, RawWatch, decode_watch
 from actors.gateway.requests import Answer, refusal
 from actors.raft.messages import Follow, Read
 from storage.envelope import RAW
@@ -111,12 +111,14 @@ class Watches:
         self._limits = limits
         self.count = 0
         """Watches whose answer has not been sent."""
+        self.raw_count = 0
+        """Those of them that stand for the watchers of etcd's API."""
         self._places = Places()
         self._reader = _Reader()
         self._waiting = PendingWatches()
         """Watches that the reader serves."""
         self._new_keys: dict[Span, list[PendingWatch]] = {}
-        """Watches about a key, by key, whose search is to begin."""
+        """Watches about a key, and the feed's, whose search is to begin."""
         self._new_ranges: list[PendingWatch] = []
         self._own_keys: deque[_Search] = deque()
         """Searches of rule 6 that are to begin, as the next."""
@@ -150,7 +152,7 @@ class Watches:
     # --- events -------------------------------------------------------------------------------------------------------
 
     def request(self, now: float, sender: Sender, request: Request) -> None:
-        """A client asks.  The payload is the bytes of a Watch or a RangeWatch."""
+        """A client asks.  The payload is the bytes of a Watch, a RangeWatch or a RawWatch."""
         client = sender.key_file or sender.routing_id or sender.actor
         if is_full := not self._places.take(client, self._limits.watches_max):
             self._places.take(client, maxsize)  # until its refusal is sent
@@ -160,13 +162,18 @@ class Watches:
         except (WireError, *UNDECODABLE) as error:
             self._refuse([PendingWatch(sender, request.id)], Code.BAD_REQUEST, f"a watch that does not decode: {error}")
             return
-        if not isinstance(query, Watch | RangeWatch) or query.after < 0:
+        if not isinstance(query, Watch | RangeWatch | RawWatch) or query.after < 0:
             self._refuse(
                 [PendingWatch(sender, request.id)], Code.BAD_REQUEST, "a watch asks what came after a revision"
             )
             return
         if isinstance(query, Watch):
             pending = PendingWatch(sender, request.id, query.span, query.after)
+        elif isinstance(query, RawWatch):
+            self.raw_count += 1
+            pending = PendingWatch(
+                sender, request.id, query.span, query.after, is_etcd=True, is_raw=True, until=query.until
+            )
         else:
             span = span_of(query.key, query.range_end)
             pending = PendingWatch(sender, request.id, span, query.after, is_etcd=True, prev_kv=query.prev_kv)
@@ -176,7 +183,7 @@ class Watches:
             )
         else:
             self._note_deadline(pending, now + min(max(request.timeout_ms / 1000, 0.0), self._limits.timeout_max_s))
-            if self._waiting and pending.after >= self._reader.cursor:
+            if self._waiting and pending.after >= self._reader.cursor and not pending.until:
                 self._waiting.add(pending)
             else:
                 self._search_soon(pending)
@@ -315,6 +322,7 @@ class Watches:
         for pending, make_response in islice(self._take_answered(), self._limits.watches_per_turn):
             response = make_response(pending)
             self.count -= 1
+            self.raw_count -= pending.is_raw
             self._places.release(pending.sender.key_file or pending.sender.routing_id or pending.sender.actor)
             yield Answer(pending.sender, response)
             size += len(response.payload)
@@ -349,7 +357,8 @@ class Watches:
     # --- searches -----------------------------------------------------------------------------------------------------
 
     def _search_soon(self, pending: PendingWatch) -> None:
-        if is_one_key(pending.span):
+        # The feed is up to date.  It must not wait for a search from long ago, nor widen one to all keys.
+        if is_one_key(pending.span) or (pending.is_raw and not pending.until):
             self._new_keys.setdefault(pending.span, []).append(pending)
         else:
             self._new_ranges.append(pending)
@@ -373,8 +382,7 @@ class Watches:
             self._search(self._own_ranges.popleft())
         if self._new_ranges:
             watches, self._new_ranges = self._new_ranges, []
-            around = min(one.span[0] for one in watches), max(one.span[1] for one in watches)
-            self._search(_Search(PendingWatches(watches), around, _oldest_revision(watches)))
+            self._search(_Search(PendingWatches(watches), _around(watches), _oldest_revision(watches)))
 
     def _search(self, search: _Search) -> None:
         if any(pending.is_open for pending in search.watches):
@@ -385,19 +393,25 @@ class Watches:
     def _on_searched(self, search: _Search, code: str, result: bytes) -> None:
         """Go on until the search has reached the reader's cursor.  Then the reader serves its watches."""
         search.after, is_end = self._answer_by(search, code, result)
+        for pending in search.watches:
+            pending.after = max(pending.after, search.after)
+            if 0 < pending.until <= pending.after:
+                self._answer([pending], ChangesFor([], pending.after).response)
         left = [pending for pending in search.watches if pending.is_open]
         reader = self._reader
         if not left:
             return
-        if self._waiting and search.after < reader.cursor and not is_end:
-            self._search(search)
-            return
+        if not is_end:
+            # The history may have hundreds of megabytes, which concerned only the watches that are answered now.
+            search.span, search.after = _around(left), _oldest_revision(left)
+            if (self._waiting and search.after < reader.cursor) or any(pending.until for pending in left):
+                self._search(search)
+                return
         if not self._waiting or search.after < reader.cursor:
             # The reader has stood still, as nobody waited.  Or its cursor is ahead of what this server has applied: a
             # watch came from a server that was further, or Raft's actor has started again and applies entries anew.
             reader.cursor, reader.is_following, reader.applied = search.after, False, 0
         for pending in left:
-            pending.after = max(pending.after, search.after)
             self._waiting.add(pending)
         self._read_on()
 
@@ -451,6 +465,10 @@ class Watches:
         self._last_key_then = self._last_key
         if self._reader.is_following:
             self._follow = Follow(self._reader.applied)
+
+
+def _around(watches: list[PendingWatch]) -> Span:
+    return min(one.span[0] for one in watches), max(one.span[1] for one in watches)
 
 
 def _oldest_revision(watches: Iterable[PendingWatch]) -> int:

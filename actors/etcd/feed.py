@@ -1,0 +1,270 @@
+"""The feed reads the store's changes once, for all watchers of etcd's API on a server.
+
+1. Watchers with the same range and options are a group, and get the same `News`.
+2. A group keeps its news until all its watchers have taken them.  A watcher has only a revision, and no queue.
+3. All groups together keep at most HELD_BYTES_MAX.  Beyond that, the group that has kept news longest loses its oldest.
+4. A watcher from before its group's news is behind.  It reads the store's history in steps, until it has reached them.
+5. If the history drops changes before the feed has read them, all watchers are behind.  The store knows for each
+   whether it has missed any.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterable
+from operator import attrgetter
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from attrs import define, field
+
+from actors.etcd import errors
+from actors.etcd.errors import EtcdError
+from actors.etcd.news import News
+from actors.gateway.pending_watches import RawWatch, Spans
+from actors.gateway.watches import WATCH
+from storage.kv.etcd_protocol import Refusal, RevisionsRequest
+from storage.kv.history import CHANGE_BYTES, KeyChanges
+from storage.kv.keys import ALL_KEYS, Span
+from transport.protocol import encode_payload
+from transport.util.decoding import Decode, decoder
+
+if TYPE_CHECKING:
+    from actors.etcd.backend import Backend
+    from actors.etcd.messages import FilterType
+
+HELD_BYTES_MAX: Final = 16 << 20
+
+_POLL_S: Final = 2.0
+_RETRY_S: Final = 0.1
+_WAKES_PER_TURN: Final = 64
+
+_decode: Decode[KeyChanges | Refusal] = decoder(KeyChanges | Refusal)
+_last = attrgetter("last")
+
+
+class Stream(Protocol):
+    """What the feed needs of a client's stream."""
+
+    due: dict[Watcher, None]
+    """The feed adds watchers that were idle, and now have news or are behind."""
+
+    def wake(self) -> None:
+        """Look at `due`, and at the feed's cursor."""
+
+    def fail(self, error: BaseException) -> None:
+        """End with this error."""
+
+
+class Options(NamedTuple):
+    """What a watch wants to know of a change."""
+
+    prev_kv: bool
+    filters: frozenset[FilterType]
+
+
+@define(eq=False)
+class Watcher:
+    """One watch of a stream.  It has been sent all changes up to `after`; if it is idle, up to the feed's cursor."""
+
+    id: int
+    stream: Stream
+    after: int
+    seen: int
+    """The revision that its client knows it has."""
+    wants_fragments: bool = False
+    is_idle: bool = False
+    group: _Group = field(init=False)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether its next changes have to come from the store's history.  Not for an idle one."""
+        return self.after < self.group.floor
+
+    def next_news(self) -> News:
+        """What it gets next, if it is neither idle nor behind."""
+        news = self.group.news
+        return news[bisect_right(news, self.after, key=_last)].after(self.after)
+
+
+@define(eq=False)
+class _Group:
+    """news: all changes after `floor`, up to the feed's cursor.  busy: how many of its watchers are not idle."""
+
+    span: Span
+    options: Options
+    floor: int
+    watchers: dict[Watcher, None] = field(factory=dict)
+    news: deque[News] = field(factory=deque)
+    busy: int = 0
+
+
+class Feed:
+    """The feed of one server.  cursor: the revision up to which it has read.  size: the bytes of the news it keeps."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self.cursor = 0
+        self.size = 0
+        self.waiting: set[Stream] = set()
+        """Streams that are woken when the cursor has moved, also without news."""
+        self._spans = Spans()
+        self._groups: dict[Span, dict[Options, _Group]] = {}
+        self._holders: dict[_Group, None] = {}
+        """The groups that keep news, in the order in which they began to."""
+        self._task: asyncio.Task[None] | None = None
+
+    # --- watchers -----------------------------------------------------------------------------------------------------
+
+    def add(self, watcher: Watcher, span: Span, options: Options, revision: int) -> None:
+        """Add a watcher, which is due unless it is idle then.  revision: the cluster's present one."""
+        if self._task is None:
+            self._skip_to(revision)
+            self._task = asyncio.create_task(self._run())
+        if span not in self._groups:
+            self._groups[span] = {}
+            self._spans.add(span)
+        groups = self._groups[span]
+        group = watcher.group = groups[options] = groups.get(options) or _Group(span, options, self.cursor)
+        group.watchers[watcher] = None
+        group.busy += 1
+        self.advance(watcher, watcher.after)
+
+    def remove(self, watcher: Watcher) -> None:
+        """Remove a watcher."""
+        group = watcher.group
+        if not watcher.is_idle:
+            self._rest(watcher)
+        del group.watchers[watcher]
+        if not group.watchers:
+            del self._groups[group.span][group.options]
+            if not self._groups[group.span]:
+                del self._groups[group.span]
+                self._spans.remove(group.span)
+
+    def advance(self, watcher: Watcher, revision: int) -> None:
+        """A watcher has been sent all up to this revision.  It is idle if there is no more."""
+        group = watcher.group
+        watcher.after = revision
+        if revision < group.floor:
+            return
+        news = group.news
+        if not news or news[-1].last <= revision:
+            self._rest(watcher)
+        else:
+            # Should it fall behind, it needs no history before its next change.
+            watcher.after = max(revision, news[bisect_right(news, revision, key=_last)].first - 1)
+
+    async def read(self, watcher: Watcher) -> News:
+        """The next step of a watcher that is not idle.  Raises EtcdError if the history has dropped its changes."""
+        if not watcher.is_behind:
+            return watcher.next_news()
+        group = watcher.group
+        found = await self._changes(RawWatch(group.span, watcher.after, until=group.floor))
+        return News.of(found.changes, max(found.revision, watcher.after), *group.options)
+
+    def _rest(self, watcher: Watcher) -> None:
+        group = watcher.group
+        watcher.is_idle = True
+        group.busy -= 1
+        if not group.busy:
+            self._drop_all(group)
+
+    # --- the store's changes ------------------------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        """Read until no watcher is left.  The last poll is not cancelled: the gateway would keep it anyway."""
+        try:
+            while self._groups:
+                await self._read_on()
+                streams, self.waiting = [*self.waiting], set()
+                for number, stream in enumerate(streams, 1):
+                    stream.wake()
+                    if number % _WAKES_PER_TURN == 0:
+                        await asyncio.sleep(0)
+        except Exception as error:  # each call reports it
+            for stream in {watcher.stream for group in self._all_groups() for watcher in group.watchers}:
+                stream.fail(error)
+        finally:
+            self._task = None
+
+    async def _read_on(self) -> None:
+        try:
+            try:
+                self._spread(await self._changes(RawWatch(ALL_KEYS, self.cursor)))
+            except EtcdError as error:
+                if not error.compact_revision:
+                    raise
+                self._skip_to((await self._backend.store.call(RevisionsRequest(serializable=True))).revision)
+        except EtcdError as error:
+            if error.code != errors.RESOURCE_EXHAUSTED:
+                raise
+            await asyncio.sleep(_RETRY_S)
+
+    async def _changes(self, query: RawWatch) -> KeyChanges:
+        answer = _decode(await self._backend.ask(WATCH, encode_payload(query), _POLL_S))
+        if isinstance(answer, Refusal):
+            raise EtcdError(answer.code, answer.message, answer.compact_revision)
+        return answer
+
+    def _spread(self, found: KeyChanges) -> None:
+        made: dict[tuple[object, ...], News] = {}
+        added = 0
+        for span, changes in self._spans.by_span(found.changes).items():
+            for options, group in self._groups[span].items():
+                if added > HELD_BYTES_MAX:  # thousands of ranges may overlap, and this turn has to end
+                    self._leave_behind(group, changes[0].revision, changes[-1].revision)
+                    continue
+                same = options, *map(id, changes)
+                news = made[same] = made.get(same) or News.of(changes, found.revision, *options)
+                added += news.size or CHANGE_BYTES * len(changes)
+                if news.size:
+                    self._offer(group, news)
+        self.cursor = max(self.cursor, found.revision)
+        while self.size > HELD_BYTES_MAX:
+            self._drop_oldest(next(iter(self._holders)))
+
+    def _offer(self, group: _Group, news: News) -> None:
+        self._make_due(group, news.first, news.last)
+        group.news.append(news)
+        self._holders[group] = None
+        self.size += news.size
+        if not group.busy:  # all its watchers begin later
+            self._drop_all(group)
+
+    def _skip_to(self, revision: int) -> None:
+        if revision > self.cursor:
+            for group in self._all_groups():
+                self._leave_behind(group, self.cursor + 1, revision)
+            self.cursor = revision
+
+    def _leave_behind(self, group: _Group, first: int, last: int) -> None:
+        """The group gets no news of these revisions."""
+        self._drop_all(group)
+        group.floor = last
+        self._make_due(group, first, last)
+
+    def _make_due(self, group: _Group, first: int, last: int) -> None:
+        """The group's range has changed, or may have, in these revisions."""
+        for watcher in group.watchers:
+            if watcher.is_idle and watcher.after < last:
+                watcher.is_idle = False
+                watcher.after = max(watcher.after, first - 1)
+                watcher.stream.due[watcher] = None
+                self.waiting.add(watcher.stream)
+                group.busy += 1
+
+    def _drop_all(self, group: _Group) -> None:
+        while group.news:
+            self._drop_oldest(group)
+
+    def _drop_oldest(self, group: _Group) -> None:
+        news = group.news.popleft()
+        group.floor = news.last
+        self.size -= news.size
+        if not group.news:
+            del self._holders[group]
+
+    def _all_groups(self) -> Iterable[_Group]:
+        return (group for groups in self._groups.values() for group in groups.values())

@@ -1,0 +1,135 @@
+"""Changes on their way to watchers.  They are encoded once, and each watcher's id is put in front."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Iterator
+from functools import lru_cache
+from operator import attrgetter
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from actors.etcd.json_codec import dumps, plain
+from actors.etcd.messages import FilterType, WatchResponse
+from actors.gateway.pending_watches import events_of
+from storage.kv.etcd_protocol import ResponseHeader
+from storage.kv.history import KeyChange
+
+FRAGMENT_BYTES: Final = 1 << 20
+
+_CHANGE_BYTES: Final = 200
+"""About what a change takes beside its key and records."""
+_WATCH_ID_TAG: Final = 2 << 3
+"""In protobuf: field 2, a varint."""
+
+_Encode = Callable[[WatchResponse], bytes]
+
+
+class News:
+    """The events of one response.  revision: no change up to it is missing.  is_fragment: more of it follows."""
+
+    __slots__ = ("_changes", "_encoded", "_is_fragment", "_prev_kv", "first", "last", "revision", "size")
+
+    def __init__(self, changes: list[KeyChange], revision: int, *, prev_kv: bool, is_fragment: bool = False) -> None:
+        self._changes = changes
+        self._prev_kv = prev_kv
+        self._is_fragment = is_fragment
+        self._encoded: dict[_Encode, tuple[int, bytes]] = {}
+        """By encoder, with the term in its header: Patroni takes a falling term for a stale server."""
+        self.revision = revision
+        self.first = changes[0].revision if changes else 0
+        self.last = changes[-1].revision if changes else 0
+        self.size = sum(map(_size, changes))
+
+    @classmethod
+    def of(cls, changes: list[KeyChange], revision: int, prev_kv: bool, filters: Collection[FilterType]) -> News:
+        """What a watch with these options gets of the changes.  If that is nothing, the size is 0."""
+        if FilterType.NOPUT in filters or FilterType.NODELETE in filters:
+            changes = _filtered(changes, filters)
+        if not prev_kv:
+            changes = [KeyChange(one.revision, one.key, None, one.after) for one in changes]
+        return cls(changes, revision, prev_kv=prev_kv)
+
+    def after(self, revision: int) -> News:
+        """The part after a revision."""
+        if revision < self.first:
+            return self
+        start = bisect_right(self._changes, revision, key=attrgetter("revision"))
+        return News(self._changes[start:], self.revision, prev_kv=self._prev_kv)
+
+    def fragments(self) -> Iterator[News]:
+        """The same events in parts of about FRAGMENT_BYTES."""
+        changes, start, size = _with_first_records(self._changes), 0, 0
+        for end, change in enumerate(changes):
+            size += _size(change)
+            if size > FRAGMENT_BYTES and start < end:
+                yield News(changes[start:end], self.revision, prev_kv=self._prev_kv, is_fragment=True)
+                start, size = end, _size(change)
+        yield News(changes[start:], self.revision, prev_kv=self._prev_kv)
+
+    def encoded(self, encode: _Encode, header: ResponseHeader) -> bytes:
+        """The response without a watch's id."""
+        known = self._encoded.get(encode)
+        if known is None or known[0] != header.raft_term:
+            events = [*events_of(self._changes, prev_kv=self._prev_kv)]
+            response = WatchResponse(replace(header, revision=self.revision), fragment=self._is_fragment, events=events)
+            known = self._encoded[encode] = header.raft_term, encode(response)
+        return known[1]
+
+
+class Fanout(Struct):
+    """Responses with events that leave on one stream together.  deliveries: a watch's id, and its news."""
+
+    header: ResponseHeader
+    deliveries: list[tuple[int, News]]
+
+    def as_grpc(self, encode: _Encode) -> bytes:
+        """All messages, each behind its length.  Protobuf takes fields in any order."""
+        parts: list[bytes] = []
+        for watch_id, news in self.deliveries:
+            own, shared = _id_field(watch_id), news.encoded(encode, self.header)
+            parts += (len(own) + len(shared)).to_bytes(5), own, shared
+        return b"".join(parts)
+
+    def as_json(self) -> Iterator[bytes]:
+        """A line for each response."""
+        for watch_id, news in self.deliveries:
+            own = b',"watch_id":"%d"' % watch_id if watch_id else b""
+            yield b'{"result":{%b%b}}\n' % (news.encoded(_json_fields, self.header), own)
+
+
+def room_for(size: int) -> int:
+    """The memory of news of this size while they are sent: they, and their form in base64."""
+    return size * 7 // 3
+
+
+def _size(change: KeyChange) -> int:
+    size = _CHANGE_BYTES + len(change.key) + len(change.after or b"")
+    return size + len(change.key) + len(change.before) if change.before else size
+
+
+def _filtered(changes: list[KeyChange], filters: Collection[FilterType]) -> list[KeyChange]:
+    is_wanted = FilterType.NOPUT not in filters, FilterType.NODELETE not in filters
+    return [one for one in _with_first_records(changes) if is_wanted[one.after is None]]
+
+
+def _with_first_records(changes: list[KeyChange]) -> list[KeyChange]:
+    """If a revision changes a key twice, give both the record before the revision, so that they can be parted."""
+    records: dict[tuple[int, bytes], bytes | None] = {}
+    return [replace(one, before=records.setdefault((one.revision, one.key), one.before)) for one in changes]
+
+
+def _json_fields(response: WatchResponse) -> bytes:
+    return dumps(plain(response))[1:-1]
+
+
+@lru_cache(maxsize=1 << 14)
+def _id_field(watch_id: int) -> bytes:
+    field, rest = bytearray([_WATCH_ID_TAG]), watch_id % (1 << 64)
+    while rest >> 7:
+        field.append(rest & 0x7F | 0x80)
+        rest >>= 7
+    field.append(rest)
+    return bytes(field)

@@ -1,0 +1,73 @@
+"""The requests of a stream are carried out together, and answered in order.
+
+One at a time, each would wait for a round trip to a majority, and a stream would manage a few hundred a second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
+from typing import Any, Final, TypeVar
+
+from actors.gateway.budget import Places
+
+Request = TypeVar("Request")
+Result = TypeVar("Result")
+
+_PER_TURN: Final = 256
+"""Requests that one stream begins, and results that it yields, before others have a turn."""
+_STREAMS: Final = 4
+"""It takes so many streams to fill all places.  One whose client reads nothing leaves room for its others."""
+
+
+class Pipeline:
+    """The streams of one method.  Each may have one request in progress, and all together `ahead_max` more."""
+
+    def __init__(self, ahead_max: int) -> None:
+        self._ahead_max = ahead_max
+        self._places = Places()
+
+    async def results(
+        self, client: str, requests: AsyncIterator[Request], handle: Callable[[Request], Coroutine[Any, Any, Result]]
+    ) -> AsyncGenerator[Result]:
+        """The result of each request.  An error is raised in its place, after the results before it."""
+        begun: deque[asyncio.Task[Result]] = deque()
+        has_begun, has_ended = asyncio.Event(), asyncio.Event()
+
+        async def read() -> None:
+            number = 0
+            async for request in requests:
+                while begun and not self._take_place(client, len(begun)):
+                    has_ended.clear()
+                    await has_ended.wait()
+                begun.append(asyncio.create_task(handle(request)))
+                has_begun.set()
+                if (number := number + 1) % _PER_TURN == 0:
+                    await asyncio.sleep(0)
+
+        reading = asyncio.create_task(read())
+        reading.add_done_callback(lambda _: has_begun.set())
+        number = 0
+        try:
+            while begun or not reading.done():
+                if not begun:
+                    has_begun.clear()
+                    await has_begun.wait()
+                    continue
+                yield await begun[0]
+                begun.popleft()
+                if begun:
+                    self._places.release(client)
+                has_ended.set()
+                if (number := number + 1) % _PER_TURN == 0:
+                    await asyncio.sleep(0)
+            reading.result()
+        finally:
+            self._places.release(client, max(0, len(begun) - 1))
+            for task in (reading, *begun):
+                if not task.cancel() and not task.cancelled():
+                    task.exception()  # or asyncio logs an error that no client waits for
+
+    def _take_place(self, client: str, own: int) -> bool:
+        return own <= self._ahead_max // _STREAMS and self._places.take(client, self._ahead_max)

@@ -20,13 +20,13 @@ snapshot, an envelope or an entry go the same way: read both, and write the new 
 simulator replaces servers by those of a made-up next release, and compares what each makes of the log.
 
 A release that does not know a level spoils nothing. raft.db counts its user_version up with the level, so that release
-does not open it; and what the leader sends above level 1 has a name that d1b26c3 does not know.
+does not open it; and what the leader sends above level 1 has a name that 0.1.0 does not know.
 """
 
 from typing import Final
 
 LEVEL: Final = 3
-"""The highest level that this release knows. Release 0.1.0 (d1b26c3) knows level 1, 0.2.0 (a90897a) level 2."""
+"""The highest level that this release knows. Release 0.1.0 knows level 1, and 0.2.0 level 2."""
 
 NEW_AT: Final = {
     2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),

@@ -57,7 +57,7 @@ def test_every_command_is_among_them(level: int) -> None:
 
 
 def test_no_later_command_drops_what_it_does_not_know() -> None:
-    """Those of d1b26c3 do, and have to go on doing so; all others refuse a field too many."""
+    """Those of 0.1.0 do, and have to go on doing so; all others refuse a field too many."""
     forgiving = {new for more in COMMANDS.values() for new in more if not new.__struct_config__.forbid_unknown_fields}
     assert Put in forgiving
     assert forgiving < set(COMMANDS[1])

@@ -304,6 +304,7 @@ SECTIONS: Final = {
         Limit("calls of gRPC on one connection", _count, f"{_GRPC} CALLS_PER_CONNECTION_MAX", "the client waits"),
         Limit("calls of gRPC at one server", _count, f"{_GRPC} CALLS_MAX", "turned away"),
         Limit("the same, for a new watch, lock or election", _count, f"{_GRPC} WAITING_CALLS_MAX", "turned away"),
+        Limit("calls of `grpc.health.v1`, besides those", _count, f"{_GRPC} HEALTH_CALLS_MAX", "turned away"),
         Limit(
             "connections to a server's HTTP, or its `--etcd`; at most a quarter of its open files",
             _count,

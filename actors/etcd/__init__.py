@@ -9,7 +9,7 @@
 - store_client.py: requests about keys and leases, as commands and queries of the store
 - backend.py: requests to the gateway, in batches
 - actor.py: the port
-- json_api.py, json_codec.py: the methods as JSON over HTTP/1
-- grpc_api.py, grpc_codec.py: the methods over gRPC, on the connections of grpc/
+- json_api.py, json_codec.py: the methods as JSON; exchanges.py, json_http2.py: their requests by HTTP/1 and HTTP/2
+- grpc_api.py, grpc_codec.py: the methods over gRPC, on the connections of grpc/; grpc_health.py: grpc.health.v1
 - traced.py: spans of OpenTelemetry
 """

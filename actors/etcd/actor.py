@@ -34,6 +34,7 @@ class EtcdActor(HttpActor):
     api = "etcd"
     backlog = 1_024
     """The listen backlog.  Pools of JSON clients open hundreds of connections at once."""
+    prefers_http2 = _missing is None
 
     def __init__(self, context: Context, server: Server, admission: Admission) -> None:
         config = server.config
@@ -43,7 +44,7 @@ class EtcdActor(HttpActor):
             self._watched = []
         self._services = Services(Backend(context, server.identity), admission)
         self._json = JsonApi(self._services, self._connections, self._address, names)
-        self._grpc = GrpcApi(self._services, self._connections) if _missing is None else None
+        self._grpc = GrpcApi(self._services, self._connections, self._json) if _missing is None else None
         if _missing is not None:
             log.info("etcd: without %s, %s", _missing.name, NO_EXTRA)
 
@@ -52,7 +53,7 @@ class EtcdActor(HttpActor):
 
     def _make_runner(self, shutdown_timeout: float, **options: Any) -> web.BaseRunner:
         # A watch, or a wait for a lock, is cancelled when its client has gone.
-        server = web.Server(self._json.answer, handler_cancellation=True, **options)
+        server = web.Server(self._json.answer_http1, handler_cancellation=True, **options)
         return web.ServerRunner(server, shutdown_timeout=shutdown_timeout)
 
     async def on_start(self) -> None:

@@ -6,18 +6,19 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, suppress
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from msgspec.structs import replace
 
-from actors.etcd import errors
+from actors.etcd import errors, grpc_health
+from actors.etcd.auth import Caller
 from actors.etcd.errors import EtcdError
 from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import PREFIX_BYTES, Call, GrpcConnection
-from actors.etcd.grpc.headers import header_block
 from actors.etcd.grpc_codec import Codec
-from actors.etcd.json_api import LATE, PAIRS_PER_TURN, SHORT_BYTES_MAX
+from actors.etcd.json_api import LATE, PAIRS_PER_TURN, SHORT_BYTES_MAX, JsonApi, metadata, reply_to
+from actors.etcd.json_http2 import Http2Exchange
 from actors.etcd.methods import METHODS, Kind, Method, Needs
 from actors.etcd.news import Fanout
 from actors.etcd.services import WAITING, Services
@@ -30,14 +31,16 @@ from storage.kv.etcd_protocol import TOO_LARGE, RangeResponse
 from transport.util.text import shortened
 
 if TYPE_CHECKING:
-    from actors.etcd.auth import Caller
     from actors.http.actor import Connections
+
+_WAITING_PATHS: Final = frozenset(path for one in METHODS if one.name in WAITING for path in one.paths)
 
 
 class GrpcApi:
-    """The calls of all connections to one server."""
+    """The calls of all connections of HTTP/2 to one server.  Those that are no gRPC go to `json`."""
 
-    def __init__(self, services: Services, port: Connections) -> None:
+    def __init__(self, services: Services, port: Connections, json: JsonApi) -> None:
+        self._json = json
         self._services = services
         self._port = port
         self._connections: WeakSet[GrpcConnection] = WeakSet()
@@ -47,16 +50,20 @@ class GrpcApi:
                 self._codecs[method] = Codec(method)
         self._methods = {one.route.encode(): one for one in METHODS if one in self._codecs or one.instead}
         self._calls = Places()
+        self._health = grpc_health.Health()
+        self._health_calls = Places()
+        """They need no token, so they must not take the places of other calls."""
         self._frames = Pace(monotonic)
 
     def connection(self) -> GrpcConnection:
         """The protocol of a new connection."""
-        connection = GrpcConnection(lambda call: call.start(self._serve), self._frames)
+        connection = GrpcConnection(self._begin, self._frames)
         self._connections.add(connection)
         return connection
 
     def finish(self) -> None:
         """Tell all clients to make their next calls elsewhere."""
+        self._health.stopping.set()
         for connection in self._connections:
             connection.go_away()
 
@@ -68,21 +75,51 @@ class GrpcApi:
                 connection.close()
             await asyncio.wait(tasks, timeout=1.0)
 
-    async def _serve(self, call: Call) -> None:
-        connection = call.connection
-        if not call.is_grpc:
-            call.end_with(header_block({":status": "415"}))
-            return
+    def _begin(self, call: Call) -> None:
+        connection, path = call.connection, call.headers.get(b":path")
         connection.is_refused |= self._port.heard(connection.transport)
+        if not call.is_grpc:
+            call.start(self._serve_json)
+        elif connection.is_refused and path != grpc_health.CHECK:
+            call.end(errors.UNAVAILABLE, "quorate: this server has too many connections: try another")
+        elif path in (grpc_health.CHECK, grpc_health.WATCH):
+            call.start(self._serve_health)
+        else:
+            call.start(self._serve)
         if connection.is_refused:
             connection.go_away()
-            raise EtcdError(errors.UNAVAILABLE, "quorate: this server has too many connections: try another")
+
+    async def _serve_json(self, call: Call) -> None:
+        exchange = Http2Exchange(call)
+        request = exchange.request
+        caller = Caller(self._services.admission, *metadata(request), request.transport)
+        client, waits = caller.client, request.path in _WAITING_PATHS
+        if not self._calls.take(client, limits.WAITING_CALLS_MAX if waits else limits.CALLS_MAX):
+            await exchange.finish(caller, reply_to(EtcdError(*errors.TOO_MANY_REQUESTS)))
+            return
+        try:
+            call.count_unread(_window(caller))
+            await exchange.finish(caller, await self._json.answer(exchange, call.connection.is_refused))
+        finally:
+            caller.release()
+            self._calls.release(client)
+
+    async def _serve_health(self, call: Call) -> None:
+        caller, host = Caller(self._services.admission, "", False, call.connection.transport), call.connection.host
+        if not self._health_calls.take(host, limits.HEALTH_CALLS_MAX):
+            raise EtcdError(*errors.TOO_MANY_REQUESTS)
+        try:
+            await self._health.serve(call, await _only_message(call, caller, FREE_BYTES))
+        finally:
+            self._health_calls.release(host)
+
+    async def _serve(self, call: Call) -> None:
         get = call.headers.get
         method = self._methods.get(path := get(b":path", b""))
         if method is None:
             raise EtcdError(errors.UNIMPLEMENTED, f"quorate: unknown method {shortened(path.decode('latin-1'))}")
         token = (get(b"token") or get(b"authorization", b"")).decode("latin-1")
-        caller = self._services.admit(method, token, get(b"hasleader") == b"true", connection.transport)
+        caller = self._services.admit(method, token, get(b"hasleader") == b"true", call.connection.transport)
         client = caller.client
         if not self._calls.take(client, limits.WAITING_CALLS_MAX if method.name in WAITING else limits.CALLS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)

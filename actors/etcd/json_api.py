@@ -1,4 +1,4 @@
-"""etcd's methods as JSON over HTTP/1, and /version, /health and /metrics.
+"""etcd's methods as JSON, and /version, /health and /metrics.
 
 A call is a POST of its request.  The body of a stream may have several requests, one after the other, and its responses
 are lines {"result": …}.  Every request passes the checks of HTTP first (actors/http/guard.py).
@@ -23,6 +23,7 @@ from actors.etcd import errors
 from actors.etcd.auth import Caller
 from actors.etcd.cluster import API_VERSION
 from actors.etcd.errors import EtcdError
+from actors.etcd.exchanges import HEADERS, STREAM_HEADERS, Exchange, Http1Exchange, Reply, Request
 from actors.etcd.json_codec import decode, dumps, plain
 from actors.etcd.messages import Empty
 from actors.etcd.methods import METHODS, Kind, Method, Needs
@@ -30,12 +31,10 @@ from actors.etcd.news import Fanout
 from actors.etcd.store_client import LongRange
 from actors.gateway.budget import FREE_BYTES
 from actors.http.actor import ABOUT_THE_SERVER, Connections
-from actors.http.api import ask_for_body
-from actors.http.callers import drop_unread
 from actors.http.guard import ApiError, check_request
 from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX
 from actors.http.metrics import CONTENT_TYPE, UNMATCHED, HttpCounts, exposition
-from actors.http.sending import PART_BYTES, Output, respond
+from actors.http.sending import PART_BYTES
 from quorate.version import __version__
 from storage.kv.etcd_protocol import TOO_LARGE, LeaseKeepAliveRequest, RangeResponse, RevisionsRequest
 from transport.limits import COMMAND_BYTES_MAX
@@ -63,7 +62,6 @@ _STATUS: Final = {
     errors.UNAVAILABLE: 503,
     errors.UNAUTHENTICATED: 401,
 }
-_HEADERS: Final = {"Content-Type": "application/json", "Cache-Control": "no-store"}
 LATE: Final = errors.DEADLINE_EXCEEDED, f"quorate: the body did not arrive within {BODY_TIMEOUT_S:g} s"
 _DECODERS: Final = {method.request: partial(decode, method.request) for method in METHODS}
 _BRACES: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|[{}]', re.DOTALL)
@@ -80,7 +78,7 @@ class JsonApi:
         self._bound = bound
         self._names = frozenset(map(str.lower, names))
         self._counts = HttpCounts()
-        self._routes: dict[tuple[str, str], Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]] = {
+        self._routes: dict[tuple[str, str], Callable[[Exchange], Awaitable[Reply | None]]] = {
             ("POST", path): partial(self._unary if method.kind is Kind.UNARY else self._stream, method)
             for method in METHODS
             for path in method.paths
@@ -88,43 +86,49 @@ class JsonApi:
         for path, handler in (("/version", self._version), ("/health", self._health), ("/metrics", self._metrics)):
             self._routes["GET", path] = self._routes["HEAD", path] = handler
 
-    async def answer(self, request: web.BaseRequest) -> web.StreamResponse:
-        """Answer any request.  aiohttp's router and middlewares would add to the cost of every call."""
-        path = request.path
-        handler = self._routes.get((request.method, path))
-        is_over = self._connections.heard(request.transport)
-        response: web.StreamResponse
-        try:
-            check_request(request, self._bound, self._names)
-            if is_over and path not in ABOUT_THE_SERVER:
-                response = _error(503, errors.UNAVAILABLE, "quorate: too many connections: ask another server")
-            else:
-                response = await handler(request) if handler else self._no_route(path)
-        except EtcdError as error:
-            response = _error(_STATUS.get(error.code, 500), error.code, error.message)
-            if (error.code, error.message) == errors.TOO_MANY_REQUESTS:
-                response.headers["Retry-After"] = "1"
-        except ApiError as error:
-            code = errors.INVALID_ARGUMENT if error.status == HTTPStatus.BAD_REQUEST else errors.PERMISSION_DENIED
-            response = _error(error.status, code, f"quorate: {error}")
-        self._counts.add(path if handler else UNMATCHED, response.status)
+    async def answer_http1(self, request: web.BaseRequest) -> web.StreamResponse:
+        """The handler for aiohttp, whose router and middlewares would add to the cost of every call."""
+        exchange, is_over = Http1Exchange(request), self._connections.heard(request.transport)
+        if reply := await self.answer(exchange, is_over):
+            response: web.StreamResponse = web.Response(body=reply.body, status=reply.status, headers=reply.headers)
+        else:
+            response = web.StreamResponse(headers=STREAM_HEADERS) if exchange.response is None else exchange.response
         if is_over or self.is_stopping:
             response.force_close()
         return response
 
-    def _no_route(self, path: str) -> web.Response:
+    async def answer(self, exchange: Exchange, is_over: bool) -> Reply | None:
+        """The reply to any request; None if it is written already.  is_over: beyond the limit of connections."""
+        request = exchange.request
+        path = request.path
+        handler = self._routes.get((request.method, path))
+        reply: Reply | None
+        try:
+            check_request(request, self._bound, self._names)
+            if is_over and path not in ABOUT_THE_SERVER:
+                reply = _error(503, errors.UNAVAILABLE, "quorate: too many connections: ask another server")
+            else:
+                reply = await handler(exchange) if handler else self._no_route(path)
+        except EtcdError as error:
+            reply = reply_to(error)
+        except ApiError as error:
+            code = errors.INVALID_ARGUMENT if error.status == HTTPStatus.BAD_REQUEST else errors.PERMISSION_DENIED
+            reply = _error(error.status, code, f"quorate: {error}")
+        self._counts.add(path if handler else UNMATCHED, reply.status if reply else 200)
+        return reply
+
+    def _no_route(self, path: str) -> Reply:
         for verb in ("POST", "GET"):
             if (verb, path) in self._routes:
-                response = _error(405, errors.UNIMPLEMENTED, f"quorate: {path} takes a {verb}")
-                response.headers["Allow"] = verb
-                return response
+                return _error(405, errors.UNIMPLEMENTED, f"quorate: {path} takes a {verb}", {"Allow": verb})
         return _error(
             404, errors.NOT_FOUND, f"quorate: {shortened(path)} is no path of etcd's v3 API, as /v3/kv/put is"
         )
 
-    async def _unary(self, method: Method, request: web.BaseRequest) -> web.StreamResponse:
-        with self._services.admit(method, *_metadata(request), request.transport) as caller:
-            body = await _body(request, caller, SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX)
+    async def _unary(self, method: Method, exchange: Exchange) -> Reply | None:
+        request = exchange.request
+        with self._services.admit(method, *metadata(request), request.transport) as caller:
+            body = await _body(exchange, caller, SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX)
             answering: Awaitable[Any] = self._services.answer(
                 method, await caller.decode(_DECODERS[method.request], body), caller
             )
@@ -133,50 +137,48 @@ class JsonApi:
             del body  # a slow reader must not keep it in memory
             answer = await answering
             if type(answer) is LongRange:
-                return await respond(request, caller, _HEADERS, _parts(answer))
+                await exchange.respond(caller, _parts(answer))
+                return None
             answer = await _encode(answer)
-            if len(answer) <= PART_BYTES:
-                return web.Response(body=answer, headers=_HEADERS)
+            if len(answer) <= exchange.reply_bytes_max:
+                return Reply(answer)
             await caller.answer.wait(len(answer))
             caller.keep_only_answer()
-            return await respond(request, caller, _HEADERS, answer)
+            await exchange.respond(caller, answer)
+            return None
 
-    async def _stream(self, method: Method, request: web.BaseRequest) -> web.StreamResponse:
-        caller = self._services.admit(method, *_metadata(request), request.transport)
+    async def _stream(self, method: Method, exchange: Exchange) -> None:
+        caller = self._services.admit(method, *metadata(exchange.request), exchange.request.transport)
         client = caller.client
         # Watches must leave connections for other calls, and must not end leases.
         if not self._counts.streams.take(client, maxsize if method.request is LeaseKeepAliveRequest else STREAMS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
-        # nginx would collect several kilobytes before it passes on the first line.
-        response = web.StreamResponse(headers={**_HEADERS, "X-Accel-Buffering": "no"})
         try:
             with caller:
                 async with aclosing(
-                    self._services.stream(method, _requests(method, request, caller), caller)
+                    self._services.stream(method, _requests(method, exchange, caller), caller)
                 ) as stream:
                     async for message in stream:
-                        await _write_lines(Output(request, caller, response), message)
+                        await _write_lines(exchange, caller, message)
                         del message  # a quiet stream must not keep its last one
         except EtcdError as error:
-            if not response.prepared:
+            if not exchange.has_begun:
                 raise
             if error.code in (errors.UNAUTHENTICATED, errors.PERMISSION_DENIED):
-                drop_unread(request)
+                exchange.drop_unread()
             status = HTTPStatus(_STATUS.get(error.code, 500))
             end = {"grpc_code": error.code, "http_code": status, "message": error.message, "http_status": status.phrase}
-            await response.write(dumps({"error": end}) + b"\n")
+            await exchange.write(caller, dumps({"error": end}) + b"\n")
         finally:
             self._counts.streams.release(client)
-        return response
 
-    async def _version(self, _request: web.BaseRequest) -> web.Response:
-        versions = {"etcdserver": API_VERSION, "etcdcluster": API_VERSION, "quorate": __version__}
-        return web.Response(body=dumps(versions), headers=_HEADERS)
+    async def _version(self, _exchange: Exchange) -> Reply:
+        return Reply(dumps({"etcdserver": API_VERSION, "etcdcluster": API_VERSION, "quorate": __version__}))
 
-    async def _health(self, request: web.BaseRequest) -> web.Response:
+    async def _health(self, exchange: Exchange) -> Reply:
         """A server is healthy if it answers a read.  With ?serializable=true it needs no leader for that."""
         backend = self._services.backend
-        is_local = request.query.get("serializable") == "true"
+        is_local = exchange.request.query.get("serializable") == "true"
         try:
             checks = [] if is_local else (await backend.ask("health", {}))["checks"]
             reason = "; ".join(check["detail"] for check in checks if not check["ok"])
@@ -185,24 +187,29 @@ class JsonApi:
         except EtcdError as error:
             reason = error.message
         health = {"health": "false", "reason": reason} if reason else {"health": "true"}
-        return web.Response(body=dumps(health), status=503 if reason else 200, headers=_HEADERS)
+        return Reply(dumps(health), 503 if reason else 200)
 
-    async def _metrics(self, request: web.BaseRequest) -> web.Response:
-        Caller(self._services.admission, *_metadata(request), request.transport).admit(Needs.TOKEN)
+    async def _metrics(self, exchange: Exchange) -> Reply:
+        request = exchange.request
+        Caller(self._services.admission, *metadata(request), request.transport).admit(Needs.TOKEN)
         samples = await self._services.backend.ask("metrics", {}) | self._counts.samples()
-        return web.Response(body=exposition(samples), headers={**_HEADERS, "Content-Type": CONTENT_TYPE})
+        return Reply(exposition(samples), headers={**HEADERS, "Content-Type": CONTENT_TYPE})
 
 
-def _metadata(request: web.BaseRequest) -> tuple[str, bool]:
+def metadata(request: Request) -> tuple[str, bool]:
     """The caller's token, and whether it needs a leader."""
     get = request.headers.get
     return get("Authorization") or get("Grpc-Metadata-Token", ""), get("Grpc-Metadata-Hasleader") == "true"
 
 
-def _error(status: int, code: int, message: str) -> web.Response:
-    return web.Response(
-        body=dumps({"error": message, "message": message, "code": code}), status=status, headers=_HEADERS
-    )
+def reply_to(error: EtcdError) -> Reply:
+    """An error as etcd's gateway sends it."""
+    is_busy = (error.code, error.message) == errors.TOO_MANY_REQUESTS
+    return _error(_STATUS.get(error.code, 500), error.code, error.message, {"Retry-After": "1"} if is_busy else None)
+
+
+def _error(status: int, code: int, message: str, headers: dict[str, str] | None = None) -> Reply:
+    return Reply(dumps({"error": message, "message": message, "code": code}), status, HEADERS | (headers or {}))
 
 
 async def _encode(response: Any) -> bytes:
@@ -216,9 +223,9 @@ async def _encode(response: Any) -> bytes:
     return dumps(plain(replace(response, kvs=[])) | {"kvs": parts})
 
 
-async def _write_lines(output: Output, message: Any) -> None:
+async def _write_lines(exchange: Exchange, caller: Caller, message: Any) -> None:
     for line in message.as_json() if type(message) is Fanout else [dumps({"result": plain(message)}) + b"\n"]:
-        await output.write(line)
+        await exchange.write(caller, line)
 
 
 async def _parts(found: LongRange) -> AsyncIterator[bytes]:
@@ -233,36 +240,37 @@ async def _parts(found: LongRange) -> AsyncIterator[bytes]:
     yield b'],"more":true}' if has_more else b"]}"
 
 
-async def _body(request: web.BaseRequest, caller: Caller, bytes_max: int) -> bytes:
-    content = request.content
-    size = min(content.total_bytes if content.is_eof() else request.content_length or bytes_max, bytes_max)
+async def _body(exchange: Exchange, caller: Caller, bytes_max: int) -> bytes:
+    told = exchange.body_bytes()
+    size = bytes_max if told is None else min(told, bytes_max)
     if size > FREE_BYTES:
         await caller.body.wait(size)
-    body = bytearray(content.read_nowait())
-    if not content.at_eof():
+    body: bytes | bytearray | None = exchange.whole_body()
+    if body is None:
+        body = bytearray()
         try:
             async with asyncio.timeout(BODY_TIMEOUT_S):
-                await ask_for_body(request)
-                while len(body) <= bytes_max and (more := await content.readany()):
+                await exchange.ask_for_body()
+                while len(body) <= size and (more := await exchange.read(PART_BYTES)):
                     body += more
         except TimeoutError:
             raise EtcdError(*LATE) from None
-    if len(body) > bytes_max:
+    if len(body) > size:
         raise EtcdError(*TOO_LARGE)
     if size > len(body):
         caller.body.take(len(body))
     return bytes(body)
 
 
-async def _requests(method: Method, request: web.BaseRequest, caller: Caller) -> AsyncIterator[Any]:
+async def _requests(method: Method, exchange: Exchange, caller: Caller) -> AsyncIterator[Any]:
     """The requests of a stream as they arrive.  Only the first has to come in time."""
     deadline: float | None = asyncio.get_running_loop().time() + BODY_TIMEOUT_S
     rest = b""
-    await ask_for_body(request)
+    await exchange.ask_for_body()
     while True:
         try:
             async with asyncio.timeout_at(deadline):
-                more = await request.content.read(SHORT_BYTES_MAX)
+                more = await exchange.read(SHORT_BYTES_MAX)
         except TimeoutError:
             raise EtcdError(*LATE) from None
         if not more:

@@ -165,6 +165,8 @@ class HttpActor(Actor):
     api = "HTTP"
     backlog = 32
     """The system's queue of new connections.  A client that finds it full waits a second, which slows a flood down."""
+    prefers_http2 = False
+    """What TLS picks where a client offers both versions of HTTP."""
 
     def __init__(
         self,
@@ -203,7 +205,7 @@ class HttpActor(Actor):
             return self._connections
         from actors.http.tls import TlsConnection
 
-        return lambda: TlsConnection(self._connections(), tls, self._handshakes)
+        return lambda: TlsConnection(self._connections(), tls, self._handshakes, self.prefers_http2)
 
     async def on_start(self) -> None:
         """Listen.  Raises HttpError, for the person who starts the server, if that is impossible."""

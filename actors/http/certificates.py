@@ -59,7 +59,7 @@ class Certificates:
         """Called at each look: one for each open connection that has a client certificate."""
         self._files = cert, key, client_ca
         self._read = self._seen = [*map(state_of, self._files)]
-        self.context, self._validities, self._crls = _load(*self._files)
+        self.context, self.http2_context, self._validities, self._crls = _load_both(*self._files)
         self._issuer_expires: dict[str, datetime] = {}
         self._refusal = self._logged = ""
 
@@ -94,15 +94,22 @@ class Certificates:
             fault = "CRL has expired"
         if not fault:
             return client
-        if tls.context is self.context and not self._refusal:
+        if self._is_present(tls.context) and not self._refusal:
             self._read = []  # A new context knows no sessions, so the client gets to show a renewed certificate.
         raise ValueError(fault)
 
     def fault_of(self, client: Certificate, verified_by: ssl.SSLContext) -> str:
         """Why an admitted certificate is no longer valid; "" if it is."""
-        if verified_by is not self.context and (crl := self._crls.get(client.issuer)) and client.serial in crl.serials:
+        if (
+            not self._is_present(verified_by)
+            and (crl := self._crls.get(client.issuer))
+            and client.serial in crl.serials
+        ):
             return "certificate revoked"
         return "certificate has expired" if datetime.now(UTC) > client.expires else ""
+
+    def _is_present(self, context: ssl.SSLContext) -> bool:
+        return context is self.context or context is self.http2_context
 
     def reload(self) -> None:
         """Make the next check read the files, changed or not."""
@@ -126,7 +133,7 @@ class Certificates:
     async def _renew(self) -> str:
         """Take the present files, or return why not."""
         try:
-            context, validities, crls = await asyncio.to_thread(_load, *self._files)
+            context, http2_context, validities, crls = await asyncio.to_thread(_load_both, *self._files)
         except ConfigError as error:
             return str(error)
         own = validities[0]
@@ -134,7 +141,7 @@ class Certificates:
             if own.expires > datetime.now(UTC):
                 self._read = []  # each look tries again, until it is valid
             return fault
-        self.context, self._validities, self._crls = context, validities, crls
+        self.context, self.http2_context, self._validities, self._crls = context, http2_context, validities, crls
         log.info("the certificates were read anew: %s expires at %s", self.earliest.what, self.expires)
         return ""
 
@@ -147,14 +154,23 @@ def reason_of(error: BaseException) -> str:
     return getattr(error, "strerror", None) or str(error)
 
 
+def _load_both(
+    cert: Path, key: Path, client_ca: Path | None
+) -> tuple[ssl.SSLContext, ssl.SSLContext, list[Validity], dict[str, Crl]]:
+    """A context that prefers HTTP/1.1, and one that prefers HTTP/2.  Python cannot choose for each connection."""
+    context, validities, crls = _load(cert, key, client_ca)
+    http2_context, _, _ = _load(cert, key, client_ca)
+    context.set_alpn_protocols(["http/1.1", "h2"])  # a server without the extra `grpc` says so by HTTP/2
+    http2_context.set_alpn_protocols(["h2", "http/1.1"])
+    return context, http2_context, validities, crls
+
+
 def _load(cert: Path, key: Path, client_ca: Path | None) -> tuple[ssl.SSLContext, list[Validity], dict[str, Crl]]:
     """The context, the validities with that of the server's certificate first, and the CRL of each issuer."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ciphers("@SECLEVEL=2:ECDHE+AESGCM:ECDHE+CHACHA20")
     context.options |= ssl.OP_NO_RENEGOTIATION
-    # HTTP/2 is for gRPC alone, whose clients offer nothing else.
-    context.set_alpn_protocols(["http/1.1", "h2"])
     with _reading("--tls-cert", cert, _CERTIFICATE) as pem:
         # Below, OpenSSL would not say which of two files is damaged.
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_verify_locations(cert)

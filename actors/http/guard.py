@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from functools import cache
-from typing import Any
+from typing import Any, Protocol
 from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
@@ -37,7 +37,23 @@ class ApiError(Exception):
         self.body = {"error": code, "message": message, **more}
 
 
-def check_request(request: web.BaseRequest, bound: Address, names: Collection[str] | None = None) -> None:
+class Head(Protocol):
+    """What is checked of a request."""
+
+    @property
+    def method(self) -> str:
+        """Such as GET."""
+
+    @property
+    def raw_path(self) -> str:
+        """The target as it was sent, with its query."""
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        """By names such as Sec-Fetch-Site."""
+
+
+def check_request(request: Head, bound: Address, names: Collection[str] | None = None) -> None:
     """Raise ApiError for a request for another server, of another site's page, or with a target that is no UTF-8.
 
     names: those of --http-host, in lowercase; None where that option is not meant.
@@ -74,7 +90,7 @@ def check_request(request: web.BaseRequest, bound: Address, names: Collection[st
         raise ApiError(400, "bad_request", f"{shortened(target)} is not URL-encoded UTF-8 text")
 
 
-def _is_of_another_site(request: web.BaseRequest, names: Collection[str]) -> bool:
+def _is_of_another_site(request: Head, names: Collection[str]) -> bool:
     site = request.headers.get("Sec-Fetch-Site")  # "none": the user has typed the address
     if site is not None:
         is_link = request.method == "GET" and request.headers.get("Sec-Fetch-Mode") == "navigate"

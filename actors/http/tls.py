@@ -29,13 +29,20 @@ _NOT_TLS: Final = b"HTTP/1.0 400 Bad Request\r\nContent-Type: text/plain\r\n\r\n
 class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
     """The socket's protocol, and the transport of `protocol`.  handshakes: runs their steps, of milliseconds each."""
 
-    def __init__(self, protocol: asyncio.BaseProtocol, certificates: Certificates, handshakes: Executor) -> None:
+    def __init__(
+        self,
+        protocol: asyncio.BaseProtocol,
+        certificates: Certificates,
+        handshakes: Executor,
+        prefers_http2: bool = False,
+    ) -> None:
         self.set_protocol(protocol)
         self._handshakes = handshakes
         self._buffer = memoryview(bytearray(_RECORD_BYTES))
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = certificates.context.wrap_bio(self._incoming, self._outgoing, server_side=True)
-        self._certificates, self._context = certificates, certificates.context
+        self._certificates = certificates
+        self._context = certificates.http2_context if prefers_http2 else certificates.context
+        self._tls = self._context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._client: Certificate | None = None
         self._extra: dict[str, object] = {"sslcontext": self._context}
         self._reply_bytes = 0

@@ -23,7 +23,7 @@ from actors.gateway.requests import GatewayCore
 from storage.kv import lease_rights
 from storage.kv.protocol import encode
 from tests.support.certificates import append, crl, travel
-from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Guarded, Http, Json, Native, Refusal
+from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Guarded, Http, Json, JsonHttp2, Native, Refusal
 from tests.support.waiting import DEADLINE_S, PERIOD_S
 from transport.liveness import bytes_moved
 from transport.telemetry import audit
@@ -148,7 +148,7 @@ async def no_client_takes_all_leases(_server, connect):
         await other.grant()
 
 
-@rule(Native, Json, Grpc)
+@rule(Native, Json, JsonHttp2, Grpc)
 async def locks_stay_within_prefixes(server, connect):
     """HTTP has no locks."""
     shop = await connect("shop", "write", "lock/shop-")
@@ -162,7 +162,7 @@ async def locks_stay_within_prefixes(server, connect):
     assert not (await server.kv.list("lock/job")).items
 
 
-@rule(Native, Json, Grpc)
+@rule(Native, Json, JsonHttp2, Grpc)
 async def a_reader_adds_only_denials_to_the_audit(_server, connect):
     """The lines of denials are limited.  HTTP has no audited request."""
     reader = await connect("reader", "read")
@@ -226,7 +226,7 @@ async def narrowing_ends_only_what_is_no_longer_allowed(server, connect):
     assert await anext(own) == b"1"
 
 
-@rule(Native, Json, Grpc)
+@rule(Native, Json, JsonHttp2, Grpc)
 async def a_wait_for_a_lock_ends_when_its_client_is_locked_out(server, connect):
     """HTTP has no locks.  A native client's place in the queue ends with its lease."""
     await (await server.connect(Json, "holder")).lock("job")
@@ -242,7 +242,7 @@ async def a_wait_for_a_lock_ends_when_its_client_is_locked_out(server, connect):
         await until_keys(server, "lock/", 1)
 
 
-@rule(Json, Grpc)
+@rule(Json, JsonHttp2, Grpc)
 async def a_wait_for_a_lock_ends_with_its_token_while_nothing_commits(server, connect):
     """Its key leaves the queue when writes go on.  The native port closes the connection, which needs no write."""
     await (await connect("holder")).lock("job")
@@ -260,7 +260,7 @@ async def a_wait_for_a_lock_ends_with_its_token_while_nothing_commits(server, co
     await until_keys(server, "lock/", 1)
 
 
-@rule(Json, Grpc)
+@rule(Json, JsonHttp2, Grpc)
 async def an_observer_ends_with_its_token(server, connect):
     """The other ports follow an election by a watch."""
     await server.kv.put("job/1", "leader")
@@ -432,7 +432,7 @@ async def a_stalled_reader_keeps_to_its_share_and_is_dropped(server, connect):
     assert lines[0].startswith("dropped the client token:stalled at 127.0.0.1")
 
 
-@rule(Http, Json, Grpc)
+@rule(Http, Json, JsonHttp2, Grpc)
 async def a_watch_that_waits_for_room_goes_on(server, connect):
     """It misses no change."""
     answers, value = server.memory.budget.answers, b"v" * 300_000
@@ -455,7 +455,7 @@ async def a_watch_that_waits_for_room_goes_on(server, connect):
         assert await told == value
 
 
-@rule(Json, Grpc)
+@rule(Json, JsonHttp2, Grpc)
 async def a_long_range_comes_in_parts_at_one_revision(server, connect):
     """All is deleted and compacted while it is read.  The other two ports answer page by page."""
     client, parts = await connect("shop"), LongRange.parts

@@ -44,6 +44,16 @@ async def test_both_ports_speak_only_tls_and_say_so(tmp_path):
             assert await ask(port, "/health", None, "DELETE") == (400, b"this port speaks TLS: use https://\n")
 
 
+async def test_only_the_port_of_etcd_prefers_http2(tmp_path):
+    """A proxy of gRPC offers both versions, and needs the second."""
+    both = client()
+    both.set_alpn_protocols(["http/1.1", "h2"])
+    async with serving(tmp_path, issue(tmp_path)) as (_, http, etcd):
+        for port, picked in ((http, "http/1.1"), (etcd, "h2")):
+            async with connected(port, both) as (_, writer):
+                assert writer.get_extra_info("ssl_object").selected_alpn_protocol() == picked
+
+
 async def test_a_certificate_admits_and_a_token_gives_rights(tmp_path):
     """A refused client is told why."""
     tokens = tmp_path / "tokens"

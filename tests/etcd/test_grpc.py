@@ -18,7 +18,7 @@ from h2.connection import H2Connection
 
 from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import GrpcConnection
-from actors.etcd.grpc.frames import PREFACE
+from actors.etcd.grpc.frames import GOAWAY, PREFACE, frame
 from actors.etcd.grpc.port import Undecided
 from actors.etcd.grpc.schema import COMPILED, FileDescriptorSet, messages_of
 from actors.etcd.methods import METHODS
@@ -55,6 +55,7 @@ class Raw:
         self.h2.initiate_connection()
         self.h2.increment_flow_control_window(1 << 30)
         self.headers, self.data, self.events = defaultdict(dict), defaultdict(bytes), []
+        self.ended = set()
 
     def open(self, method, data=b"", *, end=False, headers=()):
         stream = self.h2.get_next_available_stream_id()
@@ -80,6 +81,8 @@ class Raw:
                     self.headers[event.stream_id].update(event.headers)
                 elif isinstance(event, events.DataReceived):
                     self.data[event.stream_id] += event.data
+                elif isinstance(event, events.StreamEnded):
+                    self.ended.add(event.stream_id)
 
     async def status(self, stream):
         await self.until(lambda: "grpc-status" in self.headers[stream])
@@ -187,9 +190,6 @@ async def test_a_bad_request_is_told_why_and_its_connection_goes_on(scene):
         status = await client.status(client.open(method, data, end=True))
         assert (status[0], why in status[1]) == (code, True), (why, status)
 
-    plain = client.open("/version", end=True, headers={"content-type": "text/plain"})
-    await client.until(lambda: client.headers[plain])
-    assert client.headers[plain][":status"] == "415"
     assert await client.call("Range", key=b"k") == OK
 
 
@@ -210,6 +210,74 @@ async def test_all_that_http2_allows_is_taken(scene, caplog):
     await client.until(lambda: client.events.count(events.PingAckReceived) == 100)
     assert (await scene.kv.get("k")).value == b"slow"
     assert "open-sesame" not in caplog.text
+
+
+async def test_calls_outlive_their_clients_goaway(scene):
+    """npm's etcd3 says it when it gives a channel up, with watches still open."""
+    client = await scene.start()
+    watch, put = await client.watch(), client.open("Put", request("Put", key=b"k", value=b"last"), end=True)
+    client.flush()
+    client.writer.write(frame(GOAWAY, payload=bytes(8)))
+
+    assert await client.status(put) == OK
+    await client.until(lambda: b"last" in client.data[watch])
+
+
+async def test_a_flood_of_pings_is_read_slowly_and_answered(scene, monkeypatch):
+    """The connection rests, and goes on."""
+    rests, end_rest = [], GrpcConnection._end_rest
+    monkeypatch.setattr(GrpcConnection, "_end_rest", lambda self: rests.append(end_rest(self)))
+    monkeypatch.setattr("actors.etcd.grpc.connection._READ_S", DEADLINE_S)
+    client, count = await scene.start(), limits.CONTROL_FRAMES_MAX + 3_000
+    for _ in range(count):
+        client.h2.ping(bytes(8))
+
+    assert await client.call("Range", key=b"k") == OK
+    assert client.events.count(events.PingAckReceived) == count
+    assert rests
+
+
+async def test_health_is_told_until_the_server_stops(scene):
+    """Only the empty name is a service."""
+    client, check, watch = await scene.start(), "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
+    serving, not_serving, unknown = (framed(b"\x08" + bytes([status])) for status in (1, 2, 3))
+    whole, other = (client.open(check, framed(message), end=True) for message in (b"", b"\x0a\1x"))
+    watches = [client.open(watch, framed(message), end=True) for message in (b"", b"\x0a\1x")]
+    assert (await client.status(whole), client.data[whole]) == (OK, serving)
+    assert await client.status(other) == (5, "unknown service")
+    assert (await client.status(client.open(check, framed(b"\xff"), end=True)))[0] == 3
+    await client.until(lambda: all(client.data[stream] for stream in watches))
+
+    await scene.node.stop()
+
+    told = await client.rest()
+    assert [client.data[stream] for stream in watches] == [serving, unknown]
+    assert told.count(not_serving) == 1
+
+
+async def test_json_by_http2_is_answered_as_by_http1(scene):
+    """With the same checks of where a request comes from. A body cannot be longer than it has said."""
+    client = await scene.start()
+
+    async def ask(path, body=b"", end=True, **headers):
+        headers = {":method": "POST" if body else "GET", "content-type": "text/plain"} | headers
+        stream = client.open(path, body, end=end, headers=headers)
+        await client.until(lambda: stream in client.ended)
+        return client.headers[stream][":status"], client.data[stream].decode()
+
+    assert await ask("/health?serializable=true") == ("200", '{"health":"true"}')
+    assert await ask("/version", **{":method": "HEAD"}) == ("200", "")
+    assert '"value":"dg=="' in (await ask("/v3/kv/range", b'{"key":"aw=="}'))[1]
+    assert "quorate_" in (await ask("/metrics"))[1]
+    for status, path, body, more in [
+        ("404", "/v2/keys", b"", {}),
+        ("405", "/v3/kv/put", b"", {}),
+        ("400", "/v3/kv/put", b"{", {}),
+        ("400", "/v3/kv/put", b" " * 50, {"end": False, "content-length": "5"}),
+        ("403", "/v3/kv/put", b'{"key":"aw=="}', {"sec-fetch-site": "cross-site"}),
+        ("421", "/v3/kv/put", b'{"key":"aw=="}', {":authority": "evil.example"}),
+    ]:
+        assert (await ask(path, body, **more))[0] == status
 
 
 async def test_a_breach_of_http2_ends_that_connection(scene, monkeypatch):

@@ -67,8 +67,9 @@ def test_a_server_turns_to_tls_and_its_keys_move(cluster, tmp_path):
     assert moved.code == 0, moved
     found = json.loads(said(tmp_path, f"curl -sS {CLIENT} https://{second.http}/v1/kv/numbers?timeout=60"))
     assert found["value"] == said(tmp_path, "seq 100000")
-    # curl offers HTTP/2 as well, by which this port serves only gRPC.
-    assert "etcdserver" in said(tmp_path, f"curl -sS {CLIENT} https://{target}/version")
+    # curl offers both versions of HTTP.
+    version = said(tmp_path, f"curl -sS {CLIENT} -w ' by %{{http_version}}' https://{target}/version")
+    assert re.search("etcdserver.* by 2", version)
 
 
 def test_old_protocols_and_revoked_certificates_are_refused(cluster, tmp_path):

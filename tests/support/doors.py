@@ -11,10 +11,13 @@ from base64 import b64decode
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, contextmanager
 from hashlib import sha256
 
-from aiohttp import ClientSession, TCPConnector
+from aiohttp import ClientConnectionError, ClientSession, TCPConnector
 from google.protobuf.json_format import MessageToDict, Parse
 from grpclib import GRPCError
 from grpclib.client import Channel, StreamStreamMethod
+from h2.connection import H2Connection
+from h2.events import DataReceived, StreamEnded, StreamReset
+from h2.settings import SettingCodes
 
 from actors.etcd import errors as etcd
 from actors.etcd.grpc.schema import messages_of
@@ -259,6 +262,12 @@ class Etcd(Door):
     async def lock(self, name):
         await self.call("lock/lock", name=f"lock/{name}".encode())
 
+    def result_of(self, line):
+        answer = json.loads(line)
+        if "error" in answer:
+            raise self.refusal(answer.get("message") or answer["error"]["message"])
+        return answer.get("result", answer)
+
     def refusal(self, message):
         words = {
             etcd.BAD_TOKEN[1]: "unknown",
@@ -282,10 +291,7 @@ class Json(Etcd):
     async def stream(self, path, **request):
         async with self.session.post(f"/v3/{path}", data=encode(request)) as response:
             async for line in response.content:
-                answer = json.loads(line)
-                if "error" in answer:
-                    raise self.refusal(answer.get("message") or answer["error"]["message"])
-                yield answer.get("result", answer)
+                yield self.result_of(line)
 
 
 class Grpc(Etcd):
@@ -317,5 +323,60 @@ class Grpc(Etcd):
             raise self.refusal(error.message) from None
 
 
-WITH_TOKENS = (Http, Json, Grpc)
+class JsonHttp2(Etcd):
+    """etcd's API as JSON over HTTP/2, with a connection for each call."""
+
+    async def open(self):
+        pass
+
+    async def _post(self, path, request):
+        """Yields the bytes of the response."""
+        reader, writer = await asyncio.open_connection(HOST, self.server.port + 2, ssl=self.tls)
+        h2, body = H2Connection(), encode(request)
+        headers = {":method": "POST", ":scheme": "http", ":authority": HOST, ":path": f"/v3/{path}"}
+        h2.initiate_connection()
+        # As with the other clients, an event arrives before the test asks for it.
+        h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 1 << 20})
+        h2.increment_flow_control_window(1 << 20)
+        h2.send_headers(1, (headers | ({} if self.tls else {"authorization": self.name})).items())
+        try:
+            while True:
+                while body and (room := min(h2.local_flow_control_window(1), h2.max_outbound_frame_size)):
+                    h2.send_data(1, body[:room], end_stream=len(body) <= room)
+                    body = body[room:]
+                writer.write(h2.data_to_send())
+                if not (data := await reader.read(1 << 16)):
+                    raise ClientConnectionError
+                for event in h2.receive_data(data):
+                    if isinstance(event, DataReceived):
+                        yield event.data
+                        h2.acknowledge_received_data(event.flow_controlled_length, 1)
+                    elif isinstance(event, StreamEnded):
+                        return
+                    elif isinstance(event, StreamReset):
+                        raise ClientConnectionError
+        except ConnectionError as error:
+            raise ClientConnectionError from error
+        finally:
+            writer.transport.abort()
+
+    async def list_without_reading(self, prefix):
+        parts = self._post("kv/range", {"key": prefix.encode(), "range_end": prefix.encode() + b"~"})
+        self.server.stack.push_async_callback(parts.aclose)
+        first = asyncio.ensure_future(anext(parts))
+        self.server.stack.push_async_callback(asyncio.wait, [first])
+        self.server.stack.callback(first.cancel)
+
+    async def stream(self, path, **request):
+        text = b""
+        async with aclosing(self._post(path, request)) as parts:
+            async for part in parts:
+                *lines, text = (text + part).split(b"\n")
+                for line in lines:
+                    yield self.result_of(line)
+        if text:
+            yield self.result_of(text)
+
+
+WITH_TOKENS = (Http, Json, JsonHttp2, Grpc)
 DOORS = (Native, *WITH_TOKENS)

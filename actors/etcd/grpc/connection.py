@@ -53,9 +53,8 @@ log = logger("quorate.grpc")
 class Call:
     """One call: its headers, and its bytes in both directions."""
 
-    has_begun = False
-    """Whether the headers of its response are sent."""
     task: asyncio.Task[None] | None = None
+    _has_begun = False
     _sent = 0
     _arrival: asyncio.Future[None] | None = None
     _room: Reservation | None = None
@@ -92,6 +91,12 @@ class Call:
                 return data
             self._arrival = self.connection.loop.create_future()
             await self._arrival
+
+    def take_unread(self) -> bytes:
+        """The bytes that have come."""
+        data = self.connection.h2.read(self.stream, len(self.stream.unread))
+        self._reserve_unread()
+        return data or b""
 
     def count_unread(self, room: Reservation) -> None:
         """From now on, keep what the client sends ahead within this room.  Raises EtcdError if it is beyond it."""
@@ -139,8 +144,13 @@ class Call:
 
     def begin(self, block: bytes) -> None:
         """Send the headers of the response, unless they are sent."""
-        if not self.has_begun and self.stream.is_open:
-            self.has_begun = True
+        if not self._has_begun:
+            self._has_begun = True
+            self.inform(block)
+
+    def inform(self, block: bytes) -> None:
+        """Send headers that do not end the response."""
+        if self.stream.is_open:
             self.connection.h2.send_headers(self.stream, block)
             self.connection.flush_soon()
 
@@ -169,20 +179,25 @@ class Call:
         if not self.stream.is_open:
             return
         if not self.is_grpc:
-            self.connection.h2.reset(self.stream, Reason.INTERNAL_ERROR)
-            self.connection.flush_answer()
-        elif self.has_begun and not code:
+            self.reset()
+        elif self._has_begun and not code:
             self.end_with(_OK)
         else:
             status = {"grpc-status": str(code)}
             if code:
                 status["grpc-message"] = quote(message[:_MESSAGE_CHARACTERS_MAX], _PRINTABLE, errors="replace")
-            self.end_with(header_block(status if self.has_begun else _GRPC | status))
+            self.end_with(header_block(status if self._has_begun else _GRPC | status))
 
     def end_with(self, block: bytes = b"") -> None:
         """End the response, perhaps with a last header block."""
         if self.stream.is_open:
             self.connection.h2.end(self.stream, block)
+            self.connection.flush_answer()
+
+    def reset(self) -> None:
+        """Cut the response off."""
+        if self.stream.is_open:
+            self.connection.h2.reset(self.stream, Reason.INTERNAL_ERROR)
             self.connection.flush_answer()
 
     def taken(self) -> object:
@@ -244,9 +259,7 @@ class Call:
         del self.connection.calls[self.stream.id]
         if self._room:
             self._room.release()
-        if self.stream.is_open:  # cancelled, and not by its client, which would wait for ever
-            self.connection.h2.reset(self.stream, Reason.INTERNAL_ERROR)
-        self.connection.flush_answer()
+        self.reset()  # if it was cancelled, and not by its client, which would wait for ever
 
 
 class GrpcConnection(asyncio.BufferedProtocol):

@@ -22,3 +22,5 @@ CALLS_PER_CONNECTION_MAX: Final = 1_024
 CALLS_MAX: Final = 16_384
 WAITING_CALLS_MAX: Final = 8_192
 """The limit on watches, locks and elections, which leaves room for other calls."""
+HEALTH_CALLS_MAX: Final = 2_048
+"""Checks and watches of grpc.health.v1, besides the other calls."""

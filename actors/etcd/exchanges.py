@@ -1,0 +1,125 @@
+"""A request of JSON and its response, by HTTP/1 or by HTTP/2.
+
+Over TLS the port picks HTTP/2 where a client offers it, as proxies of gRPC need.  curl and Go's clients offer it too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterable, Collection, Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from aiohttp import web
+
+from actors.http.api import ask_for_body
+from actors.http.callers import drop_unread
+from actors.http.guard import Head
+from actors.http.sending import PART_BYTES, Output, respond
+
+if TYPE_CHECKING:
+    from asyncio import BaseTransport
+
+    from actors.gateway.admission import Caller
+
+HEADERS: Final = {"Content-Type": "application/json", "Cache-Control": "no-store"}
+# nginx would collect several kilobytes before it passes on the first line.
+STREAM_HEADERS: Final = {**HEADERS, "X-Accel-Buffering": "no"}
+
+
+class Reply(NamedTuple):
+    """A response that is small enough to be sent without a reservation."""
+
+    body: bytes
+    status: int = 200
+    headers: Mapping[str, str] = HEADERS
+
+
+class Request(Head, Protocol):
+    """All of a request but its body."""
+
+    @property
+    def path(self) -> str:
+        """Decoded, without the query."""
+
+    @property
+    def query(self) -> Mapping[str, str]:
+        """Decoded."""
+
+    @property
+    def raw_headers(self) -> Collection[tuple[bytes, bytes]]:
+        """As they were sent."""
+
+    @property
+    def transport(self) -> BaseTransport | None:
+        """Its connection."""
+
+
+class Exchange(Protocol):
+    """What a handler reads from and writes to.  It returns a `Reply`, or calls `respond`, or `write` for each line."""
+
+    reply_bytes_max: int
+    has_begun: bool
+    """Whether a part of the response is sent."""
+
+    @property
+    def request(self) -> Request:
+        """Its head."""
+
+    def body_bytes(self) -> int | None:
+        """The size of the body, if it is known before the body is read."""
+
+    def whole_body(self) -> bytes | None:
+        """The body, if all of it has come."""
+
+    async def ask_for_body(self) -> None:
+        """Send `100 Continue` to a client that waits for it."""
+
+    async def read(self, size: int) -> bytes:
+        """Up to `size` bytes of the body, as soon as there are any; none at its end."""
+
+    async def respond(self, caller: Caller, body: bytes | AsyncIterable[bytes]) -> None:
+        """Send a long response, whose memory the caller has reserved."""
+
+    async def write(self, caller: Caller, line: bytes) -> None:
+        """Send a line of a stream."""
+
+    def drop_unread(self) -> None:
+        """Cut the response off if its client is behind: a proper end would wait for it to read."""
+
+
+class Http1Exchange:
+    """An `Exchange` on aiohttp.  That of HTTP/2 is in json_http2.py, since it needs the extra `grpc`."""
+
+    reply_bytes_max = PART_BYTES
+    """A connection has one response at a time, and connections are limited."""
+    has_begun = False
+    response: web.StreamResponse | None = None
+
+    def __init__(self, request: web.BaseRequest) -> None:
+        self.request = request
+
+    def body_bytes(self) -> int | None:
+        content = self.request.content
+        return content.total_bytes if content.is_eof() else self.request.content_length
+
+    def whole_body(self) -> bytes | None:
+        content = self.request.content
+        return content.read_nowait() if content.is_eof() else None
+
+    async def ask_for_body(self) -> None:
+        await ask_for_body(self.request)
+
+    async def read(self, size: int) -> bytes:
+        content = self.request.content
+        # `read` would raise the size of aiohttp's buffer to a larger `size`.
+        return await (content.readany() if size >= PART_BYTES else content.read(size))
+
+    async def respond(self, caller: Caller, body: bytes | AsyncIterable[bytes]) -> None:
+        self.response = await respond(self.request, caller, HEADERS, body)
+
+    async def write(self, caller: Caller, line: bytes) -> None:
+        if self.response is None:
+            self.response, self.has_begun = web.StreamResponse(headers=STREAM_HEADERS), True
+        await Output(self.request, caller, self.response).write(line)
+
+    def drop_unread(self) -> None:
+        drop_unread(self.request)

@@ -1,0 +1,55 @@
+"""The service grpc.health.v1.  It needs no token.
+
+As in etcd it says whether this server takes calls, not whether it has a leader: a probe that fails without a quorum
+would restart the very servers that could form one.  `/health` asks the cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Final
+
+from google.protobuf.message import DecodeError
+
+from actors.etcd import errors
+from actors.etcd.errors import EtcdError
+from actors.etcd.grpc.schema import messages_of
+
+if TYPE_CHECKING:
+    from actors.etcd.grpc.connection import Call
+
+CHECK: Final = b"/grpc.health.v1.Health/Check"
+WATCH: Final = b"/grpc.health.v1.Health/Watch"
+
+_Request = messages_of(CHECK.decode())[0]
+_Response: Any = messages_of(CHECK.decode())[1]
+_SERVING, _NOT_SERVING, _SERVICE_UNKNOWN = (
+    _Response(status=name).SerializeToString() for name in ("SERVING", "NOT_SERVING", "SERVICE_UNKNOWN")
+)
+
+
+class Health:
+    """The health of one server."""
+
+    def __init__(self) -> None:
+        self.stopping = asyncio.Event()
+
+    async def serve(self, call: Call, message: bytes) -> None:
+        """Answer a call of CHECK or WATCH."""
+        is_known = not _service_in(message)
+        if call.headers[b":path"] == CHECK and not is_known:
+            raise EtcdError(errors.NOT_FOUND, "unknown service")
+        await call.send(_SERVICE_UNKNOWN if not is_known else _NOT_SERVING if self.stopping.is_set() else _SERVING)
+        if call.headers[b":path"] == WATCH:
+            await self.stopping.wait()
+            if is_known:
+                await call.send(_NOT_SERVING)
+            raise EtcdError(*errors.STOPPED)
+
+
+def _service_in(message: bytes) -> str:
+    try:
+        request: Any = _Request.FromString(message)
+    except (DecodeError, UnicodeError):
+        raise EtcdError(errors.INVALID_ARGUMENT, "quorate: the message is no HealthCheckRequest") from None
+    return str(request.service)

@@ -1,0 +1,103 @@
+"""A request of JSON on a stream of HTTP/2: the `Exchange` of exchanges.py on a `Call`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterable, Mapping
+from functools import lru_cache
+from typing import TYPE_CHECKING
+from urllib.parse import parse_qsl, unquote
+
+from actors.etcd.exchanges import HEADERS, STREAM_HEADERS, Reply
+from actors.etcd.grpc.headers import header_block
+from actors.gateway.budget import FREE_BYTES
+
+if TYPE_CHECKING:
+    from actors.etcd.grpc.connection import Call
+    from actors.gateway.admission import Caller
+
+
+class Http2Request:
+    """The headers of a call, spelled as in HTTP/1."""
+
+    def __init__(self, call: Call) -> None:
+        self.raw_headers = call.headers.items()
+        self.transport = call.connection.transport
+        self.headers = {name.decode("latin-1").title(): value.decode("latin-1") for name, value in self.raw_headers}
+        if ":Authority" in self.headers:
+            self.headers["Host"] = self.headers[":Authority"]
+        self.method = self.headers.get(":Method", "")
+        self.raw_path = call.headers.get(b":path", b"").decode(errors="surrogateescape")
+        self.path = unquote(self.raw_path.partition("?")[0])
+
+    @property
+    def query(self) -> Mapping[str, str]:
+        """Decoded."""
+        return dict(parse_qsl(self.raw_path.partition("?")[2]))
+
+
+class Http2Exchange:
+    """An `Exchange` on one call."""
+
+    reply_bytes_max = FREE_BYTES
+    has_begun = False
+    _is_writing = False
+
+    def __init__(self, call: Call) -> None:
+        self.request = Http2Request(call)
+        self._call = call
+
+    def body_bytes(self) -> int | None:
+        stream, told = self._call.stream, self.request.headers.get("Content-Length", "")
+        if stream.is_whole:
+            return len(stream.unread)
+        return int(told) if told.isdecimal() and len(told) < 20 else None
+
+    def whole_body(self) -> bytes | None:
+        return self._call.take_unread() if self._call.stream.is_whole else None
+
+    async def ask_for_body(self) -> None:
+        if self.request.headers.get("Expect", "").lower() == "100-continue":
+            self._call.inform(_block(100))
+
+    async def read(self, size: int) -> bytes:
+        return await self._call.read_up_to(min(size, len(self._call.stream.unread)) or 1)
+
+    async def respond(self, caller: Caller, body: bytes | AsyncIterable[bytes]) -> None:
+        call = self._call
+        self.has_begun = True
+        call.begin(_block(200, *HEADERS.items()))
+        if isinstance(body, bytes):
+            await caller.send(call, call.send_more(body))
+        else:
+            async for part in body:
+                await caller.send(call, call.send_more(part))
+
+    async def write(self, caller: Caller, line: bytes) -> None:
+        if not self.has_begun:
+            self.has_begun = True
+            self._call.begin(_block(200, *STREAM_HEADERS.items()))
+        self._is_writing = True
+        await caller.send(self._call, self._call.send_more(line))
+        self._is_writing = False
+
+    def drop_unread(self) -> None:
+        if self._is_writing:
+            self._call.reset()
+
+    async def finish(self, caller: Caller, reply: Reply | None) -> None:
+        """End the response.  Half of one must not pass for a whole one, so a reply after a part cuts it off."""
+        call, reply = self._call, reply or (None if self.has_begun else Reply(b""))
+        if reply is None:
+            call.end_with()
+        elif self.has_begun or not caller.answer.take(len(reply.body)):
+            call.reset()
+        else:
+            call.begin(_block(reply.status, *reply.headers.items()))
+            if self.request.method != "HEAD":
+                await caller.send(call, call.send_more(reply.body))
+            call.end_with()
+
+
+@lru_cache(maxsize=64)
+def _block(status: int, *headers: tuple[str, str]) -> bytes:
+    return header_block({":status": str(status)} | {name.lower(): value for name, value in headers})

@@ -37,6 +37,11 @@ VOTERS_MIN_DEFAULT = 3
 BOOTSTRAP_EXPECT_MAX = 64
 DEAD_SERVER_TIMEOUT_DEFAULT_S = 72 * 3600.0
 """As long as gossip tries to reach a failed member (Consul's reconnect timeout)."""
+HISTORY_AGE_DEFAULT_S = 15 * 60.0
+"""Kubernetes relies on ten minutes: every five it compacts to the revision of five minutes before."""
+HISTORY_SIZE_DEFAULT = 256 << 20
+HISTORY_SIZE_MIN = 8 << 20
+"""With less, a few large values would end watches that are up to date."""
 
 
 @public
@@ -155,6 +160,7 @@ class NodeConfig:
     quota: the store takes no puts from so many bytes on.  0 is off, as for the next two.
     rate_limit: reads and writes a second for each client.
     compact_after: history that is so many seconds old is compacted.
+    history_age, history_size: changes are kept for so many seconds, as far as they fit into so many bytes.
     snapshot_count: entries of the log after which a snapshot is due; 0 for the default.
     fault_hooks: cut links and crash actors on request, for local clusters and tests.
     """
@@ -196,6 +202,8 @@ class NodeConfig:
     snapshot_count: int = 0
     leave_on_stop: bool = False
     tls_client_names: bool = False
+    history_age: float = HISTORY_AGE_DEFAULT_S
+    history_size: int = HISTORY_SIZE_DEFAULT
 
     @property
     def advertised(self) -> str:
@@ -374,10 +382,12 @@ class NodeConfig:
             )
 
     def _faults_of_limits(self) -> Iterator[str]:
-        for name in ("quota", "rate_limit", "compact_after", "snapshot_count"):
+        for name in ("quota", "rate_limit", "compact_after", "history_age", "snapshot_count"):
             value = getattr(self, name)
             if value != 0 and not 1 <= value < 1 << 63:
                 yield f"--{name.replace('_', '-')} must be 0, or from 1 to 2**63 - 1"
+        if self.history_size < HISTORY_SIZE_MIN:
+            yield f"--history-size must be at least {HISTORY_SIZE_MIN >> 20}MiB, or watches could not keep up"
 
     def _faults_of_voters(self) -> Iterator[str]:
         if self.max_voters < 1:

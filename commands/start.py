@@ -11,7 +11,16 @@ import click
 from attrs import evolve
 from click.core import ParameterSource
 
-from actors.config import BOOTSTRAP_EXPECT_MAX, DEFAULT_PORT, PROFILES, ConfigError, NodeConfig, RaftTiming
+from actors.config import (
+    BOOTSTRAP_EXPECT_MAX,
+    DEFAULT_PORT,
+    HISTORY_AGE_DEFAULT_S,
+    HISTORY_SIZE_DEFAULT,
+    PROFILES,
+    ConfigError,
+    NodeConfig,
+    RaftTiming,
+)
 from actors.gateway.log_tap import NUMBERS, ROOT, level_override
 from commands.common.config_file import Command, config_option, name_origin
 from commands.common.environment import Setting, environment, unknown_variables
@@ -207,8 +216,21 @@ def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Com
     "--compact-after",
     type=Seconds(min=0),
     metavar="SECONDS",
-    help="Compact history of this age, such as 5min.  Like etcd's --auto-compaction-retention, but history is also "
-    "limited in size.  [default: by size alone]",
+    help="Compact history of this age, such as 5min.  Like etcd's --auto-compaction-retention, but history also "
+    "ends by --history-age and --history-size.  [default: never]",
+)
+@_option(
+    "--history-age",
+    type=Seconds(min=0),
+    metavar="SECONDS",
+    help="Keep changes so long for watches and reads at a revision, also over restarts, unless they are compacted or "
+    f"exceed --history-size.  [default: {HISTORY_AGE_DEFAULT_S / 60:g}min]",
+)
+@_option(
+    "--history-size",
+    type=Size(),
+    help="The most memory for past changes, which are also in each snapshot.  It allows one change for each KiB.  "
+    f"[default: {HISTORY_SIZE_DEFAULT >> 20}MiB]",
 )
 @_option(
     "--snapshot-count",

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from importlib import import_module
 from typing import Final, NamedTuple
 
+from actors.config import HISTORY_SIZE_DEFAULT
 from actors.etcd.grpc.limits import CALLS_MAX
 from actors.gateway.budget import FREE_BYTES, SMALL_BYTES, Budget, Pool, with_spare
 from actors.gateway.request_limits import TIMEOUT_MAX_S, GatewayLimits
@@ -110,14 +111,20 @@ SECTIONS: Final = {
             "the page ends, perhaps empty; `next` says where to go on",
         ),
         Limit(
-            "past changes that a server keeps for watches and reads at a revision",
+            "the [history](storage.md#how-much-history-is-kept) for watches and reads at a revision: `--history-size`",
+            _size,
+            "actors.config HISTORY_SIZE_DEFAULT",
+            "the oldest changes are dropped: `Compacted`, HTTP 410",
+        ),
+        Limit(
+            "changes in a history that goes back beyond `--history-age`",
             _count,
             "storage.kv.history CHANGES_MAX",
-            "the oldest are dropped: `Compacted`, HTTP 410",
+            "the oldest are dropped",
         ),
-        Limit("values that those changes replaced", _size, "storage.kv.history BYTES_MAX", "the oldest are dropped"),
+        Limit("the size of such a history", _size, "storage.kv.history BYTES_MAX", "the oldest are dropped"),
         Limit(
-            "deleted keys that a server remembers from before those changes",
+            "deleted keys that a server remembers from before its history",
             _count,
             "storage.kv.tombstones TOMBSTONES_MAX",
             "neighbours are joined: a watch between them that resumes from before their deletion is `Compacted`",
@@ -411,6 +418,7 @@ def memory_rows() -> list[tuple[str, int, str]]:
         ),
         ("all open calls and watches (estimate)", with_spare(CALLS_MAX) * _CALL_BYTES, ""),
         ("a million small keys, [while a snapshot arrives](storage.md)", _SERVER_BYTES, ""),
+        ("a full [history](storage.md#what-does-history-cost) then, and its log", HISTORY_SIZE_DEFAULT * 5 // 2, ""),
     ]
 
 
@@ -428,7 +436,7 @@ all its connections, or else one connection. Key files with the same role and pr
 {table}
 | **sum** | **{_size(sum(size for _, size, _ in rows))}** | |
 
-The manifest for Kubernetes requests this sum, rounded up. Add to it for a larger store.
+The manifest for Kubernetes requests this sum, rounded up. Add to it for a larger store or `--history-size`.
 
 - Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits for room in its client's share. HTTP
   turns it away after {_time(TIMEOUT_MAX_S)}, and gRPC when the second row is full.

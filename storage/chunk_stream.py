@@ -9,16 +9,19 @@ from zlib import crc32
 from storage.errors import BadSnapshotError
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX
 
+END_CHUNK = None
+"""A piece that ends its chunk early, after much work for few bytes."""
+
 _CHECKSUM = Struct(">I")
 
 
-def chunks_of(pieces: Iterable[bytes]) -> Iterator[bytes]:
+def chunks_of(pieces: Iterable[bytes | None]) -> Iterator[bytes]:
     """The pieces and their checksum in full chunks, each made when it is taken. A piece may go on in the next chunk."""
     checksum = 0
     buffer = bytearray()
     for piece in pieces:
-        buffer += piece
-        while len(buffer) >= SNAPSHOT_CHUNK_BYTES_MAX:
+        buffer += piece or b""
+        while len(buffer) >= SNAPSHOT_CHUNK_BYTES_MAX or (piece is END_CHUNK and buffer):
             chunk = bytes(buffer[:SNAPSHOT_CHUNK_BYTES_MAX])
             del buffer[:SNAPSHOT_CHUNK_BYTES_MAX]
             checksum = crc32(chunk, checksum)

@@ -39,6 +39,7 @@ NEW_AT: Final = {
         "leases within prefixes",
         "replicated classes",
         "values of 1.5 MiB",
+        "a history that outlasts restarts",
     ),
 }
 """What users gain with each level, as `status` says it."""

@@ -72,6 +72,7 @@ from storage.disk.raft_messages import (
     RaftLoaded,
     RaftWritten,
 )
+from storage.kv.history import Retention
 from storage.kv.keyspace import Keyspace
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
@@ -146,6 +147,8 @@ class RaftActor(Actor):
         self._is_pausing = False
         """Whether the core is halted until an entry that keeps failing is tried again."""
         self._quota = Quota(config.quota)
+        self._retention = Retention(round(config.history_age * 1000), config.history_size)
+        self._set_retention()
         self._views = Views()
         self._preloader = Preloader(context, self._go_on)
         self._restorer = SnapshotRestorer(context, machine, self._restored, self._go_on)
@@ -574,9 +577,14 @@ class RaftActor(Actor):
         self._applier.replace(machine, index, self._core.state.configurations.at(index).level)
         self._core.state.freshness.applied(index)
         self._comparison.restored()
+        self._set_retention()
         self._snapshots.restored()
         self._check_quota()
         self._go_on()
+
+    def _set_retention(self) -> None:
+        if keys := self._keyspace():
+            keys.history.retention = self._retention
 
     def _check_quota(self) -> None:
         if keys := self._keyspace():

@@ -176,7 +176,7 @@ class SnapshotMaker:
         """When the last snapshot is too old. One from before this start counts as made at the start."""
         self._keyspace = keyspace
         self._saved_bytes = 0
-        """The size of the store in the last snapshot."""
+        """The size of the store and its history in the last snapshot."""
         self._look_at = context.now() + LOOK_PERIOD_S
         self._requests: list[_Request] = []
         self.waits_for: int | None = None
@@ -255,14 +255,14 @@ class SnapshotMaker:
 
     def _store_bytes(self) -> int:
         keys = self._keyspace()
-        return 0 if keys is None else keys.size
+        return 0 if keys is None else keys.snapshot_bytes
 
     def _would_free_much(self) -> bool:
-        """Whether half of the last snapshot and the log after it is data that the store no longer has."""
+        """Whether half of the last snapshot and the log after it is data that the next one would not have."""
         keys, last, logged = self._keyspace(), self._core.state.snapshot, self._applier.bytes_since_snapshot
         if keys is None or last is None:
             return False
-        return self._saved_bytes + logged - keys.size >= max(FREED_BYTES_MIN, (last.size + logged) // 2)
+        return self._saved_bytes + logged - keys.snapshot_bytes >= max(FREED_BYTES_MIN, (last.size + logged) // 2)
 
     def _serve(self, remark: str = "") -> None:
         """Answer the requests that the snapshot on disk covers, and begin another for those whose index is applied."""

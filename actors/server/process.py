@@ -69,7 +69,8 @@ def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] =
 def _shared_options(config: NodeConfig) -> Iterator[str]:
     """Options that have to be the same on all servers of a cluster, where they are not the default."""
     defaults = NodeConfig(data_dir=config.data_dir)
-    for name in ("app", "profile", "max_voters", "min_voters", "dead_server_timeout", "quota", "compact_after"):
+    of_store = "quota", "compact_after", "history_age", "history_size"
+    for name in ("app", "profile", "max_voters", "min_voters", "dead_server_timeout", *of_store):
         value = getattr(config, name)
         if value != getattr(defaults, name):
             yield f" --{name.replace('_', '-')} {quote(str(value))}"

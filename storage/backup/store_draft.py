@@ -118,7 +118,8 @@ class Draft:
         store.leases.detach_all(self._detached)
         for lease in leases:
             store.leases.add_retired(lease, self._ttls_ms[lease], store.time_ms, sorted(self._attached[lease]))
-        store.records, store.loaded_bytes, store.history = self._records, self._size, History()
+        store.records, store.loaded_bytes = self._records, self._size
+        store.history = History(retention=store.history.retention)
         store.revision = self._plan.last_revision
         store.begin_history(self._plan.wall_us)
         return deleted

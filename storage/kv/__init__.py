@@ -5,9 +5,10 @@
 - commit_protocol.py, commits.py, turns.py: the transactions of replicated classes, and turns for those that lose
 - keyspace.py, sorted_map.py, keys.py: the state, the map that holds it, and keys as bytes and as text
 - records.py: the binary format of a key's value, revisions and lease
-- history.py: the latest changes; tombstones.py, read_views.py: what watches and paged reads need beyond them
+- history.py, history_block.py: the latest changes
+- tombstones.py, read_views.py: what watches and paged reads need beyond those
 - leases.py, lease_rights.py: leases, and what a client with limited rights may do with them
-- snapshot.py: the snapshot format
+- snapshot.py, history_snapshot.py: the snapshot format
 - json_codec.py: keys, changes and transactions as JSON
 - nesting.py: the limit on how deeply a command is nested
 """

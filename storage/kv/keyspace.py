@@ -65,6 +65,11 @@ class Keyspace:
         """The bytes of all keys and their records."""
         return self.loaded_bytes + self.history.grown
 
+    @property
+    def snapshot_bytes(self) -> int:
+        """About how many bytes of keys, records and history a snapshot would have."""
+        return self.size + sum(block.size for block in self.history.frozen(self.size)[1] if self.finishes_steps)
+
     def put(self, revision: int, key: bytes, value: bytes, lease: int = 0) -> None:
         """Set a key, at the store's revision or the next."""
         block = self.records.block_for(key)
@@ -114,7 +119,7 @@ class Keyspace:
             else:
                 self.remove(revision, kv.key)
         self.revision = self.compacted = revision
-        self.loaded_bytes, self.history = self.size, History(revision)
+        self.loaded_bytes, self.history = self.size, History(revision, retention=self.history.retention)
 
     def begin_history(self, wall_us: int, reached: int = 0) -> None:
         """Go on above every revision of a lost history, with the past compacted and with other lease ids.
@@ -160,7 +165,8 @@ class Keyspace:
         pairs = self.records.pairs(*span, reverse=reverse)
         if not 0 < revision < self.revision:
             return pairs
-        removed = ((key, None) for key, _ in self.history.removed.pairs(*span, reverse=reverse))
+        gone = self.history.removed(span, revision, reverse=reverse)
+        removed = ((key, None) for key in gone if self.records.get(key) is None)
         both = merge(pairs, removed, key=itemgetter(0), reverse=reverse)
         then = ((key, self.history.then(key, revision, record)) for key, record in both)
         return ((key, record) for key, record in then if record is not None)

@@ -9,21 +9,24 @@ Layout:
 - the length of the rest, and in MessagePack: the log's time, the last id of a lease, the leases, the last compaction
 - a CRC-32 of all before it
 
-That is QKV4. Level 3 writes QKV5, whose rest has that of QKV4, the deletes in progress, the tombstones, and the
-owners of leases.
+That is QKV4. Level 3 writes QKV5, which has blocks in place of single changes (history_snapshot.py). Its rest has that
+of QKV4, the deletes in progress, the history's floor and tombstones, and the owners of leases.
 Level 1 (storage/levels.py) writes QKV3, which has each key as its text (keys.py), and no compaction.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from struct import Struct
 
 import msgspec
+from msgspec.structs import astuple
 
 from storage.chunk_stream import ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
-from storage.kv.history import History, KeyChange
+from storage.kv.history import History, KeyChange, block_of
+from storage.kv.history_block import Block
+from storage.kv.history_snapshot import FrozenHistory, read_blocks
 from storage.kv.keys import all_key_bytes, key_bytes, key_text
 from storage.kv.keyspace import Keyspace, Sweep
 from storage.kv.leases import LeaseRow, Leases, OwnerRow
@@ -41,7 +44,7 @@ _CHANGE = Struct(">QIII")
 _REST = Struct(">I")
 
 _Rest = tuple[int, int, list[LeaseRow], int]
-_ThirdRest = tuple[_Rest, list[Sweep], Tombstones | None, list[OwnerRow]]
+_ThirdRest = tuple[_Rest, list[Sweep], tuple[int, Tombstones] | None, list[OwnerRow]]
 _FirstRest = tuple[int, int, list[tuple[int, int, int, list[str]]]]
 
 _decode_rest: Decode[_Rest] = decoder(_Rest)
@@ -55,19 +58,24 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
     Replicas compare these bytes without the history, so all else in them must follow from the log alone.
     """
     records: Iterable[tuple[bytes, bytes]] = keys.records.freeze()
-    changes = keys.history.tail() if with_history else []
     rest = keys.time_ms, keys.leases.last_id, keys.leases.rows(), keys.compacted
-    sizes = keys.revision, len(keys.records), len(changes)
     if keys.finishes_steps:
-        header, sweeps, owners = _HEADER.pack(_THIRD_MAGIC, *sizes), [*keys.sweeps], keys.leases.owner_rows()
-        tombstones = keys.history.tombstones_before_tail() if with_history else lambda: None
-        return chunks_of(_pieces(header, records, changes, lambda: (rest, sweeps, tombstones(), owners)))
+        past = FrozenHistory(keys.history if with_history else History(), keys.size)
+        header = _HEADER.pack(_THIRD_MAGIC, keys.revision, len(keys.records), len(past))
+        sweeps, owners = [*keys.sweeps], keys.leases.owner_rows()
+        return chunks_of(
+            _pieces(header, records, past.pieces(), lambda: (rest, sweeps, (past.floor, past.tombstones), owners))
+        )
+    changes = keys.history.tail() if with_history else []
+    sizes = keys.revision, len(keys.records), len(changes)
     if keys.has_versions:
-        return chunks_of(_pieces(_HEADER.pack(_MAGIC, *sizes), records, changes, lambda: rest))
+        return chunks_of(_pieces(_HEADER.pack(_MAGIC, *sizes), records, map(_written, changes), lambda: rest))
     if keys.has_spelled_keys:
         records = sorted((key_text(key).encode(), record) for key, record in records)
     changes = [KeyChange(one.revision, key_text(one.key).encode(), one.before, one.after) for one in changes]
-    return chunks_of(_pieces(_HEADER.pack(_FIRST_MAGIC, *sizes), records, changes, lambda: _first_rest(rest)))
+    return chunks_of(
+        _pieces(_HEADER.pack(_FIRST_MAGIC, *sizes), records, map(_written, changes), lambda: _first_rest(rest))
+    )
 
 
 def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
@@ -83,30 +91,32 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
             keys.records, keys.has_spelled_keys = _first_records(_records(stream, count))
         else:
             keys.records = SortedMap.of_sorted(_records(stream, count))
-        changes = [_change(stream, is_first=is_first) for _ in range(past)]
+        if magic == _THIRD_MAGIC:
+            blocks = read_blocks(stream, past, keys.records)
+        else:
+            blocks = _tail(stream, past, is_first=is_first)
     except UnicodeDecodeError as error:
         raise BadSnapshotError(f"a key of the snapshot is not text: {error}") from error
     rest = stream.take(*_REST.unpack(stream.take(_REST.size)))
     stream.check("the snapshot")
     if not stream.is_at_end():
         raise BadSnapshotError("there is more behind the end of the snapshot")
-    keys.history = History(changes[0].revision - 1 if changes else revision, changes)
-    (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, tombstones, owners = _rest(rest, magic)
-    keys.history.tombstones = tombstones or keys.history.tombstones
+    (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, beginning, owners = _rest(rest, magic)
+    keys.history = History(blocks[0].revisions[0] - 1 if blocks else revision, blocks)
+    if beginning:
+        keys.history.floor, keys.history.tombstones = beginning
     keys.loaded_bytes = keys.records.size()
     keys.leases = Leases(last_id, rows, owners)
     return keys
 
 
 def _pieces(
-    header: bytes, records: Iterable[tuple[bytes, bytes]], changes: Sequence[KeyChange], rest: Callable[[], object]
-) -> Iterator[bytes]:
+    header: bytes, records: Iterable[tuple[bytes, bytes]], past: Iterable[bytes | None], rest: Callable[[], object]
+) -> Iterator[bytes | None]:
     yield header
     for key, record in records:
         yield _LENGTHS.pack(len(key), len(record)) + key + record
-    for one in changes:
-        head = _CHANGE.pack(one.revision, len(one.key), _size(one.before), _size(one.after))
-        yield head + one.key + (one.before or b"") + (one.after or b"")
+    yield from past
     # Encoded only now: with a million keys on leases this takes long, and the server can work between two chunks.
     encoded = msgspec.msgpack.encode(rest())
     yield _REST.pack(len(encoded)) + encoded
@@ -156,6 +166,16 @@ def _rest(encoded: bytes, magic: bytes) -> _ThirdRest:
         raise BadSnapshotError(f"the leases of the snapshot do not decode: {error}") from error
     leases = [(lease, ttl, ends, all_key_bytes(texts)) for lease, ttl, ends, texts in rows]
     return (time_ms, last_id, leases, -1), [], None, []
+
+
+def _written(one: KeyChange) -> bytes:
+    head = _CHANGE.pack(one.revision, len(one.key), _size(one.before), _size(one.after))
+    return head + one.key + (one.before or b"") + (one.after or b"")
+
+
+def _tail(stream: ChunkStream, count: int, *, is_first: bool) -> list[Block]:
+    changes = [_change(stream, is_first=is_first) for _ in range(count)]
+    return [block_of(*zip(*map(astuple, changes), strict=True))] if changes else []
 
 
 def _size(record: bytes | None) -> int:

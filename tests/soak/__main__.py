@@ -233,7 +233,9 @@ def soak(ctx: click.Context, minutes: float, late_s: float, seed: int | None, re
     why = ""
     try:
         with other_work():
-            cluster.form(SERVERS)
+            for _ in range(SERVERS):
+                cluster.add("--history-age", "0").start()  # so that the history is full from the beginning
+            cluster.agree()
             asyncio.run(run.run())
     except Failed as failure:
         why = str(failure)

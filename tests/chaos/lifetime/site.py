@@ -39,7 +39,11 @@ class Site:
     def __init__(self, cluster: Cluster, stack: AsyncExitStack) -> None:
         self.cluster = cluster
         self.is_open = asyncio.Event()
-        self.servers = [cluster.add("--etcd", f"{HOST}:{cluster.port(index) + _ETCD_PORT}") for index in range(SERVERS)]
+        # With a short history, which a flood can overflow.
+        self.servers = [
+            cluster.add("--etcd", f"{HOST}:{cluster.port(index) + _ETCD_PORT}", "--history-age", "0")
+            for index in range(SERVERS)
+        ]
         self.cut_off: Server | None = None
         self._turns = cycle(self.servers)
         self._stack = stack

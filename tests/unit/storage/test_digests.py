@@ -32,7 +32,7 @@ def test_a_restored_store_equals_a_replayed_one_that_is_written_to_meanwhile() -
     replayed, restored = store(), store()
     for number in reversed(range(600)):
         replayed.apply(RAW + put(f"k{number}", bytes(1000)))
-    with mock.patch.object(history, "SNAPSHOT_CHANGES_MAX", 2):
+    with mock.patch.object(history, "TAIL_CHANGES_MAX", 2):
         restored.restore(replayed.snapshot())
     digest = StateDigest(replayed)
     assert digest.step() is None

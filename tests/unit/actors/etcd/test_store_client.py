@@ -141,7 +141,7 @@ async def test_a_transaction_that_touches_too_much_leaves_no_trace(monkeypatch, 
 
 async def test_a_transaction_does_the_same_whatever_past_a_server_knows(monkeypatch):
     """A server that has lost the past refuses it for all, and only if the branch with the read is chosen."""
-    monkeypatch.setattr("storage.kv.history.SNAPSHOT_CHANGES_MAX", 1)
+    monkeypatch.setattr("storage.kv.history.TAIL_CHANGES_MAX", 1)
     knowing, restarted = Server(keys=5), Server()
     restarted.store.restore(knowing.store.snapshot())
     branch = ops(PutRequest(b"new"), RangeRequest(*ALL, revision=2))

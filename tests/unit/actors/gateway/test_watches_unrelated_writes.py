@@ -17,7 +17,7 @@ from tests.unit.storage.kv.harness import read
 def small_history(monkeypatch):
     """Sixteen changes, of which a snapshot has four."""
     monkeypatch.setattr(history, "CHANGES_MAX", 16)
-    monkeypatch.setattr(history, "SNAPSHOT_CHANGES_MAX", 4)
+    monkeypatch.setattr(history, "TAIL_CHANGES_MAX", 4)
     monkeypatch.setattr(tombstones, "TOMBSTONES_MAX", 8)
 
 

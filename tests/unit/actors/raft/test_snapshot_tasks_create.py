@@ -198,10 +198,10 @@ def test_a_request_is_not_answered_with_a_snapshot_that_began_before(applied: in
 )
 def test_an_idle_store_that_has_shrunk_is_written_anew(snapshot, saved, logged, left, is_due) -> None:
     """Sizes are in MiB."""
-    keys = SimpleNamespace(size=saved << 20)
+    keys = SimpleNamespace(snapshot_bytes=saved << 20)
     maker, context, applier = bench(snapshot << 20, keys)
     maker.restored()
-    applier.applied, applier.bytes_since_snapshot, keys.size = 2, logged << 20, left << 20
+    applier.applied, applier.bytes_since_snapshot, keys.snapshot_bytes = 2, logged << 20, left << 20
     context.time += LOOK_PERIOD_S
     maker.tick()
     assert context.spawned == is_due

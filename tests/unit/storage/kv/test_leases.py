@@ -176,7 +176,7 @@ def test_its_end_looks_at_each_key_once(crowded: KeyValueStore, monkeypatch: pyt
     drops: list[None] = []
     drop = History._drop
     monkeypatch.setattr("storage.kv.history.BYTES_MAX", 1_000_000)
-    monkeypatch.setattr(History, "_drop", lambda history, before: drops.append(drop(history, before)))
+    monkeypatch.setattr(History, "_drop", lambda history: drops.append(drop(history)))
     crowded.at_cluster_level(1)
     crowded.advance(10_000)
 

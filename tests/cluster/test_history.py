@@ -1,0 +1,43 @@
+"""A server keeps its history over restarts and refills, as far as its own options allow."""
+
+import pytest
+
+from quorate import SyncClient
+from storage.kv.protocol import Failed, decode_result, get
+from tests.support.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.cluster
+
+VALUE_BYTES = 900_000
+
+
+def value_at(server, revision):
+    """The first byte of the key `busy`, from this server's own history."""
+    with server.client() as client:
+        answer = decode_result(client.call("read", [get("busy", revision), "stale"])[0])
+    return answer.code if isinstance(answer, Failed) else answer.value[0]
+
+
+def test_a_restarted_and_a_refilled_server_serve_the_past(cluster):
+    """40 updates are more than a history holds at any age, and more than the log keeps behind a snapshot."""
+    first, refilled, sparing = cluster.add(), cluster.add(), cluster.add("--history-size", "8MiB")
+    for server in cluster.servers:
+        server.start()
+    cluster.agree()
+    refilled.stop()
+    revisions = [first.put("busy", bytes([number]) * VALUE_BYTES) for number in range(40)]
+    cluster.same_state([first, sparing])
+    assert [value_at(sparing, revisions[number]) for number in (0, 35)] == ["compacted", 35]
+
+    assert first.cli("raft", "snapshot").code == 0
+    sparing.stop()
+    first.kill()
+    first.start()
+    refilled.start()
+    refilled.wait_log("restored the snapshot")
+    cluster.same_state([first, refilled])
+    for server in (first, refilled):
+        assert [value_at(server, revision) for revision in revisions] == [*range(40)]
+    with SyncClient(refilled.address, timeout_s=DEADLINE_S) as client:
+        update = next(iter(client.kv.watch("busy", after=revisions[0])))
+    assert update.changes[0].value == bytes([1]) * VALUE_BYTES

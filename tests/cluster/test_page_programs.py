@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
+from textwrap import indent
 
 import pytest
 
+from quorate import Client, SyncClient
+from tests.ports import free_ports
 from tests.support.cluster import Cluster
+from tests.support.pages import blocks
 from tests.support.server import Server
+from tests.support.waiting import DEADLINE_S
 from tests.unit.project.running import said
 from tests.unit.project.test_docs import one_with, programs
 
@@ -25,7 +31,8 @@ def server(cluster: Cluster) -> Server:
 
 def test_a_script(server: Server, tmp_path: Path) -> None:
     """It knows several servers, of which one is not there."""
-    program = one_with("docs/programs.md", "client.lock").replace("7946", str(server.port))
+    program = one_with("docs/programs.md", "client.lock")
+    program = program.replace("7946", str(server.port)).replace("7956", str(free_ports(1)))
 
     assert said(program, tmp_path).startswith("hello\ntoken ")
     assert server.get("greeting") == b"hello"
@@ -46,3 +53,33 @@ def test_a_lock_and_a_lease(server: Server, tmp_path: Path) -> None:
     assert said(lock, tmp_path) == "token 1 written\n"
     assert said(lease, tmp_path) == "1\n"
     assert set(server.state()) == {"report/done"}
+
+
+async def test_the_programs_about_replicated_classes(server: Server) -> None:
+    """A watch and a stale read see a booking, and the singleton sends an order's mail."""
+    printed: asyncio.Queue[object] = asyncio.Queue()
+    page = {"__name__": __name__, "print": lambda first, *_: printed.put_nowait(first)}
+    desk, watch, stale, shop = (
+        blocks("docs/replicated.md", heading)[0].text
+        for heading in ("Replicated classes", "Watching a query", "Stale answers", "Work for one replica")
+    )
+    exec(f"{desk}\n{shop}\nasync def watch():\n{indent(watch, '    ')}", page)
+
+    async with asyncio.timeout(DEADLINE_S), Client(server.address, timeout_s=DEADLINE_S) as client:
+        page["desk"] = page["Desk"].on(client)
+        watching = asyncio.create_task(page["watch"]())
+        assert await printed.get() == 0
+        await page["desk"].book.aio("A7", "ann")
+        assert await printed.get() == 1
+        watching.cancel()
+
+        async def serve() -> None:
+            await page["Shop"].on(client).order.aio("ann")
+            assert await printed.get() == "Thank you, ann"
+
+        await page["main"](client, printed.put, serve)
+
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as blocking:
+        page["desk"] = page["Desk"].on(blocking)
+        exec(stale, page)
+    assert printed.get_nowait() == 1

@@ -8,12 +8,15 @@ from pathlib import Path
 from time import monotonic
 
 import pytest
+import yaml
 
-from tests.etcd.servers import endpoint, form, real_etcd
+from tests.etcd.servers import form, real_etcd
 from tests.patroni.databases import TTL_S, Database, settled
 from tests.patroni.shop import Shop
 from tests.support.cluster import Cluster
 from tests.support.command import run, typed
+from tests.support.pages import blocks
+from tests.support.terminal import Terminal
 from tests.support.waiting import pass_time
 
 pytestmark = pytest.mark.patroni
@@ -31,7 +34,8 @@ def start_store(cluster: Cluster) -> dict[str, str]:
     """Start three servers as the docs say. Returns Patroni's section `etcd3`."""
     password = token(cluster, "patroni", "--prefix", "/service/")
     form(cluster, "--http-tokens", str(cluster.folder / "tokens.toml"))
-    return {"hosts": ",".join(map(endpoint, cluster.servers)), "username": "patroni", "password": password}
+    _, config = blocks("docs/patroni.md", "Setting it up")
+    return yaml.safe_load(Terminal(cluster.folder, cluster).local(config.text).replace("TOKEN", password))["etcd3"]
 
 
 @pytest.mark.parametrize("number", range(1, ROUNDS + 1))

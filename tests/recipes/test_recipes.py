@@ -73,7 +73,8 @@ def test_workers_share_the_prices_of_a_cluster(server: Server, tmp_path: Path) -
 @pytest.mark.parametrize("concurrency", ["--threads 8", "--worker-class gevent"])
 def test_workers_count_every_visit(server: Server, tmp_path: Path, concurrency: str) -> None:
     """Four gunicorn workers with threads or greenlets, whose client was made before the fork: no count is lost."""
-    changes = {"7946": str(server.port), "8000": str(free_ports(1)), "--threads 8": concurrency}
+    changes = {"7946": str(server.port), "7956": str(free_ports(1)), "8000": str(free_ports(1))}
+    changes["--threads 8"] = concurrency
     recipe = Recipe("Flask under gunicorn", tmp_path / "flask", changes)
     (serve, _), (visit, _) = recipe.lines
 
@@ -86,7 +87,7 @@ def test_workers_count_every_visit(server: Server, tmp_path: Path, concurrency: 
 
 def test_an_order_is_shipped_by_one_task(server: Server, tmp_path: Path) -> None:
     """Two tasks for one order, while the server is down: both are tried again when it is back, and one ships it."""
-    recipe = Recipe("Celery", tmp_path / "celery", {"7946": str(server.port)})
+    recipe = Recipe("Celery", tmp_path / "celery", {"7946": str(server.port), "7956": str(free_ports(1))})
     (prepare, _), (work, _), (order, _) = recipe.lines
     recipe.said(prepare)
     server.kill()

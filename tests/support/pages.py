@@ -1,0 +1,42 @@
+"""The code blocks of the README and the docs."""
+
+from __future__ import annotations
+
+import re
+
+from attrs import frozen
+
+from tests.support.command import ROOT
+
+_HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)$|^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
+
+
+@frozen
+class Block:
+    """A fenced block. heading: the nearest one above it, of any level."""
+
+    heading: str
+    language: str
+    text: str
+
+    @property
+    def commands(self) -> list[str]:
+        """The lines behind a `$` prompt."""
+        return re.findall(r"^\$ (.+)", self.text.replace("\\\n", ""), re.MULTILINE)
+
+
+def blocks(page: str, heading: str | None = None) -> list[Block]:
+    """The blocks of a page such as "docs/locks.md", or those under one of its headings."""
+    found, current = [], ""
+    for title, indent, language, text in _HEADING_OR_BLOCK.findall((ROOT / page).read_text("utf-8")):
+        if title:
+            current = title
+        elif heading in (None, current):
+            found.append(Block(current, language, re.sub(f"(?m)^{indent}", "", text)))
+    assert found or heading is None, f"{page} has no block under {heading!r}"
+    return found
+
+
+def commands(page: str, heading: str | None = None) -> list[str]:
+    """The `$` lines of a page, or those under one of its headings."""
+    return [line for block in blocks(page, heading) for line in block.commands]

@@ -101,7 +101,7 @@ def watch(remote: Remote, names: tuple[str, ...], recent: bool) -> None:
     type=click.IntRange(0, 8),
     default=0,
     show_default=True,
-    help="Send each reply through so many other members as well.",
+    help="Send each reply through this many other members as well.",
 )
 @remote_command()
 def query(

@@ -38,7 +38,7 @@ HOME: Final = "/var/lib/quorate"
 @click.option("--bootstrap-expect", type=int, metavar="N", help="As for 'start'.")
 @click.option("--key", "key_file", type=FILE, help=f"The key file of the cluster.  It is copied to {KEY}.")
 def install_service(**options: Any) -> None:
-    """Set up a service of systemd, as root.
+    """Set up a systemd service.  Run it as root.
 
     It makes the user quorate, the units quorate.service and quorate-backup.service, and /etc/quorate/quorate.toml with
     these options and comments on others.  It starts nothing.  Run again, it renews the units and keeps the

@@ -58,7 +58,8 @@ def keys() -> None:
     "prefixes",
     type=NON_EMPTY,
     multiple=True,
-    help="With --role: the client may use only keys that begin so.  Can be given several times.  [default: all keys]",
+    help="With --role: the client may use only keys with this prefix.  Can be given several times.  "
+    "[default: all keys]",
 )
 def generate(file: Path | None, client_of: Path | None, role: Role | None, prefixes: tuple[str, ...]) -> None:
     """Make a cluster key, and write it to FILE, or to stdout.
@@ -107,13 +108,15 @@ def list_keys(remote: Remote) -> None:
 @keys.command()
 @click.argument("new_key_file", required=False, type=FILE)
 @click.option("--finish", is_flag=True, help="Refuse the old key from now on, and accept only that of --key.")
-@click.option("--force", is_flag=True, help="With --finish: even if a member is off that may have only the old key.")
+@click.option(
+    "--force", is_flag=True, help="With --finish: do not wait for members that are down, which locks them out."
+)
 @remote_command()
 def rotate(remote: Remote, new_key_file: Path | None, finish: bool, force: bool) -> None:
     """Replace the key of a running cluster by that in NEW_KEY_FILE.
 
     First run 'keys rotate NEW_KEY_FILE --key OLD_KEY_FILE': every server then accepts both keys, and uses the new one.
-    Then copy the new file to all servers and clients.  At last run 'keys rotate --finish --key NEW_KEY_FILE': the
+    Then copy the new file to all servers and clients.  Finally run 'keys rotate --finish --key NEW_KEY_FILE': the
     servers then refuse the old key.
 
     If a command is interrupted, run it again.

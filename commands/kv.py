@@ -159,9 +159,9 @@ def _delete_prefix(remote: Remote, prefix: str) -> dict[str, Any]:
     type=click.IntRange(1, store.LIST_LIMIT_MAX),
     default=store.LIST_LIMIT_MAX,
     show_default=True,
-    help=f"List at most so many keys.  A page also ends when it is larger than {store.LIST_BYTES_MAX >> 20} MiB.",
+    help=f"List at most this many keys.  A page also ends when it is larger than {store.LIST_BYTES_MAX >> 20} MiB.",
 )
-@click.option("--reverse", is_flag=True, help="In falling order, from --start down.  With --limit 1: the last key.")
+@click.option("--reverse", is_flag=True, help="List in descending order, from --start or from the last key.")
 @revision_option
 @consistency_option
 @remote_command()

@@ -61,12 +61,12 @@ ttl_option = click.option(
     default=10.0,
     show_default=True,
     metavar="SECONDS",
-    help="If this process dies, others can have the lock after so long.",
+    help="If this process dies, the lock is released after this time.",
 )
 wait_option = click.option(
-    "--wait", "wait_s", type=WAIT, metavar="SECONDS", help="Give up if another one still holds the lock after so long."
+    "--wait", "wait_s", type=WAIT, metavar="SECONDS", help="Give up if the lock is still taken after this time."
 )
-no_wait_option = click.option("--no-wait", is_flag=True, help="Give up at once if another one holds the lock.")
+no_wait_option = click.option("--no-wait", is_flag=True, help="Give up at once if the lock is taken.")
 
 
 # --- lock and elect ---------------------------------------------------------------------------------------------------
@@ -106,8 +106,8 @@ def lock(remote: Remote, name: str, command: Sequence[str], wait_s: float | None
     COMMAND finds the fencing token in QUORATE_LOCK_TOKEN, and the lock's name and key in QUORATE_LOCK_NAME and
     QUORATE_LOCK_KEY.  Its exit code is also that of 'lock'.
 
-    With --wait or --no-wait, the exit code is 122 if another one holds the lock.  Only a terminal is told more: a cron
-    job that runs on several machines sends no mail from those that gave up.
+    With --wait or --no-wait, the exit code is 122 if the lock is taken.  A message is printed only on a terminal, so
+    cron sends no mail from the machines that gave up.
 
     If the lock is lost, COMMAND gets SIGTERM, and the exit code is 1.  If 'lock' gets SIGINT, SIGTERM or SIGHUP, it
     ends COMMAND and releases the lock.  All processes that COMMAND has started end with it, also when a signal has

@@ -14,7 +14,7 @@ from commands.common.remote import Remote, remote_command
 
 @click.group(cls=Group, no_args_is_help=True)
 def raft() -> None:
-    """Show the Raft configuration, and operate it."""
+    """Show and change the Raft configuration."""
 
 
 @raft.command()
@@ -31,7 +31,7 @@ def peers(remote: Remote) -> None:
 @click.argument("name", type=NON_EMPTY, required=False)
 @remote_command()
 def transfer(remote: Remote, name: str | None) -> None:
-    """Make another server the leader: NAME, or the one whose log is furthest."""
+    """Make another server the leader: NAME, or the one that is most up to date."""
     answer = remote.ask("raft.transfer", {"name": name or ""})
     remote.show(answer, lambda _: f"leadership handed over{f' to {name}' if name else ''}")
 

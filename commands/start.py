@@ -185,14 +185,14 @@ def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Com
     "--min-voters",
     type=click.IntRange(min=1),
     show_default=True,
-    help="Take the vote of a failed server only if at least so many voters remain.",
+    help="Take the vote of a failed server only if at least this many voters remain.",
 )
 @_option(
     "--dead-server-timeout",
     type=Seconds(min=0),
     show_default="72 hours",
     metavar="SECONDS",
-    help="Remove a server from Raft when it has failed for so long; 0 for never.",
+    help="Remove a server from Raft once it has been failed for this long; 0 for never.",
 )
 @_option(
     "--leave-on-stop",
@@ -202,15 +202,15 @@ def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Com
 @_option(
     "--quota",
     type=Size(),
-    help="Refuse puts and new leases while keys and values take so much, such as 2GiB or 500MB.  Like etcd's "
+    help="Refuse puts and new leases once keys and values reach this size, such as 2GiB or 500MB.  Like etcd's "
     "--quota-backend-bytes.  [default: no limit]",
 )
 @_option(
     "--rate-limit",
     type=click.IntRange(min=0),
     metavar="N",
-    help="Take so many reads and writes a second from each client.  Watches, renewals and revocations of leases, "
-    "probes and operators' requests are free.  [default: no limit]",
+    help="Accept at most N reads and writes a second from each client.  Watches, renewals and revocations of leases, "
+    "probes and operators' requests do not count.  [default: no limit]",
 )
 @_option(
     "--compact-after",
@@ -271,7 +271,7 @@ def start(**options: Any) -> None:
     With an empty data directory it joins the cluster of --peer, or starts a new cluster if there is no --peer.  Later
     it returns to its cluster, so the same command line is right for every start.
 
-    SIGTERM, SIGINT and SIGHUP stop it in order.  SIGUSR1 reloads tokens, certificates and the log level of --config;
+    SIGTERM, SIGINT and SIGHUP stop it cleanly.  SIGUSR1 reloads tokens, certificates and the log level of --config;
     under systemd SIGHUP does that too, and does not stop it.
     """
     config = _config(**options)

@@ -21,7 +21,7 @@ class UnhealthyError(QuorateError):
 def status(remote: Remote) -> None:
     """Show a server's role, its leader, the term and the quorum.
 
-    It also shows each server's release, and what waits for the last old one.
+    It also shows each server's release, and which features stay off until the last old server is upgraded.
     """
     with remote.client() as client:
         report = client.call("status")

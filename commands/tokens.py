@@ -38,7 +38,7 @@ def tokens() -> None:
     "prefixes",
     type=NON_EMPTY,
     multiple=True,
-    help="The holder may use only keys that begin so.  Can be given several times.  [default: all keys]",
+    help="The holder may use only keys with this prefix.  Can be given several times.  [default: all keys]",
 )
 def generate(file: Path, name: str, role: str, prefixes: tuple[str, ...]) -> None:
     """Make a token, print it, and add its hash to FILE.

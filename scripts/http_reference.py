@@ -14,12 +14,16 @@ HEAD: Final = """\
 
 <!-- made by make reference -->
 
-`GET /v1/openapi.json` of every server has this for programs. Answers are JSON, where nothing else is said; an error is
-`{"error": CODE, "message": TEXT}`. Every path takes `timeout`, in seconds, 5 by default and at most 60. Beyond
-loopback, and wherever `start --http-tokens` is given, a request carries `Authorization: Bearer TOKEN`
-([how](access.md#tokens-for-http)). No answer may be kept by a cache (`Cache-Control: no-store`); a client
-that keeps a key itself asks with `If-None-Match` whether it has changed. A write with a header that would make it
-another one and is not known here, as `If-Unmodified-Since` or `Content-Range`, is 400."""
+Every server answers these requests, by default at `http://127.0.0.1:7947`. `GET /v1/openapi.json` has the same
+reference as an OpenAPI document.
+
+- Answers are JSON unless another type is named. An error is `{"error": CODE, "message": TEXT}`, with one of the
+  [status codes](#status-codes).
+- Every path takes the parameter `timeout`, in seconds: 5 by default, and at most 60.
+- A server with `--http-tokens` needs the header `Authorization: Bearer TOKEN` ([tokens](access.md#tokens-for-http)).
+- Answers have `Cache-Control: no-store`. To find out whether a key has changed, send its ETag in `If-None-Match`.
+- A write with a condition or range that the server does not support, such as `If-Unmodified-Since` or `Content-Range`,
+  gets 400."""
 
 
 def http_reference() -> str:
@@ -34,7 +38,7 @@ def http_reference() -> str:
                 codes |= {code: one["description"] for code, one in operation["responses"].items() if code not in codes}
     for name in LINKED:
         parts += [f"## {name}", _fields(SCHEMAS[name])]
-    parts += ["## Status codes", _rows(("code", "what it says"), sorted(codes.items()))]
+    parts += ["## Status codes", _rows(("code", "meaning"), sorted(codes.items()))]
     return "\n\n".join(filter(None, parts)) + "\n"
 
 
@@ -47,9 +51,9 @@ def _section(title: str, operation: dict[str, Any], shared: list[dict[str, Any]]
         f"## `{title}`",
         operation["summary"],
         _rows(("parameter", "what it does"), [(f"`{one['name']}`", one["description"]) for one in taken]),
-        f"The body: {_shapes(body['content'])}. {body.get('description', '')}".rstrip() if body else "",
+        f"Request body: {_shapes(body['content'])}. {body.get('description', '')}".rstrip() if body else "",
         f"```json\n{_lines(example)}\n```" if example else "",
-        f"Answers with {_shapes(operation['responses']['200']['content'])}; otherwise {otherwise}.",
+        f"Response: {_shapes(operation['responses']['200']['content'])}. Other statuses: {otherwise}.",
     ]
 
 

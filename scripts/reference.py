@@ -7,6 +7,7 @@ API and limits are made in the files beside this one, and that about metrics in 
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -45,9 +46,9 @@ The commands of `quorate`. Each also describes itself with `--help`.
 | 122 | the lock is held by someone else |
 | 130 | interrupted |
 
-## Options of every command for a server
+## Client options
 
-They are not repeated below."""
+Every command that talks to a running server takes these options."""
 CONFIG_HEAD: Final = """\
 # Configuration
 
@@ -56,15 +57,15 @@ CONFIG_HEAD: Final = """\
 Every option of `start` can come from the command line, from an environment variable, or from the TOML file that
 `--config FILE` or `QUORATE_CONFIG` names. The command line wins over the environment, and that over the file. An
 unknown key is an error, and so is a value of a wrong type, such as a number in quotes. An option that can be given
-several times is a list in the file. In the environment its values are separated by blanks, those of
-`QUORATE_EVENT_HANDLER` by line ends. Tags are a table.
+several times is a list in the file. In the environment its values are separated by spaces, those of
+`QUORATE_EVENT_HANDLER` by newlines. Tags are a table.
 
-Everywhere a time is a number of seconds, or text with units: `"500ms"`, `"10 s"`, `"5min"`, `"72h"`, `"1h30m"`, `"3d"`.
-`~` at the beginning of a path is the home folder. Words such as `info` may have capitals.
+A duration is a number of seconds, or text with units: `"500ms"`, `"10 s"`, `"5min"`, `"72h"`, `"1h30m"`, `"3d"`.
+A path may begin with `~`. Choices such as `info` are not case-sensitive.
 
-A variable that begins with `QUORATE_` and is no setting is named in the log. If it is like `QUORATE_PEER` or
-`QUORATE_CONFIG`, a server without peers and data does not start, unless `--bootstrap-expect 1` says that it is the
-first. Variables that Kubernetes sets for a service named `quorate` are ignored.
+The server logs any unknown variable that begins with `QUORATE_`. If it looks like a misspelt `QUORATE_PEER` or
+`QUORATE_CONFIG`, a server without peers and data refuses to start, since it would found a second cluster.
+`--bootstrap-expect 1` overrides that. Variables that Kubernetes sets for a service named `quorate` are ignored.
 
 ```toml
 data-dir = "/var/lib/quorate"
@@ -80,11 +81,13 @@ address = "10.0.0.1:7946"
 key = "/etc/quorate/key"
 ```
 
-## The server: the top level of the file"""
-CLIENT_HEAD: Final = f"""\
-## Commands for a server: the table `[{CLIENT_TABLE}]`
+## Server settings
 
-The other options of such a command can stand there as well."""
+These are the top-level keys of the file."""
+CLIENT_HEAD: Final = f"""\
+## Client settings
+
+Commands that talk to a running server read the table `[{CLIENT_TABLE}]`. Their other options can be set there too."""
 TYPES: Final = {
     "integer": "whole number",
     "integer range": "whole number",
@@ -145,9 +148,11 @@ def _remote_note(command: click.Command) -> str:
     if not _is_remote(command):
         return ""
     (timeout,) = [parameter for parameter in command.params if parameter.name == "timeout"]
-    note = "Takes the [options of every command for a server](#options-of-every-command-for-a-server)"
+    note = "Takes the [client options](#client-options)"
     return (
-        f"{note}." if timeout.default == REMOTE["timeout"].default else f"{note}; `--timeout` is {timeout.default:g}."
+        f"{note}."
+        if timeout.default == REMOTE["timeout"].default
+        else f"{note}; `--timeout` defaults to {timeout.default:g} s."
     )
 
 
@@ -162,9 +167,17 @@ def _table(command: click.Command, context: click.Context | None = None) -> str:
     records = [
         record
         for parameter in command.params
-        if parameter.name not in hidden and (record := parameter.get_help_record(context)) is not None
+        if parameter.name not in hidden and (record := parameter.get_help_record(context)) is not None and record[1]
     ]
-    return _rows(("option", "what it does"), [(_code(names), _cell(text)) for names, text in records])
+    return _rows(("option", "what it does"), [(_code(names), _cell(_ranges(text))) for names, text in records])
+
+
+def _ranges(text: str) -> str:
+    """click's `1<=x<=8` in words. Bounds that only keep a number positive or within 64 bits are left out."""
+    text = re.sub(r"  \[(x>=0|[01]<=x<=\d{19})\]|; x>=0", "", text)
+    text = re.sub(r"\b0<x<=([\d.]+)", lambda found: f"at most {float(found[1]):.0f}", text)
+    text = re.sub(r"([\d.]+)<=x<=([\d.]+)", lambda found: f"{float(found[1]):.0f} to {float(found[2]):.0f}", text)
+    return re.sub(r"\bx>=(\d+)", r"at least \1", text)
 
 
 def _settings(command: click.Command) -> str:

@@ -42,7 +42,7 @@ class Metric(Struct, frozen=True):
 
 
 _PEER: Final = {"peer": "id of a server in the Raft configuration"}
-_ACTOR: Final = {"actor": "the actors of a server, fixed by the program"}
+_ACTOR: Final = {"actor": "the name of an actor"}
 _FILE: Final = {"file": "raft.db, serf.db"}
 
 DEFINITIONS: Final = (
@@ -59,34 +59,34 @@ DEFINITIONS: Final = (
     Metric("raft_failure_tolerance", "gauge", "How many more voters may fail before the quorum is lost."),
     Metric("raft_standbys", "gauge", "Servers of the configuration without a vote."),
     Metric("raft_elections", "counter", "How often this server stood for election."),
-    Metric(
-        "raft_diverged", "gauge", "1 while what is committed here is not its leader's history: it answers no reads."
-    ),
+    Metric("raft_diverged", "gauge", "1 while the leader's log contradicts committed entries here. Reads are refused."),
     Metric("replicas_compared_index", "gauge", "The last entry at which the replicas' states were found equal."),
-    Metric("replicas_differ", "gauge", "1 while replicas differ and no refill will end it."),
-    Metric("replica_quarantined", "gauge", "1 while this server's store is not served, since it differs."),
+    Metric("replicas_differ", "gauge", "1 while replicas differ in a way that needs an operator."),
+    Metric(
+        "replica_quarantined", "gauge", "1 while this server's store is in quarantine for differing from the others."
+    ),
     Metric("replica_evidence", "gauge", "Copies of stores that differed, in this server's data directory."),
-    Metric("raft_peer_lag", "gauge", "Committed entries that a server has not acknowledged; the leader knows.", _PEER),
-    Metric("raft_peer_heard_seconds", "gauge", "Since the leader last heard of a server.", _PEER),
+    Metric("raft_peer_lag", "gauge", "At the leader: committed entries that a server has not acknowledged.", _PEER),
+    Metric("raft_peer_heard_seconds", "gauge", "Time since the leader last heard from a server.", _PEER),
     Metric("gossip_members", "gauge", "Members by status.", {"status": ", ".join(STATUSES)}),
-    Metric("gossip_health_score", "gauge", "Lifeguard's local health: 0 is well, 8 as ill as it gets."),
+    Metric("gossip_health_score", "gauge", "Lifeguard's local health score: 0 is healthy, 8 is the worst."),
     Metric("gossip_probes", "counter", "Direct probes sent."),
-    Metric("gossip_indirect_probes", "counter", "Probes that other members were asked for."),
-    Metric("gossip_failed_probes", "counter", "Probes that nobody had an answer to."),
+    Metric("gossip_indirect_probes", "counter", "Probes sent through other members."),
+    Metric("gossip_failed_probes", "counter", "Probes that got no direct or indirect answer."),
     Metric("gossip_refutations", "counter", "How often this server denied that it was suspect or failed."),
-    Metric("gossip_queue", "gauge", "Claims that wait to be passed on."),
+    Metric("gossip_queue", "gauge", "Membership updates that wait to be gossiped."),
     Metric("actor_restarts", "counter", "Restarts of an actor since the server was started.", _ACTOR),
     Metric("actor_handled", "counter", "Messages handled.", _ACTOR),
-    Metric("mailbox_depth", "gauge", "Messages that wait.", _ACTOR),
+    Metric("mailbox_depth", "gauge", "Messages waiting in an actor's mailbox.", _ACTOR),
     Metric("mailbox_refused", "counter", "Messages that a full mailbox turned away.", _ACTOR),
     Metric(
         "dead_letters",
         "counter",
         "Messages that could not be delivered.",
-        {"reason": "the reasons, fixed by the program"},
+        {"reason": "one of a fixed set of reasons"},
     ),
     Metric("loop_lag_seconds", "gauge", "How late the event loop was within the last two seconds."),
-    Metric("storage_commit_seconds", "histogram", "How long transactions took to be on the disk.", _FILE),
+    Metric("storage_commit_seconds", "histogram", "Time to write and sync a transaction.", _FILE),
     Metric("storage_bytes", "gauge", "Size of a file with its write-ahead log.", _FILE),
     Metric("storage_failing", "gauge", "1 while the disk refuses writes."),
     Metric("store_keys", "gauge", "Keys in the store."),
@@ -95,20 +95,20 @@ DEFINITIONS: Final = (
     Metric("store_full", "gauge", "1 while the store has reached the quota."),
     Metric("rate_limited", "counter", "Requests that `--rate-limit` turned away, wholly or in part."),
     Metric("gateway_pending", "gauge", "Commands and queries in progress."),
-    Metric("gateway_requests", "counter", "Requests of clients for data."),
-    Metric("gateway_forwards", "counter", "Batches that other servers' gateways sent."),
-    Metric("gateway_refused", "counter", "Requests turned away by a limit or as nonsense."),
-    Metric("gateway_retried", "counter", "Attempts made again."),
+    Metric("gateway_requests", "counter", "Read and write requests from clients."),
+    Metric("gateway_forwards", "counter", "Batches of requests that other servers forwarded to this one."),
+    Metric("gateway_refused", "counter", "Requests refused for exceeding a limit, or as invalid."),
+    Metric("gateway_retried", "counter", "Requests that the server retried."),
     Metric("gateway_unknown_outcomes", "counter", "Writes answered with an unknown outcome."),
-    Metric("gateway_late_answers", "counter", "Answers that nobody waited for any more."),
+    Metric("gateway_late_answers", "counter", "Answers that came after their request had ended."),
     Metric(
         "gateway_request_seconds",
         "histogram",
-        "How long clients' requests for data took, as far as this server saw.",
+        "Duration of reads and writes, measured at this server.",
         {"kind": "read, write"},
     ),
     Metric("gateway_watches", "gauge", "Watches that wait for a change."),
-    Metric("audit_changes", "counter", "Changes that operators tried.", {"outcome": "ok, denied, refused, unknown"}),
+    Metric("audit_changes", "counter", "Audited administrative changes.", {"outcome": "ok, denied, refused, unknown"}),
     Metric(
         "http_requests",
         "counter",
@@ -117,8 +117,8 @@ DEFINITIONS: Final = (
     ),
     Metric("http_streams", "gauge", "Streams of server-sent events that are open."),
     Metric("backup_timestamp_seconds", "gauge", "When a backup from this server was last stored; 0 after a start."),
-    Metric("tls_expiry_timestamp_seconds", "gauge", "With TLS: the earliest end of certificate, chain, CAs and CRLs."),
-    Metric("tls_failing", "gauge", "1 while the files of TLS are refused, or a certificate or CRL is out of date."),
+    Metric("tls_expiry_timestamp_seconds", "gauge", "The earliest expiry of the certificate, chain, CAs and CRLs."),
+    Metric("tls_failing", "gauge", "1 while the TLS files are invalid, or a certificate or CRL is out of date."),
 )
 """In the order of the page; a counter's name gets _total in Prometheus' text."""
 
@@ -220,9 +220,7 @@ def reference() -> str:
         f"| `{PREFIX}{one.name}{_SUFFIX.get(one.kind, '')}` | {one.kind} | {_labels(one)} | {one.help} |"
         for one in DEFINITIONS
     ]
-    return "\n".join(
-        [_HEAD, "| metric | kind | labels, and what bounds them | meaning |", "|---|---|---|---|", *rows, ""]
-    )
+    return "\n".join([_HEAD, "| metric | kind | labels and their values | meaning |", "|---|---|---|---|", *rows, ""])
 
 
 _SUFFIX: Final = {"counter": "_total"}
@@ -236,8 +234,8 @@ _HEAD: Final = """# Metrics
 
 <!-- made by make reference -->
 
-`GET /metrics` of every server, in Prometheus' text format. [Monitoring](monitoring.md) has a scrape configuration,
-alerts and a dashboard.
+Every server serves these at `GET /metrics`, in Prometheus' text format. [Monitoring](monitoring.md) has a scrape
+configuration, alerts and a dashboard.
 
 A server also shows its process: `process_cpu_seconds_total`, `process_resident_memory_bytes`, `process_open_fds`,
 `process_max_fds`, `process_virtual_memory_bytes` and `process_start_time_seconds`.

@@ -54,9 +54,9 @@ def _operands(name: str, text: str) -> Json:
 
 _VALUE: Final[Json] = {
     "value": _STRING | {"description": "The value, if it is UTF-8 text."},
-    "value_base64": _STRING | {"description": "The value, if it is not.", "contentEncoding": "base64"},
+    "value_base64": _STRING | {"description": "The value in base64, if it is not text.", "contentEncoding": "base64"},
 }
-_REVISION: Final[Json] = _COUNT | {"description": "Counts the changes of the whole store; no number twice."}
+_REVISION: Final[Json] = _COUNT | {"description": "A revision of the store. It rises with every change."}
 
 SCHEMAS: Final[Json] = {
     "Error": _object({"error": _STRING, "message": _STRING}, {"revision": _REVISION, "age_s": _SECONDS}, is_open=True),
@@ -74,20 +74,20 @@ SCHEMAS: Final[Json] = {
                 "description": "How the key's revision or value compares with the one given.",
             },
             "revision": _COUNT
-            | {"description": "To compare with; 0 for a key that is not there. Give this or a value."},
+            | {"description": "The revision to compare with; 0 for an absent key. Give this or a value."},
             **_VALUE,
         },
     ),
     "Operation": _object(
         {"op": {"enum": ["put", "delete", "get"], "description": "Only a put has a value."}, "key": _STRING},
-        {**_VALUE, "lease": _LEASE_ID | {"description": "Of a put: remove the key when the lease of this id ends."}},
+        {**_VALUE, "lease": _LEASE_ID | {"description": "For a put: delete the key when this lease ends."}},
     ),
     "Transaction": _object(
         {},
         {
-            "when": _operands("Compare", "Comparisons that have to hold, all of them; none if left out."),
-            "then": _operands("Operation", "Done if they hold."),
-            "otherwise": _operands("Operation", "Done if one does not; nothing if left out."),
+            "when": _operands("Compare", "Comparisons that all have to hold."),
+            "then": _operands("Operation", "The operations to run if all comparisons hold."),
+            "otherwise": _operands("Operation", "The operations to run if a comparison fails."),
         },
     )
     | {"required": ["then"]},
@@ -104,10 +104,10 @@ SCHEMAS: Final[Json] = {
     ),
     "Lease": _object(
         {
-            "lease": _LEASE_ID | {"description": "Its id, for `lease` of a put."},
-            "ttl_s": {"type": "number", "description": "Its whole time."},
-            "left_s": {"type": "number", "description": "What is left of it."},
-            "keys": _COUNT | {"description": "How many keys go with it."},
+            "lease": _LEASE_ID | {"description": "The lease's id, to pass as `lease` of a put."},
+            "ttl_s": {"type": "number", "description": "Its time to live, in seconds."},
+            "left_s": {"type": "number", "description": "Seconds until it expires."},
+            "keys": _COUNT | {"description": "The number of keys attached to it."},
         },
         {"age_s": _SECONDS},
     ),
@@ -176,21 +176,21 @@ SCHEMAS: Final[Json] = {
 # --- operations -------------------------------------------------------------------------------------------------------
 
 _ERRORS: Final = {
-    400: "The request makes no sense; as text when it is no HTTP, or its first line is longer than 8,190 bytes.",
+    400: "The request is invalid. The body is plain text if it was not HTTP, or its first line exceeded 8,190 bytes.",
     401: "No bearer token, or one that this server does not know.",
     403: "The token does not allow this, or a page of another site made the request.",
     404: "There is no such key, lease, member or path.",
     408: f"The body did not arrive within {BODY_TIMEOUT_S:g} s, whatever `timeout` is; nothing was changed.",
-    409: "A lost race: the key has another revision, which is in the body.",
-    410: "So long ago that it is not known any more; the body has the oldest revision that is.",
+    409: "A conflict: the key has another revision, which is in the body.",
+    410: "The revision was compacted. The body has the oldest revision that is still available.",
     412: "`If-Match`, `If-None-Match` or `revision` does not hold: the key's revision is in the body, 0 without a key.",
     413: f"The body is larger than a value may be, or a key longer than {KEY_BYTES_MAX} bytes.",
-    415: "The body is encoded; it would be stored as it is.",
-    417: "`Expect` asks for something else than `100-continue`.",
-    421: "The request is meant for another host.",
+    415: "The body has a `Content-Encoding`, which the server does not decode.",
+    417: "`Expect` is not `100-continue`.",
+    421: "The `Host` header is not a name of this server: see `--http-host`.",
     429: "This client is over `--rate-limit`: nothing was done. Try again after `Retry-After`.",
     500: "The server failed.",
-    503: "Certainly not done: no leader, too much to do, or a history that the cluster has not. Try again.",
+    503: "Nothing was done: there is no leader, or the server is overloaded or has diverged. Try again.",
     504: "No answer in time: a write may or may not have been done.",
     507: "The store has reached `--quota`: nothing was done.",
 }
@@ -205,10 +205,10 @@ def _parameter(name: str, schema: Json, text: str, place: str = "query") -> Json
 _TIMEOUT: Final = _parameter(
     "timeout",
     {"type": "number", "exclusiveMinimum": 0, "maximum": TIMEOUT_MAX_S, "default": 5},
-    "Seconds that the answer may take.",
+    "How many seconds to wait for the answer.",
 )
-_AT: Final = _parameter("revision", _COUNT, "As it was at this revision; 0: as it is.")
-_IF: Final = _parameter("revision", _COUNT, "Only if this is the key's revision; 0 for a key that is not there.")
+_AT: Final = _parameter("revision", _COUNT, "Read the store as it was at this revision; 0 is the present.")
+_IF: Final = _parameter("revision", _COUNT, "Write only if this is the key's revision; 0 for an absent key.")
 _TAGS: Final[Json] = _STRING | {"pattern": r'^(\*|(W/)?"[!#-~]*"(, ?(W/)?"[!#-~]*")*)$'}
 
 
@@ -219,22 +219,22 @@ def _header(name: str, text: str) -> Json:
 _WRITE_IF: Final = (
     _IF,
     _header(
-        "If-Match", 'Only if the key has one of these ETags, as in `"7"`: its revision in quotes. `*`: if it is there.'
+        "If-Match", 'Write only if the key has one of these ETags (its revision in quotes: `"7"`). `*`: if it exists.'
     ),
-    _header("If-None-Match", "Only if it has none of these. `*`: if it is not there."),
+    _header("If-None-Match", "Write only if the key has none of these ETags. `*`: if it does not exist."),
 )
 _READ_IF: Final = (
-    _header("If-Match", "412 if the key has none of these ETags."),
-    _header("If-None-Match", "304 without a body if it has one of them."),
+    _header("If-Match", "Answer 412 if the key has none of these ETags."),
+    _header("If-None-Match", "Answer 304 without a body if the key has one of these ETags."),
 )
 _ETAG: Final[Json] = {
-    "ETag": {"description": "The key's revision in quotes; weak where it is stale.", "schema": _STRING}
+    "ETag": {"description": "The key's revision in quotes; a weak ETag for a stale read.", "schema": _STRING}
 }
-_PREFIX: Final = _parameter("prefix", _STRING | {"maxLength": KEY_BYTES_MAX}, "The keys that begin with it.")
+_PREFIX: Final = _parameter("prefix", _STRING | {"maxLength": KEY_BYTES_MAX}, "Only keys with this prefix.")
 _CONSISTENCY: Final = _parameter(
     "consistency",
     {"enum": ["linearizable", "stale"], "default": "linearizable"},
-    "stale: what this server has, without a leader, with its age in seconds as `age_s`.",
+    "`stale` reads this server's own copy, which needs no leader. `age_s` then gives its age in seconds.",
 )
 _KEY: Final = _parameter(
     "key",
@@ -282,7 +282,7 @@ def _report(name: str, summary: str, schema: Json, *parameters: Json, errors: tu
 
 def _either(operation: Json, content: Json) -> Json:
     """An operation that answers 503 with its report if a check fails."""
-    either = {"description": "Not well; or no answer.", "content": content | _json({"type": "object"})}
+    either = {"description": "A check fails, or did not answer.", "content": content | _json({"type": "object"})}
     return operation | {"responses": operation["responses"] | {"503": either}}
 
 
@@ -294,7 +294,7 @@ _TXN_EXAMPLE: Final[Json] = {
 _BODY: Final = (408, 413, 415, 417)
 _RAW_BODY: Final[Json] = {
     "required": False,
-    "description": f"The value, as it is, whatever its Content-Type; at most {VALUE_BYTES_MAX} bytes.",
+    "description": f"The raw value, whatever its Content-Type; at most {VALUE_BYTES_MAX} bytes.",
     "content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}},
 }
 
@@ -304,17 +304,17 @@ PATHS: Final[Json] = {
         "List keys in order, a page at a time.",
         _ref("Page"),
         _PREFIX,
-        _parameter("start", _STRING, "From this key on: the `next` of the page before."),
+        _parameter("start", _STRING, "The first key to list: pass the `next` of the previous page."),
         _parameter(
             "limit",
             _COUNT | {"default": LIST_LIMIT_MAX},
-            f"Keys in a page, 1 to {LIST_LIMIT_MAX}, and more is taken as {LIST_LIMIT_MAX}; it ends sooner once they "
-            f"and their values pass {LIST_BYTES_MAX >> 20} MiB.",
+            f"The most keys in a page, up to {LIST_LIMIT_MAX}. A page also ends once its keys and values exceed "
+            f"{LIST_BYTES_MAX >> 20} MiB.",
         ),
         _parameter(
             "reverse",
             {"type": "boolean", "default": False},
-            "true: in falling order, from `start` down, or from the last key.",
+            "`true` lists in descending order, from `start` or from the last key.",
         ),
         _AT,
         _CONSISTENCY,
@@ -338,7 +338,7 @@ PATHS: Final[Json] = {
             "Set a key.",
             _json(_ref("Changed")),
             *_WRITE_IF,
-            _parameter("lease", _LEASE_ID, "Remove the key when the lease of this id ends; 0: it stays."),
+            _parameter("lease", _LEASE_ID, "Delete the key when this lease ends; 0 for no lease."),
             errors=(404, 409, 412, 429, 507, *_BODY),
             requestBody=_RAW_BODY,
         ),
@@ -349,7 +349,7 @@ PATHS: Final[Json] = {
     "/v1/txn": {
         "post": _operation(
             "transact",
-            "If every comparison holds do `then`, else `otherwise`: all of it at one revision, or nothing.",
+            "Run a transaction: `then` if all comparisons hold, else `otherwise`. It is atomic, at one revision.",
             _json(_ref("Answered")),
             errors=(404, 429, 507, *_BODY),
             requestBody={
@@ -361,7 +361,7 @@ PATHS: Final[Json] = {
     "/v1/leases": {
         "post": _operation(
             "grantLease",
-            "Begin a lease. The keys that are put with it are removed when it ends.",
+            "Grant a lease. The keys that are put with it are deleted when it ends.",
             _json(_ref("Lease")),
             _parameter(
                 "ttl",
@@ -372,14 +372,14 @@ PATHS: Final[Json] = {
         )
     },
     "/v1/leases/{lease}": {
-        "parameters": [_parameter("lease", _LEASE_ID, "Its id.", "path")],
+        "parameters": [_parameter("lease", _LEASE_ID, "The lease's id.", "path")],
         "get": _operation(
-            "getLease", "How long a lease still lasts.", _json(_ref("Lease")), _CONSISTENCY, errors=(404, 429)
+            "getLease", "Get a lease's remaining time.", _json(_ref("Lease")), _CONSISTENCY, errors=(404, 429)
         ),
-        "put": _operation("renewLease", "Let its time begin anew.", _json(_ref("Lease")), errors=(404,)),
+        "put": _operation("renewLease", "Renew a lease for its full TTL.", _json(_ref("Lease")), errors=(404,)),
         "delete": _operation(
             "revokeLease",
-            "End it now, and remove its keys.",
+            "Revoke a lease, and delete its keys.",
             _json(_object({"lease": _LEASE_ID, "revision": _REVISION})),
             errors=(404,),
         ),
@@ -387,55 +387,69 @@ PATHS: Final[Json] = {
     "/v1/watch": {
         "get": _operation(
             "watch",
-            "Server-sent events: `update` with {revision, changes}, `bookmark`, `compacted`; a revision is their id. "
-            "A client that sends `Accept: text/event-stream`, as each `EventSource` does, gets `compacted` instead of "
-            "410, and instead of 503 and 504 an empty stream, after which it comes back.",
+            "Follow changes as server-sent events, whose ids are revisions. `update` has {revision, changes}. "
+            "`bookmark` says that nothing changed up to its revision. `compacted` ends the stream, since changes are "
+            "missing. With `Accept: text/event-stream`, as from an `EventSource`, a 410 becomes the event `compacted`, "
+            "and a 503 or 504 becomes an empty stream, so that the browser reconnects.",
             {"text/event-stream": {"schema": _STRING}},
-            _parameter("key", _STRING | {"minLength": 1, "maxLength": KEY_BYTES_MAX}, "Of this key alone."),
+            _parameter("key", _STRING | {"minLength": 1, "maxLength": KEY_BYTES_MAX}, "Watch only this key."),
             _parameter(
                 "prefix",
                 _STRING | {"maxLength": KEY_BYTES_MAX},
-                "The keys that begin with it; without this and `key`: all keys.",
+                "Watch the keys with this prefix. Without `prefix` and `key`, all keys are watched.",
             ),
-            _parameter("since", _COUNT, "From behind this revision; else from now on. Last-Event-ID goes before it."),
+            _parameter("since", _COUNT, "Start after this revision instead of now. `Last-Event-ID` overrides it."),
             errors=(410, 413),
         )
     },
-    "/v1/status": _report("getStatus", "This server and its cluster.", _ref("Status")),
+    "/v1/status": _report("getStatus", "Get the status of this server and its cluster.", _ref("Status")),
     "/v1/members": _report(
         "listMembers",
-        "The members; with `why` one of them and how it came to its status.",
+        "List the members. With `why`, show one member and how it got its status.",
         {"anyOf": [_list(_ref("Member")), _ref("Story")]},
         _parameter("why", _STRING, "The name or id of a member."),
         errors=(404,),
     ),
-    "/v1/raft/peers": _report("listPeers", "The Raft configuration, and the reasons for it.", _list(_ref("Peer"))),
-    "/v1/info": _report("getInfo", "This server in detail, in sections.", _ref("Report")),
-    "/v1/requests": _report("getRequests", "How many requests there were, and how long they took.", _ref("Report")),
-    "/v1/actors": _report("listActors", "The actors of this server.", _list(_ref("Actor"))),
-    "/v1/actors/mailboxes": _report("listMailboxes", "Their mailboxes.", _list(_ref("Mailbox"))),
+    "/v1/raft/peers": _report(
+        "listPeers", "List the servers of the Raft configuration, and why each votes or not.", _list(_ref("Peer"))
+    ),
+    "/v1/info": _report("getInfo", "Get a detailed report on this server.", _ref("Report")),
+    "/v1/requests": _report("getRequests", "Get the counts and durations of requests.", _ref("Report")),
+    "/v1/actors": _report("listActors", "List this server's actors.", _list(_ref("Actor"))),
+    "/v1/actors/mailboxes": _report("listMailboxes", "List the actors' mailboxes.", _list(_ref("Mailbox"))),
     "/v1/events": _report(
         "listEvents",
-        "What happened: the latest events, numbered, with the `time` this server saw each, or a wait for the next.",
+        "List recent events, each with the `time` at which this server saw it, or wait for the next.",
         _ref("Events"),
         _parameter(
-            "cursor", _STRING | {"pattern": CURSOR}, "The `cursor` of the answer before; without it what is kept."
+            "cursor",
+            _STRING | {"pattern": CURSOR},
+            "List only events after this `cursor`, taken from the previous answer.",
         ),
-        _parameter("wait", _COUNT, "Seconds to wait for something to come, as long as `timeout` allows."),
+        _parameter("wait", _COUNT, "Wait up to this many seconds for an event, but no longer than `timeout`."),
     ),
     "/health": {
         "get": _either(
-            _operation("getHealth", "200: well, 503: not. OPTIONS answers the same.", _json(_ref("Health"))), {}
+            _operation(
+                "getHealth",
+                "Run the health checks: 200 if all pass, else 503. OPTIONS gives the same status.",
+                _json(_ref("Health")),
+            ),
+            {},
         )
     },
     "/ready": {
         "get": _either(
-            _operation("getReady", "200: it can serve, 503: not. A line a check. OPTIONS answers the same.", _TEXT),
+            _operation(
+                "getReady",
+                "200 if the server is ready, else 503, with one line per check. OPTIONS gives the same status.",
+                _TEXT,
+            ),
             _TEXT,
         )
     },
-    "/metrics": {"get": _operation("getMetrics", "Prometheus' text.", _TEXT)},
-    "/v1/openapi.json": _report("getOpenapi", "This document.", _ref("Report")),
+    "/metrics": {"get": _operation("getMetrics", "Get the metrics in Prometheus' text format.", _TEXT)},
+    "/v1/openapi.json": _report("getOpenapi", "Get the OpenAPI document of this API.", _ref("Report")),
 }
 
 DOCUMENT: Final[Json] = {
@@ -449,7 +463,7 @@ DOCUMENT: Final[Json] = {
     "paths": PATHS,
     "components": {
         "schemas": SCHEMAS,
-        "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "description": "With --http-tokens alone."}},
+        "securitySchemes": {"token": {"type": "http", "scheme": "bearer", "description": "Only with --http-tokens."}},
     },
     "security": [{}, {"token": []}],
 }

@@ -40,7 +40,7 @@ _ANY_TIME: Final = f"{'[0-9]' * 8}T{'[0-9]' * 6}Z"
 @click.option(
     "--every",
     type=Seconds(1, 366 * 86_400),
-    help="Write a backup into DIR so often, such as 1h, until stopped.  A restart keeps the schedule, and a failed "
+    help="Write a backup into DIR at this interval, such as 1h, until stopped.  A restart keeps the schedule, and a failed "
     f"backup is tried again within {RETRY_S:g} s.",
 )
 @click.option(
@@ -62,7 +62,7 @@ def backup(remote: Remote, file: str, every: float | None, keep: int | None, sta
     With --every or --keep it is DIR/quorate-TIME-CLUSTER.backup, with the time in UTC.  --address can name several
     servers, with commas between, in case one is down.
 
-    Of a program's own state machine, it writes the snapshot at one index of the log.
+    For a program's own state machine, it writes the snapshot at one index of the log.
     """
     if (every or keep) and (file == STDIO or os.path.isfile(file)):
         raise click.UsageError(f"--every and --keep need a folder, and {file} is none")

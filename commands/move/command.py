@@ -48,7 +48,9 @@ def _options_of(side: str) -> list[click.Parameter]:
 @click.option("--follow", is_flag=True, help="Follow changes, and begin the last step at Ctrl-C or SIGTERM.")
 @click.option("--replace", is_flag=True, help="Delete all keys and leases of the target first.")
 @click.option("--renumber", is_flag=True, help="Into etcd: keep only the order of revisions.  Fencing tokens may fall.")
-@click.option("--timeout", type=TIMEOUT, default=60.0, show_default=True, help="How long a cluster may fail to serve.")
+@click.option(
+    "--timeout", type=TIMEOUT, default=60.0, show_default=True, help="Give up if a cluster is down this long."
+)
 @click.option("--format", "form", type=Choice(["text", "json"]), default="text", help="json for scripts.")
 def move(follow: bool, replace: bool, renumber: bool, timeout: float, form: str, **given: Any) -> None:
     """Copy a running etcd into Quorate, or back.

@@ -40,7 +40,7 @@ _ANY_TIME: Final = f"{'[0-9]' * 8}T{'[0-9]' * 6}Z"
 @click.option(
     "--every",
     type=Seconds(1, 366 * 86_400),
-    help="Write a backup into DIR at this interval, such as 1h, until stopped.  A restart keeps the schedule, and a failed "
+    help="Write into DIR at this interval, such as 1h, until stopped.  A restart keeps the schedule, and a failed "
     f"backup is tried again within {RETRY_S:g} s.",
 )
 @click.option(

@@ -22,7 +22,7 @@ LATE ?= 1
 # What is imported again and again is compiled once, here too where Python is told to keep nothing of it.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo test unit simulate mutate fuzz live chaos linearizable platform bookings neighbours soak page recipes beat etcd patroni operating package deployments distance lint format check bench bench-before bench-etcd bench-replicated bench-serf scale snapshots growth failover gossip-scale reference clean
+.PHONY: help setup demo test unit simulate mutate fuzz live chaos linearizable platform bookings neighbours soak page recipes beat etcd patroni kubernetes operating package deployments distance lint format check bench bench-before bench-etcd bench-replicated bench-serf scale snapshots growth failover gossip-scale reference clean
 
 help:           ## Show the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 18
@@ -115,6 +115,12 @@ patroni: ROUNDS = 1
 patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: ROUNDS=1 of two minutes (Debian: postgresql)
 	@$(RUN) -m tests.patroni.needs
 	@QUORATE_PATRONI_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/patroni -m patroni --quiet --capture=no --exitfirst
+
+kubernetes: SIZE = full
+kubernetes: $(READY) ## Kubernetes' control plane on Quorate through kills, restarts and a restore; SIZE=short (micromamba; Debian: etcd-client)
+	@$(RUN) -m bench.needs etcdctl
+	@$(RUN) -m tests.kubernetes.needs
+	@QUORATE_KUBERNETES_SIZE=$(SIZE) $(RUN) -m pytest tests/kubernetes -m kubernetes --quiet --capture=no
 
 operating: $(READY) ## Quorate beside the software of operators (root; Debian: prometheus, etcd-client, iproute2, nftables)
 	@$(RUN) -m pytest tests/operating -m "operating and not long" -n 2 --dist loadfile

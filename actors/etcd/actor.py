@@ -80,5 +80,5 @@ class EtcdActor(HttpActor):
 
     @handles(Died)
     def _on_raft_died(self, msg: Died, sender: Sender) -> None:
-        self._services.backend.has_leader = False
+        self._services.backend.lose_leader()
         self.context.ref("raft").tell(WhoLeads())

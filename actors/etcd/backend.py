@@ -52,6 +52,9 @@ TIMEOUT_S: Final = 7.0
 """How long a request may wait for a leader's answer, as in etcd."""
 CATCH_UP_S: Final = 0.5
 """How long the leader is waited for where this server's own copy would do."""
+ELECTION_S: Final = 3.0
+"""For so long without a leader, calls that ask for one still begin.  A dead leader's clients come during the election,
+and a refusal would end their watches."""
 BATCH_BYTES_MAX: Final = 256 << 10
 """A larger command or query goes alone."""
 ASKS_MAX: Final = 16_000
@@ -131,6 +134,7 @@ class Backend:
         self._spawn = partial(_spawn, context)
         self.term = 0
         self.has_leader = False
+        self._leader_lost_at = context.now()
         self.revision = 0
         """The highest revision in any answer so far."""
         self.member_id = number_of(identity.id)
@@ -154,7 +158,20 @@ class Backend:
     def leader_changed(self, news: LeaderChanged) -> None:
         """Record the leader and the term.  Patroni treats a decreasing term as a stale server."""
         self.term = max(self.term, news.term)
-        self.has_leader = bool(news.leader)
+        if news.leader:
+            self.has_leader = True
+        else:
+            self.lose_leader()
+
+    def lose_leader(self) -> None:
+        """Record that this server knows no leader."""
+        if self.has_leader:
+            self.has_leader, self._leader_lost_at = False, self._now()
+
+    @property
+    def is_leaderless(self) -> bool:
+        """Whether it has known no leader for longer than an election or a start takes."""
+        return not self.has_leader and self._now() >= self._leader_lost_at + ELECTION_S
 
     def sign(self, header: ResponseHeader) -> None:
         """Fill in the fields of a response header that identify this server."""

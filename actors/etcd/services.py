@@ -99,7 +99,7 @@ class Services:
             caller.admit(method.needs)
             if method.instead:
                 raise EtcdError(errors.UNIMPLEMENTED, f"quorate: {method.instead}")
-            if needs_leader and not self.backend.has_leader:
+            if needs_leader and self.backend.is_leaderless:
                 raise EtcdError(*errors.NO_LEADER)
         except EtcdError as error:
             if method in CHANGES:

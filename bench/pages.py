@@ -19,6 +19,8 @@ import msgspec
 from bench.reports.compare import ETCD, QUORATE, Result, median_row, tables
 from bench.reports.etcd_api import EtcdApiResult
 from bench.reports.etcd_api import tables as etcd_api_tables
+from bench.reports.etcd_watchers import EtcdWatchersResult
+from bench.reports.etcd_watchers import table as etcd_watchers_table
 from bench.reports.failover import FailoverResult
 from bench.reports.failover import table as failover_table
 from bench.reports.growth import load
@@ -38,6 +40,7 @@ PAGE = "performance.md"
 HEADLINES = "python -m bench.pages"
 COMPARED = "benchmarks.json"
 ETCD_API = "etcd-api.json"
+ETCD_WATCHERS = "etcd-watchers.json"
 FAILOVERS = "failover.json"
 MEMBERSHIP = "membership.json"
 GROWTH = "growth.csv"
@@ -171,6 +174,7 @@ def of_membership(result: SerfResult) -> str:
 RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make bench": (COMPARED, lambda path: of_loads(read(path, Result))),
     "make bench-etcd": (ETCD_API, lambda path: etcd_api_tables(read(path, EtcdApiResult))),
+    "make bench-watchers": (ETCD_WATCHERS, lambda path: etcd_watchers_table(read(path, EtcdWatchersResult))),
     "make bench-replicated": (REPLICATED, lambda path: replicated_table(read(path, ReplicatedResult))),
     "make failover": (FAILOVERS, lambda path: of_failovers(read(path, FailoverResult))),
     "make bench-serf": (MEMBERSHIP, lambda path: of_membership(read(path, SerfResult))),

@@ -43,6 +43,9 @@ def end_of(prefix: bytes) -> bytes:
 class Caller(BaseCaller):
     """The client of one call of etcd's API.  needs_leader: it wants an error from a server that knows no leader."""
 
+    is_json = False
+    """Set for a stream in JSON, whose events take more memory."""
+
     def __init__(
         self, admission: Admission, token: str, needs_leader: bool = False, transport: BaseTransport | None = None
     ) -> None:

@@ -119,7 +119,7 @@ class Http1Exchange:
     async def write(self, caller: Caller, line: bytes) -> None:
         if self.response is None:
             self.response, self.has_begun = web.StreamResponse(headers=STREAM_HEADERS), True
-        await Output(self.request, caller, self.response).write(line)
+        await Output(self.request, caller, self.response).write_chunk(line)  # etcd3gw decodes each chunk by itself
 
     def drop_unread(self) -> None:
         drop_unread(self.request)

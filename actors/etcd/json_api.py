@@ -149,7 +149,7 @@ class JsonApi:
 
     async def _stream(self, method: Method, exchange: Exchange) -> None:
         caller = self._services.admit(method, *metadata(exchange.request), exchange.request.transport)
-        client = caller.client
+        client, caller.is_json = caller.client, True
         # Watches must leave connections for other calls, and must not end leases.
         if not self._counts.streams.take(client, maxsize if method.request is LeaseKeepAliveRequest else STREAMS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)

@@ -204,5 +204,5 @@ def _checked(leader: m.LeaderKey | None, caller: Caller) -> m.LeaderKey:
 
 
 def _room_for(news: kv.Events) -> int:
-    """The memory of events that are being sent: they, and their encoded form."""
-    return 2 * answer_bytes(event.kv for event in news.events)
+    """The memory of events that are being sent: they, their encoded form, and the connection's copy of that."""
+    return 3 * answer_bytes(event.kv for event in news.events)

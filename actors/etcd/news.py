@@ -100,9 +100,12 @@ class Fanout(Struct):
             yield b'{"result":{%b%b}}\n' % (news.encoded(_json_fields, self.header), own)
 
 
-def room_for(size: int) -> int:
-    """The memory of news of this size while they are sent: they, and their form in base64."""
-    return size * 7 // 3
+def room_for(size: int, *, is_json: bool) -> int:
+    """The memory of news of this size while they are sent: they, their encoded form, and a watcher's copy of that.
+
+    JSON is a third larger, and its connection keeps one more copy.
+    """
+    return size * (5 if is_json else 3)
 
 
 def _size(change: KeyChange) -> int:

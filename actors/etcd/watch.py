@@ -91,6 +91,7 @@ class _Stream:
         self._round_revision = 0
         self._room = Reservation(caller.admission.memory.budget.answers, self._client)
         """For the news of a round.  Steps use the caller's."""
+        self._room_for = partial(room_for, is_json=caller.is_json)
 
         self._steps: dict[Watcher, asyncio.Task[None]] = {}
         self._turn = asyncio.Lock()
@@ -279,7 +280,7 @@ class _Stream:
                 continue
             if size + news.size > reserved:
                 wanted = max(news.size, _FANOUT_BYTES)
-                if reserved > FREE_BYTES or size + news.size > wanted or not self._room.take(room_for(wanted)):
+                if reserved > FREE_BYTES or size + news.size > wanted or not self._room.take(self._room_for(wanted)):
                     if deliveries:
                         self._round.appendleft(watcher)
                         break
@@ -293,7 +294,7 @@ class _Stream:
             if not watcher.is_idle:
                 self._round.append(watcher)
         if reserved > FREE_BYTES:
-            self._room.take(room_for(size))
+            self._room.take(self._room_for(size))
         return deliveries
 
     # --- steps --------------------------------------------------------------------------------------------------------
@@ -324,7 +325,7 @@ class _Stream:
         assert news is not None
         if news.size <= FREE_BYTES:
             return await self._deliver(watcher, news)
-        size = room_for(news.size)
+        size = self._room_for(news.size)
         if self._queued:
             news = None
         self._queued += 1
@@ -334,7 +335,7 @@ class _Stream:
                     if news is None or not room.take(size):
                         news = None
                         await room.wait(size)
-                        news = await room.read(read, lambda again: room_for(again.size))
+                        news = await room.read(read, lambda again: self._room_for(again.size))
                     return await self._deliver(watcher, news)
         finally:
             self._queued -= 1

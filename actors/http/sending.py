@@ -37,6 +37,11 @@ class Output:
         """Return when the connection has taken all but the last part.  Raises ConnectionError."""
         await self._caller.send(self, self._write(data))
 
+    async def write_chunk(self, data: bytes) -> None:
+        """The same in one chunk of HTTP.  The connection keeps a copy of what it cannot send yet."""
+        await self._response.prepare(self._request)
+        await self._caller.send(self, self._response.write(data))
+
     def is_closed(self) -> bool:
         """Whether the client has gone."""
         return self._request.transport is None

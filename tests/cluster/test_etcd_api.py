@@ -158,6 +158,44 @@ async def test_a_stream_has_several_watches(api):
         assert (await line(stream))["compact_revision"] == "3"
 
 
+async def test_a_large_event_is_one_chunk(api):
+    """etcd3gw decodes each chunk of HTTP by itself."""
+    reader, writer = await asyncio.open_connection(*api.node.config.etcd.split(":"))
+    body = encode({"create_request": {"key": b"large"}})
+    writer.write(b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
+    await reader.readuntil(b"}\n\r\n")
+    await api("kv/put", key=b"large", value=bytes(500_000))
+
+    chunk = await reader.readexactly(int(await reader.readline(), 16))
+    writer.close()
+
+    assert b64decode(json.loads(chunk)["result"]["events"][0]["kv"]["value"]) == bytes(500_000)
+
+
+async def test_the_renewals_of_one_stream_share_entries_of_the_log(api):
+    """They are answered in order, also those of a lease that does not exist."""
+    leases = [await api.lease(), await api.lease(), "7"] * 1_000
+    before = await api("maintenance/status")
+
+    body = b"".join(encode({"ID": lease}) for lease in leases)
+    async with api.http.post("/v3/lease/keepalive", data=body) as stream:
+        answers = [await line(stream) for _ in leases]
+
+    assert [(one["ID"], "TTL" in one) for one in answers] == [(lease, lease != "7") for lease in leases]
+    assert int((await api("maintenance/status"))["raftIndex"]) - int(before["raftIndex"]) < 300
+
+
+async def test_watchers_are_counted_in_the_metrics(api):
+    """They share one watch at the gateway."""
+    body = encode({"create_request": {"key": b"a"}}) * 3
+    async with api.http.post("/v3/watch", data=body) as stream:
+        for _ in range(3):
+            await line(stream)
+        metrics = await (await api.http.get("/metrics")).text()
+
+    assert "\nquorate_gateway_watches 3.0\n" in metrics
+
+
 async def test_a_lock_has_one_holder_and_forgets_a_waiter_that_has_gone(api):
     """Quorate's own lock of that name is busy meanwhile."""
     held = await api("lock/lock", name=b"lock/job")

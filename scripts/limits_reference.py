@@ -7,6 +7,7 @@ from importlib import import_module
 from typing import Final, NamedTuple
 
 from actors.config import HISTORY_SIZE_DEFAULT
+from actors.etcd.feed import HELD_BYTES_MAX
 from actors.etcd.grpc.limits import CALLS_MAX
 from actors.gateway.budget import FREE_BYTES, SMALL_BYTES, Budget, Pool, with_spare
 from actors.gateway.request_limits import TIMEOUT_MAX_S, GatewayLimits
@@ -281,6 +282,18 @@ SECTIONS: Final = {
         ),
         Limit("watches at one server over HTTP", _count, "actors.http.limits STREAMS_MAX", "turned away"),
         Limit("watches at one server by etcd's API", _count, "actors.etcd.watch WATCHERS_MAX", "turned away"),
+        Limit(
+            "its renewals of leases in progress; one stream gets a quarter",
+            _count,
+            "actors.etcd.keys RENEWALS_MAX",
+            "each stream has one at a time, and further ones wait",
+        ),
+        Limit(
+            "its events that wait for slow watchers",
+            _size,
+            "actors.etcd.feed HELD_BYTES_MAX",
+            "those watchers go on from the history",
+        ),
         Limit("waiting calls of its Lock and Election", _count, "actors.etcd.locks WAITING_MAX", "turned away"),
         Limit(
             "fields and items in a command or query of the store, or in etcd's JSON",
@@ -408,6 +421,7 @@ def memory_rows() -> list[tuple[str, int, str]]:
         ("bytes of gRPC calls that are not read yet", budget.windows.capacity, _size(budget.windows.share)),
         row("the most that transactions and ranges in progress may return", budget.results),
         row("answers and events of HTTP and etcd's API", budget.answers),
+        ("events that wait for etcd's watchers, with their encoded forms", HELD_BYTES_MAX * 7 // 2, ""),
         ("answers at Quorate's own port", links.all_unread_bytes_max, f"{_size(links.unread_bytes_max)} a connection"),
         ("large requests there that wait for their client's turn", with_spare(pending), _size(pending)),
         ("commands and queries in progress", with_spare(pending), _size(pending)),

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from actors.etcd.auth import Caller
     from actors.gateway.tokens import Role
 
-RENEWALS_MAX: Final = 16_384
+RENEWALS_MAX: Final = 8_192
 """Renewals in progress, beside the first of each stream."""
 
 

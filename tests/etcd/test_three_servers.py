@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
 from threading import Event
 from urllib.request import Request, urlopen
 
@@ -70,6 +72,35 @@ def test_writes_through_a_follower_outlive_the_leader_and_are_applied_once(clust
     found = call(address, "kv/range", key=b"a")
     assert int(found["kvs"][0]["version"]) == len(answers)
     assert int(found["header"]["raft_term"]) > int(answers[0]["header"]["raft_term"])
+
+
+def test_renewals_on_one_stream_outlive_the_leader_and_are_answered_in_order(cluster):
+    """Thousands are on their way when it dies."""
+    three = form(cluster)
+    leader, address = three.leader(), endpoint(three.followers()[0])
+    leases = [call(address, "lease/grant", TTL=600)["ID"] for _ in range(7)] * 3_000
+
+    def requests():
+        for number, lease in enumerate(leases):
+            if number == 5_000:
+                has_begun.wait(DEADLINE_S)
+                leader.kill()
+            data = encode({"ID": lease})
+            link.send(b"%x\r\n%b\r\n" % (len(data), data))
+
+    has_begun = Event()
+    with closing(HTTPConnection(address, timeout=DEADLINE_S)) as link, ThreadPoolExecutor(1) as pool:
+        link.putrequest("POST", "/v3/lease/keepalive")
+        link.putheader("Transfer-Encoding", "chunked")
+        link.endheaders()
+        sending = pool.submit(requests)
+        stream = link.getresponse()
+        has_begun.set()
+        answers = [json.loads(stream.readline())["result"] for _ in leases]
+        sending.result()
+
+    assert [(one["ID"], one["TTL"]) for one in answers] == [(lease, "600") for lease in leases]
+    assert int(answers[-1]["header"]["raft_term"]) > int(answers[0]["header"]["raft_term"])
 
 
 def test_watchers_are_sent_away_by_a_server_that_is_cut_off_or_stops(three):

@@ -1,12 +1,15 @@
 """pip, uv and pipx install a Quorate that serves: from the wheel, from a git URL, and in place of release 0.1.0."""
 
+import os
 import subprocess
 import sys
 from importlib.metadata import distributions
+from pathlib import Path
 
 import pytest
 
 from tests.package.installing import PAGE, UV, install, run, serve
+from tests.support import pages
 from tests.support.command import ROOT
 from tests.support.releases import RELEASE
 
@@ -53,3 +56,19 @@ def test_it_replaces_the_distribution_called_quorate(removes_first, wheel, tmp_p
     run(python, "-m", "pip", "install", "--no-compile", wheel, cwd=tmp_path)
 
     serve(python.with_name("quorate"), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("page", "modules"), [("docs/guide.md", "fastapi, uvicorn, pytest"), ("docs/deploying.md", "hpack")]
+)
+def test_the_install_line_of_a_page(page, modules, source, tmp_path):
+    """It runs in a checkout, without sudo, and with an environment of the test's in place of /opt/quorate."""
+    home = tmp_path / "env"
+    line = pages.commands(page)[0].replace("sudo ", "").replace("/opt/quorate", str(home))
+    if "-m venv" not in line:
+        line = f"python3 -m venv {home} && . {home}/bin/activate && {line}"
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+
+    run("sh", "-c", line, cwd=source, PATH=path, PIP_COMPILE="0")
+
+    run(home / "bin/python", "-c", f"import quorate, {modules}", cwd=tmp_path)

@@ -25,6 +25,23 @@ def write_script(path, text):
     path.chmod(0o755)
 
 
+def test_three_hosts_found_one_cluster(cluster, tmp_path):
+    """Each runs the same line with its own address."""
+    (start,) = commands("docs/operating.md", "Start on several hosts")
+    hosts = [Terminal(tmp_path / name, cluster) for name in "abc"]
+    hosts[0].type("quorate keys generate cluster.key", "cp cluster.key ../b", "cp cluster.key ../c")
+    with ExitStack() as stack:
+        for number, host in enumerate(hosts, start=1):
+            stack.enter_context(host.running(start.replace("--bind 10.0.0.1", f"--bind 10.0.0.{number}")))
+        status = json.loads(
+            hosts[0].succeeds(
+                "quorate health --ready --key cluster.key >&2 && quorate status --key cluster.key --format json"
+            )
+        )
+
+    assert len(status["voters"]) == 3
+
+
 def test_a_token_opens_http(terminal):
     """The placeholder itself is refused."""
     generate, start, curl = commands("docs/access.md", "Tokens for HTTP")

@@ -85,7 +85,9 @@ SECTIONS: Final = {
             "storage.kv.protocol TXN_ANSWER_BYTES_MAX",
             "refused, at [level 2](upgrades.md#levels-and-formats)",
         ),
-        Limit("backups that read one server at a time", _count, "actors.raft.backups VIEWS_MAX", "one begins anew"),
+        Limit(
+            "backups that read one server at a time", _count, "actors.raft.backups VIEWS_MAX", "one of them starts over"
+        ),
         Limit(
             "clients whose rate a server remembers",
             _count,
@@ -128,7 +130,7 @@ SECTIONS: Final = {
             "deleted keys that a server remembers from before its history",
             _count,
             "storage.kv.tombstones TOMBSTONES_MAX",
-            "neighbours are joined: a watch between them that resumes from before their deletion is `Compacted`",
+            "adjacent ones are merged into a range; a watch in it that resumes from before the deletes is `Compacted`",
         ),
     ),
     "Keys and leases through etcd's API": (
@@ -194,7 +196,7 @@ SECTIONS: Final = {
         Limit("cached rows of an instance", _count, "quorate.replicated.snapshot CACHED_ROWS_MAX", "fetched again"),
         Limit("the size of those rows", _size, "quorate.replicated.snapshot CACHED_BYTES_MAX", "fetched again"),
         Limit("a client's local copies", _count, "quorate.replicated.local_copy COPIES_MAX", "`stale` asks a server"),
-        Limit("their size together", _size, "quorate.replicated.local_copy COPIES_BYTES_MAX", "fetched again"),
+        Limit("the size of all local copies", _size, "quorate.replicated.local_copy COPIES_BYTES_MAX", "fetched again"),
         Limit("clients that wait for a turn at an instance", _count, "storage.kv.turns TURNS_MAX", "they try again"),
         Limit(
             "the turn of a call that has lost, in ms", _count, "storage.kv.turns HOLD_MAX_MS", "others may write again"
@@ -272,7 +274,7 @@ SECTIONS: Final = {
             "as above; half of the room is kept for clients that are not slow",
         ),
         Limit(
-            "operators' requests in progress, as `status`",
+            "operators' requests in progress, such as `status`",
             _count,
             "actors.gateway.request_limits GatewayLimits.operations_max",
             "turned away",
@@ -283,18 +285,18 @@ SECTIONS: Final = {
         Limit("watches at one server over HTTP", _count, "actors.http.limits STREAMS_MAX", "turned away"),
         Limit("watches at one server by etcd's API", _count, "actors.etcd.watch WATCHERS_MAX", "turned away"),
         Limit(
-            "its renewals of leases in progress; one stream gets a quarter",
+            "lease renewals in progress by etcd's API; one stream gets a quarter",
             _count,
             "actors.etcd.keys RENEWALS_MAX",
             "each stream has one at a time, and further ones wait",
         ),
         Limit(
-            "its events that wait for slow watchers",
+            "events that wait for slow watchers of etcd's API",
             _size,
             "actors.etcd.feed HELD_BYTES_MAX",
             "those watchers go on from the history",
         ),
-        Limit("waiting calls of its Lock and Election", _count, "actors.etcd.locks WAITING_MAX", "turned away"),
+        Limit("waiting Lock and Election calls of etcd's API", _count, "actors.etcd.locks WAITING_MAX", "turned away"),
         Limit(
             "fields and items in a command or query of the store, or in etcd's JSON",
             _count,
@@ -302,28 +304,43 @@ SECTIONS: Final = {
             "refused",
         ),
         Limit(
-            "the same in all commands or queries of a request",
+            "fields and items in all commands or queries of a request",
             _count,
             "actors.gateway.screening REQUEST_VALUES_MAX",
             "refused",
         ),
         Limit("arguments of an operator's request", _size, "actors.gateway.screening ARGUMENT_BYTES_MAX", "refused"),
         Limit(
-            "percent of a server's time that decodes one client's large requests",
+            "percent of a server's time spent decoding one client's large requests",
             _count,
             "actors.gateway.pacing SHARE_PERCENT",
             "its next large request waits",
         ),
         Limit("a request by gRPC", _size, f"{_GRPC} MESSAGE_BYTES_MAX", "refused"),
-        Limit("its headers", _size, f"{_GRPC} HEADER_BYTES_MAX", "the connection is closed"),
-        Limit("their frames after the first", _count, f"{_GRPC} CONTINUATIONS_MAX", "the connection is closed"),
+        Limit("the headers of a gRPC request", _size, f"{_GRPC} HEADER_BYTES_MAX", "the connection is closed"),
+        Limit("CONTINUATION frames of those headers", _count, f"{_GRPC} CONTINUATIONS_MAX", "the connection is closed"),
         Limit("settings in a frame of HTTP/2", _count, f"{_GRPC} SETTINGS_MAX", "the connection is closed"),
-        Limit("pings, resets and settings in a row", _count, f"{_GRPC} CONTROL_FRAMES_MAX", "they are read slowly"),
-        Limit("further ones of a host, a second", _count, f"{_GRPC} CONTROL_FRAMES_PER_S", "the client waits"),
+        Limit(
+            "HTTP/2 pings, resets and settings in a burst",
+            _count,
+            f"{_GRPC} CONTROL_FRAMES_MAX",
+            "they are read slowly",
+        ),
+        Limit(
+            "such frames from one host per second, after a burst",
+            _count,
+            f"{_GRPC} CONTROL_FRAMES_PER_S",
+            "the client waits",
+        ),
         Limit("an answer by gRPC", _size, f"{_GRPC} ANSWER_BYTES_MAX", "refused"),
         Limit("calls of gRPC on one connection", _count, f"{_GRPC} CALLS_PER_CONNECTION_MAX", "the client waits"),
         Limit("calls of gRPC at one server", _count, f"{_GRPC} CALLS_MAX", "turned away"),
-        Limit("the same, for a new watch, lock or election", _count, f"{_GRPC} WAITING_CALLS_MAX", "turned away"),
+        Limit(
+            "calls of gRPC at which no new watch, lock or election is accepted",
+            _count,
+            f"{_GRPC} WAITING_CALLS_MAX",
+            "turned away",
+        ),
         Limit("calls of `grpc.health.v1`, besides those", _count, f"{_GRPC} HEALTH_CALLS_MAX", "turned away"),
         Limit(
             "connections to a server's HTTP, or its `--etcd`; at most a quarter of its open files",
@@ -423,7 +440,7 @@ def memory_rows() -> list[tuple[str, int, str]]:
         row("answers and events of HTTP and etcd's API", budget.answers),
         ("events that wait for etcd's watchers, with their encoded forms", HELD_BYTES_MAX * 7 // 2, ""),
         ("answers at Quorate's own port", links.all_unread_bytes_max, f"{_size(links.unread_bytes_max)} a connection"),
-        ("large requests there that wait for their client's turn", with_spare(pending), _size(pending)),
+        ("large requests at that port that wait for their client's turn", with_spare(pending), _size(pending)),
         ("commands and queries in progress", with_spare(pending), _size(pending)),
         (
             "buffers of all connections to HTTP and `--etcd` (estimate)",
@@ -431,8 +448,12 @@ def memory_rows() -> list[tuple[str, int, str]]:
             "",
         ),
         ("all open calls and watches (estimate)", with_spare(CALLS_MAX) * _CALL_BYTES, ""),
-        ("a million small keys, [while a snapshot arrives](storage.md)", _SERVER_BYTES, ""),
-        ("a full [history](storage.md#what-does-history-cost) then, and its log", HISTORY_SIZE_DEFAULT * 5 // 2, ""),
+        ("a million small keys, [while a snapshot arrives](storage.md#memory-and-disk-use)", _SERVER_BYTES, ""),
+        (
+            "a full [history](storage.md#what-does-history-cost) at that moment, and its log",
+            HISTORY_SIZE_DEFAULT * 5 // 2,
+            "",
+        ),
     ]
 
 
@@ -441,6 +462,8 @@ def _memory() -> str:
     table = "\n".join(f"| {what} | {_size(size)} | {share} |" for what, size, share in rows)
     return f"""
 ## Memory
+
+Each client gets only a share of a server's memory.
 
 A client is a token, or an IP address where there are no tokens. At Quorate's own port it is a limited key file with
 all its connections, or else one connection. Key files with the same role and prefixes are one client.
@@ -453,17 +476,18 @@ all its connections, or else one connection. Key files with the same role and pr
 The manifest for Kubernetes requests this sum, rounded up. Add to it for a larger store or `--history-size`.
 
 - Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits for room in its client's share. HTTP
-  turns it away after {_time(TIMEOUT_MAX_S)}, and gRPC when the second row is full.
-- A gRPC stream that sends ahead beyond its client's share of the second row ends with `RESOURCE_EXHAUSTED`.
-- Small ones, up to {_size(SMALL_BYTES)}, never wait for large ones, which get at most three quarters of a row.
+  turns it away after {_time(TIMEOUT_MAX_S)}, and gRPC when the room for unread calls is full.
+- A gRPC stream that sends ahead beyond its client's share of that room ends with `RESOURCE_EXHAUSTED`.
+- Bodies and answers of up to {_size(SMALL_BYTES)} count as small. They never wait for large ones, which get at most
+  three quarters of each limit.
 - A long range in ascending order of keys is read at one revision, as the client takes it. Only gRPC limits its size,
   to 2 GiB. If the server loses that revision meanwhile, the call fails and can be repeated.
 - A client that reads nothing of an answer for {_time(STALL_S)} is dropped, or after {_time(CROWDED_STALL_S)}
   while memory is short. The log names it: `dropped the client token:viewer at 10.0.0.7`. A slow reader is kept.
-- The limits on commands in progress, watches and calls at one server have an eighth to spare. It is for clients that
-  hold at most a sixteenth of the limit, so one client cannot shut the others out.
+- The limits on commands in progress, watches and calls at one server have a reserve of one eighth. It is for clients
+  that hold at most a sixteenth of the limit, so one client cannot shut the others out.
 
-### What has no share
+### What is not limited per client
 
 - ZeroMQ queues the requests that the server has not read yet, and limits only their number:
   {_count(LinkLimits().receive_hwm_frames)} for each connection, of up to 16 MiB each. They are not in the sum.

@@ -26,11 +26,27 @@ def terminal(cluster, tmp_path):
     return Terminal(tmp_path, cluster)
 
 
+def make_certificates(terminal):
+    """Paste the lines of docs/access.md."""
+    terminal.type(blocks("docs/access.md", "TLS")[0].text.replace("10.0.0.", "127.0.0."))
+
+
+def test_a_server_for_kubernetes_is_backed_up_and_restored(terminal):
+    """Kubernetes itself runs in `make kubernetes`."""
+    start, save, restore = commands("docs/kubernetes.md")
+    make_certificates(terminal)
+    with terminal.serving(start):
+        terminal.type("quorate kv put stock 3")
+        terminal.succeeds(save)
+        terminal.type("quorate kv put stock 0", restore)
+
+        assert terminal.type("quorate kv get stock") == "3"
+
+
 def test_a_server_with_tls(terminal):
     """It answers curl with the page's certificates."""
-    certificates, console = blocks("docs/access.md", "TLS")
-    start, curl = console.commands
-    terminal.type(re.sub(r"10\.0\.0\.", "127.0.0.", certificates.text))
+    start, curl = commands("docs/access.md", "TLS")
+    make_certificates(terminal)
     with terminal.serving(start):
         assert json.loads(terminal.succeeds(curl))["healthy"]
 

@@ -62,6 +62,21 @@ def check_txn(txn: etcd.TxnRequest, bytes_max: int = VALUE_BYTES_MAX) -> None:
     _writes(txn.failure)
 
 
+def put_of_update(txn: etcd.TxnRequest) -> etcd.PutRequest | None:
+    """The put of a plain update, as Kubernetes makes it: if a key compares, put one, else read at most one."""
+    if len(txn.compare) != 1 or len(txn.success) != 1 or len(txn.failure) > 1:
+        return None
+    compare, put = txn.compare[0], etcd.operation_of(txn.success[0])
+    if not compare.key or compare.range_end or type(put) is not etcd.PutRequest:
+        return None
+    if not put.key or put.prev_kv or put.ignore_value or put.ignore_lease:
+        return None
+    for op in txn.failure:
+        if (read := op.request_range) is None or not read.key or read.range_end or read.revision:
+            return None
+    return put
+
+
 def _check_parts(txn: etcd.TxnRequest, room: int, bytes_max: int) -> None:
     room -= max(len(txn.compare), len(txn.success), len(txn.failure))
     if room < 0:

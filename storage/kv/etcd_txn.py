@@ -67,6 +67,8 @@ class Transaction:
 
     def run(self, request: etcd.TxnRequest) -> etcd.TxnResponse:
         """Do all of it, or raise EtcdError and change nothing."""
+        if (put := rules.put_of_update(request)) and self._holds_for_key(request.compare[0]):
+            return self._update(put)
         rules.check_txn(request, self._keys.value_bytes_max)
         branch = self._choose(request)
         self._check([*_operations(branch)])
@@ -78,6 +80,21 @@ class Transaction:
         response.header = self._header()
         self._commit()
         return response
+
+    def _holds_for_key(self, compare: etcd.Compare) -> bool:
+        keys, with_value = self._keys, compare.target == etcd.CompareTarget.VALUE
+        record = keys.record(compare.key)
+        return rules.holds(
+            compare, () if record is None else [keys.key_value(compare.key, record, with_value=with_value)]
+        )
+
+    def _update(self, put: etcd.PutRequest) -> etcd.TxnResponse:
+        """The most frequent transaction, without the steps that cannot matter to it."""
+        rules.check_put(put, self._keys.value_bytes_max)
+        check_lease(self._keys, put.lease)
+        response = self._put(put)
+        self._commit()
+        return etcd.TxnResponse(response.header, True, [ResponseOp(response_put=response)])
 
     def _choose(self, txn: etcd.TxnRequest) -> _Branch:
         succeeded = all(

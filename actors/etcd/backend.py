@@ -13,7 +13,7 @@ import os
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from actors.etcd import errors
 from actors.etcd.errors import EtcdError
@@ -72,8 +72,22 @@ _ERRORS: Final[dict[str, tuple[int, str]]] = {
 
 _decode_read = decoder(tuple[list[Outcome], int, int])
 
-_Batch = list[tuple[bytes, "asyncio.Future[bytes]"]]
-"""Commands or queries, each with the future of its result."""
+
+class Waiter(Protocol):
+    """A future of a result, or what stands in for one."""
+
+    def done(self) -> bool:
+        """Whether it waits no more."""
+
+    def set_result(self, result: bytes, /) -> None:
+        """Take the store's answer."""
+
+    def set_exception(self, error: EtcdError, /) -> None:
+        """Take the reason why there is none."""
+
+
+_Batch = list[tuple[bytes, Waiter]]
+"""Commands or queries, each with what waits for its result."""
 
 
 def number_of(identifier: str) -> int:
@@ -102,14 +116,17 @@ class _Batcher:
         self._parents: list[str] = []
 
     def add(self, item: bytes) -> asyncio.Future[bytes]:
+        future = self._loop.create_future()
+        self.enter(item, future)
+        return future
+
+    def enter(self, item: bytes, waiter: Waiter) -> None:
         self._bytes += len(item)
         if not 0 < len(self._batch) < self._count_max or self._bytes > BATCH_BYTES_MAX:
             self._batch, self._parents, self._bytes = [], [], len(item)
             _spawn(self._context, self._run(self._batch, self._parents), "batch")
-        future = self._loop.create_future()
-        self._batch.append((item, future))
+        self._batch.append((item, waiter))
         self._parents += tracing.parents.get()
-        return future
 
     async def _run(self, batch: _Batch, parents: list[str]) -> None:
         if parents:
@@ -148,10 +165,12 @@ class Backend:
         self._sequence = 1
         self._unanswered: dict[int, int] = {}
         """For each batch on its way, the oldest first: its first sequence -> the first without a result."""
-        reads = [_Batcher(context, partial(self._read, how), 64) for how in (LINEARIZABLE, STALE)]
+        self.writes = _Batcher(context, self._propose, 256)
+        self.reads = [_Batcher(context, partial(self._read, how), 64) for how in (LINEARIZABLE, STALE)]
+        """By whether they may be stale."""
         self.store = EtcdStore(
-            _Batcher(context, self._propose, 256).add,
-            lambda query, is_stale: reads[is_stale].add(query),
+            self.writes.add,
+            lambda query, is_stale: self.reads[is_stale].add(query),
             partial(self.ask, WATCH),
         )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, suppress
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
@@ -17,6 +18,7 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import PREFIX_BYTES, Call, GrpcConnection
 from actors.etcd.grpc_codec import Codec
+from actors.etcd.grpc_direct import METHOD_NAMES, DirectCalls
 from actors.etcd.json_api import LATE, PAIRS_PER_TURN, SHORT_BYTES_MAX, JsonApi, metadata, reply_to
 from actors.etcd.json_http2 import Http2Exchange
 from actors.etcd.methods import METHODS, Kind, Method, Needs
@@ -50,6 +52,10 @@ class GrpcApi:
                 self._codecs[method] = Codec(method)
         self._methods = {one.route.encode(): one for one in METHODS if one in self._codecs or one.instead}
         self._calls = Places()
+        self._direct = DirectCalls(services, self._calls, partial(self._serve, is_counted=True))
+        self._direct_methods: dict[bytes | None, Method] = {
+            path: one for path, one in self._methods.items() if one.name in METHOD_NAMES and not services.trace
+        }
         self._health = grpc_health.Health()
         self._health_calls = Places()
         """They need no token, so they must not take the places of other calls."""
@@ -69,10 +75,15 @@ class GrpcApi:
 
     async def stop(self) -> None:
         """Send the answers that are ready, and end the other calls."""
-        if tasks := [call.task for one in self._connections for call in one.calls.values() if call.task]:
-            await asyncio.wait(tasks, timeout=0.1)
-            for connection in self._connections:
-                connection.close()
+        if not any(connection.h2.streams or connection.calls for connection in self._connections):
+            return
+        for _ in range(10):
+            if any(connection.h2.streams for connection in self._connections):
+                await asyncio.sleep(0.01)
+        tasks = [call.task for connection in self._connections for call in connection.calls.values() if call.task]
+        for connection in self._connections:
+            connection.close()
+        if tasks:
             await asyncio.wait(tasks, timeout=1.0)
 
     def _begin(self, call: Call) -> None:
@@ -84,10 +95,29 @@ class GrpcApi:
             call.end(errors.UNAVAILABLE, "quorate: this server has too many connections: try another")
         elif path in (grpc_health.CHECK, grpc_health.WATCH):
             call.start(self._serve_health)
-        else:
+        elif not (call.stream.is_whole and self._begin_direct(call, self._direct_methods.get(path))):
             call.start(self._serve)
         if connection.is_refused:
             connection.go_away()
+
+    def _begin_direct(self, call: Call, method: Method | None) -> bool:
+        if method is None:
+            return False
+        caller = None
+        try:
+            caller = self._admit(call, method)
+            if self._direct.begin(call, caller, self._codecs[method]):
+                return True
+        except EtcdError:
+            pass  # the usual way finds the same refusal
+        if caller is not None:
+            caller.release()
+        return False
+
+    def _admit(self, call: Call, method: Method) -> Caller:
+        get = call.headers.get
+        token = (get(b"token") or get(b"authorization", b"")).decode("latin-1")
+        return self._services.admit(method, token, get(b"hasleader") == b"true", call.connection.transport)
 
     async def _serve_json(self, call: Call) -> None:
         exchange = Http2Exchange(call)
@@ -113,28 +143,28 @@ class GrpcApi:
         finally:
             self._health_calls.release(host)
 
-    async def _serve(self, call: Call) -> None:
-        get = call.headers.get
-        method = self._methods.get(path := get(b":path", b""))
+    async def _serve(self, call: Call, is_counted: bool = False) -> None:
+        method = self._methods.get(path := call.headers.get(b":path", b""))
         if method is None:
             raise EtcdError(errors.UNIMPLEMENTED, f"quorate: unknown method {shortened(path.decode('latin-1'))}")
-        token = (get(b"token") or get(b"authorization", b"")).decode("latin-1")
-        caller = self._services.admit(method, token, get(b"hasleader") == b"true", call.connection.transport)
+        caller = self._admit(call, method)
         client = caller.client
         if not self._calls.take(client, limits.WAITING_CALLS_MAX if method.name in WAITING else limits.CALLS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         try:
-            answer = self._unary if method.kind is Kind.UNARY else self._stream
             with caller:
-                await answer(call, method, caller)
+                if method.kind is Kind.UNARY:
+                    await self._unary(call, method, caller, is_counted)
+                else:
+                    await self._stream(call, method, caller)
         finally:
             self._calls.release(client)
 
-    async def _unary(self, call: Call, method: Method, caller: Caller) -> None:
+    async def _unary(self, call: Call, method: Method, caller: Caller, is_counted: bool) -> None:
         codec = self._codecs[method]
         bytes_max = SHORT_BYTES_MAX if method.needs is Needs.NOTHING else limits.MESSAGE_BYTES_MAX
         request = await caller.decode(codec.decode, await _only_message(call, caller, bytes_max))
-        answering: Awaitable[Any] = self._services.answer(method, request, caller)
+        answering: Awaitable[Any] = self._services.answer(method, request, caller, is_counted)
         if trace := self._services.trace:
             answering = trace(method, call.headers.items(), answering)
         response = await answering

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import IntEnum
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final, get_args, get_origin
 
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import DecodeError
 from msgspec import Struct
 from msgspec.structs import asdict, fields
 
@@ -18,20 +19,23 @@ from storage.kv.etcd_protocol import NESTED_OPS_MAX, TOO_MANY_OPS
 _ITEMS_MAX: Final = NESTED_OPS_MAX
 """The limit on list items in a request.  A megabyte of empty operations would take a second to convert."""
 
+_Reader = Callable[[Any], Any]
+
 
 class Codec:
     """The messages of one method.  Raises KeyError if proto/ does not have it."""
 
     def __init__(self, method: Method) -> None:
-        self._struct = method.request
         self._request, self._response = messages_of(method.route)
+        self._readers: dict[type, _Reader] = {}
+        self._read = self._reader(method.request, self._request.DESCRIPTOR)
         self._items = 0
 
     def decode(self, data: bytes) -> Any:
         """A request.  Raises EtcdError."""
         self._items = 0
         try:
-            return self._convert(self._struct, self._request.FromString(data))
+            return self._read(self._request.FromString(data))
         except (DecodeError, UnicodeError):
             raise EtcdError(INVALID_ARGUMENT, f"quorate: the message is no {self._request.__name__}") from None
         except ValueError as error:  # a number that its enumeration does not have
@@ -41,22 +45,33 @@ class Codec:
         """Encode a response.  Protobuf reads two concatenated ones as one, with the lists of both."""
         return self._response(**_as_dict(response)).SerializeToString()
 
-    def _convert(self, kind: Any, message: Message | int) -> Any:
-        if isinstance(message, int):
-            return kind(message)
-        names = kind.__struct_fields__
-        values = {name: value for field, value in message.ListFields() if (name := field.name) in names}
+    def _reader(self, kind: type[Struct], descriptor: Any) -> _Reader:
+        """A function that converts a message of this kind.  A transaction contains its own kind."""
+        if kind in self._readers:
+            return self._readers[kind]
+        steps: dict[object, tuple[str, _Reader | None]] = {}
+
+        def read(message: Any) -> Any:
+            values = {}
+            for field, value in message.ListFields():
+                if step := steps.get(field):
+                    name, convert = step
+                    values[name] = convert(value) if convert else value
+            return kind(**values)
+
+        self._readers[kind] = read
+        steps |= {field: (field.name, None) for field in descriptor.fields if field.name in kind.__struct_fields__}
         for name, inner, is_list in _nested(kind, (Struct, IntEnum)):
-            if name not in values:
-                continue
-            if is_list:
-                self._items += len(values[name])
-                if self._items > _ITEMS_MAX:
-                    raise EtcdError(*TOO_MANY_OPS)
-                values[name] = [self._convert(inner, item) for item in values[name]]
-            else:
-                values[name] = self._convert(inner, values[name])
-        return kind(**values)
+            field = descriptor.fields_by_name[name]
+            convert = self._reader(inner, field.message_type) if issubclass(inner, Struct) else cache(inner)
+            steps[field] = name, partial(self._read_list, convert) if is_list else convert
+        return read
+
+    def _read_list(self, convert: _Reader, items: Any) -> list[Any]:
+        self._items += len(items)
+        if self._items > _ITEMS_MAX:
+            raise EtcdError(*TOO_MANY_OPS)
+        return [*map(convert, items[:])]  # without the slice, protobuf would end each list by an IndexError
 
 
 def _as_dict(struct: Struct) -> dict[str, Any]:

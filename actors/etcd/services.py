@@ -63,9 +63,9 @@ class Services:
 
             self.trace = trace
 
-    async def answer(self, method: Method, request: Any, caller: Caller) -> Any:
-        """The response to a unary call."""
-        if self.admission.rate and method.name.startswith(_COUNTED):
+    async def answer(self, method: Method, request: Any, caller: Caller, is_counted: bool = False) -> Any:
+        """The response to a unary call.  is_counted: the rate limit has seen it already."""
+        if self.admission.rate and not is_counted and method.name.startswith(_COUNTED):
             try:
                 caller.count()
             except EtcdError as error:

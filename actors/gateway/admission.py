@@ -15,7 +15,7 @@ from enum import Enum, auto
 from functools import cached_property
 from os.path import commonprefix
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, Self, TypeVar
 
 from actors.gateway.budget import Places, Pool
 from actors.gateway.lease_guard import NoLeasesError, rights_of, with_rights
@@ -62,6 +62,16 @@ class Denied(Exception):  # noqa: N818
         self.reason = reason
 
 
+class Serving(Protocol):
+    """A task, or what answers a call without one."""
+
+    def cancelling(self) -> int:
+        """Whether it is ending already."""
+
+    def cancel(self) -> object:
+        """End the call."""
+
+
 class Admission:
     """The rules that all ports of a server share.  tokens: None if no call needs one."""
 
@@ -81,8 +91,8 @@ class Admission:
         self._proven_by = self._keyring.ring
         self.memory = Memory()
         self.etcd_watchers = Places()
-        self.open_calls: dict[Caller, asyncio.Task[Any]] = {}
-        """The calls that depend on a token, and the tasks that serve them."""
+        self.open_calls: dict[Caller, Serving] = {}
+        """The calls that depend on a token, and what serves them."""
         if tokens is not None:
             tokens.on_change = self._review
 
@@ -248,6 +258,14 @@ class Caller:
             self._ended_by = Reason.FORBIDDEN, why
         return self._ended_by is not None
 
+    def why_ended(self) -> Exception:
+        """The refusal for a call that has lost its rights."""
+        assert self._ended_by is not None, "`has_lost_rights` has said so"
+        reason, why = self._ended_by
+        if self.is_under_way and self._role == "write":
+            reason, why = Reason.IN_DOUBT, f"{why}; the write may or may not have been done"
+        return self.error(reason, why)
+
     def __enter__(self) -> Self:
         """Like `asyncio.timeout`: the block is cancelled when the rights are lost, and then raises the refusal."""
         if self.admission.tokens is not None and (task := asyncio.current_task()):
@@ -259,11 +277,9 @@ class Caller:
         if self._reservations and isinstance(error, ConnectionError | asyncio.CancelledError):
             error.__traceback__ = None  # its frames would keep what was just released
         task = self.admission.open_calls.pop(self, None)
-        if task and self._ended_by and task.uncancel() == 0 and kind is asyncio.CancelledError:
-            reason, why = self._ended_by
-            if self.is_under_way and self._role == "write":
-                reason, why = Reason.IN_DOUBT, f"{why}; the write may or may not have been done"
-            raise self.error(reason, why) from None
+        is_cancelled = kind is asyncio.CancelledError
+        if self._ended_by and isinstance(task, asyncio.Task) and task.uncancel() == 0 and is_cancelled:
+            raise self.why_ended() from None
 
     def _reservation(self, pool: Pool[Reservation]) -> Reservation:
         self._reservations += (Reservation(pool, self.client),)

@@ -43,6 +43,10 @@ class Pace:
         paid_at = self._paid_at.get(client)
         return 0.0 if paid_at is None else max(0.0, paid_at - _BURST_S - self.clock())
 
+    def is_due(self, client: Hashable, size: int) -> bool:
+        """Whether a request of this size may be decoded at once."""
+        return not self.wait_s(client) and (size <= _SKIP_QUEUE_BYTES or client not in self._lines)
+
     def run(self, client: Hashable, work: Callable[[], T]) -> T:
         """Do the work now, and charge the client for it, also if it raises."""
         began = self.clock()
@@ -60,7 +64,7 @@ class Pace:
 
     async def decode(self, client: Hashable, decode: Callable[[bytes], T], body: bytes) -> T:
         """Decode a body in the client's turn."""
-        if not self.wait_s(client) and (len(body) <= _SKIP_QUEUE_BYTES or client not in self._lines):
+        if self.is_due(client, len(body)):
             return self.run(client, lambda: decode(body))
         async with self._lines.setdefault(client, asyncio.Lock()):
             await asyncio.sleep(self.wait_s(client))

@@ -7,6 +7,7 @@ import subprocess
 from collections import defaultdict
 from contextlib import AsyncExitStack, suppress
 from functools import partial
+from unittest import mock
 from urllib.parse import unquote
 
 import aetcd
@@ -23,9 +24,11 @@ from actors.etcd.grpc.port import Undecided
 from actors.etcd.grpc.schema import COMPILED, FileDescriptorSet, messages_of
 from actors.etcd.methods import METHODS
 from actors.gateway.pacing import Pace
+from actors.gateway.requests import GatewayCore
 from quorate import KeyValue, Node, NodeConfig
 from scripts.protos import compile_to
 from tests.ports import free_ports
+from tests.support.certificates import until
 from tests.support.server import HOST
 from tests.support.waiting import DEADLINE_S
 
@@ -212,6 +215,64 @@ async def test_all_that_http2_allows_is_taken(scene, caplog):
     assert "open-sesame" not in caplog.text
 
 
+def update(revision, value):
+    """The fields of an update of the key k, as Kubernetes makes it."""
+    return {
+        "compare": [{"key": b"k", "target": "MOD", "mod_revision": revision}],
+        "success": [{"request_put": {"key": b"k", "value": value}}],
+        "failure": [{"request_range": {"key": b"k"}}],
+    }
+
+
+@pytest.mark.parametrize("room", [0, 1 << 30])
+async def test_of_many_updates_one_wins_and_the_others_learn_its_value(scene, room):
+    """Also those that had no room for that value when they began. The memory comes back."""
+    client, admission = await scene.start(), scene.node._wiring._admission
+    admission.memory.budget.results.share = room
+    assert await client.call("Range", key=b"k") == OK
+    revision = (await scene.kv.get("k")).revision
+    values = [b"%d" % number * 1_500 for number in range(1, 20)]
+    streams = [client.open("Txn", request("Txn", **update(revision, value)), end=True) for value in values]
+
+    assert [await client.status(stream) for stream in streams] == [OK] * len(values)
+
+    answers = [messages_of(ROUTES["Txn"])[1].FromString(client.data[stream][5:]) for stream in streams]
+    (won,) = [value for value, answer in zip(values, answers, strict=True) if answer.succeeded]
+    assert {answer.responses[0].response_range.kvs[0].value for answer in answers if not answer.succeeded} == {won}
+    assert (await scene.kv.get("k")).revision == revision + 1
+    await until(lambda: not admission.memory.budget.results.used)
+
+
+async def test_gets_that_wait_for_room_keep_no_copies(scene):
+    """The client opens no window, so the first answer stays. The others are read again when it is given up."""
+    client, answers = await scene.start(), scene.node._wiring._admission.memory.budget.answers
+    answers.share = answers.small_share = 1
+    await scene.kv.put("large", bytes(100_000))
+    streams = [client.open("Range", request("Range", key=b"large"), end=True) for _ in range(3)]
+    while sum(map(len, answers.waiting.values())) < 2:
+        assert await client.call("Range", key=b"k") == OK
+    await scene.kv.put("large", "small")
+
+    client.h2.reset_stream(streams[0])
+
+    for stream in streams[1:]:
+        assert await client.status(stream) == OK
+        assert b"small" in client.data[stream]
+
+
+async def test_a_put_that_is_given_up_keeps_its_place_until_it_is_done(scene, monkeypatch):
+    """Or resets would let a client have any number in progress."""
+    monkeypatch.setattr(limits, "CALLS_MAX", 1)
+    client = await scene.start()
+    with mock.patch.object(GatewayCore, "request") as held:
+        put = client.open("Put", request("Put", key=b"k"), end=True)
+        client.flush()
+        await until(lambda: held.called)
+        client.h2.reset_stream(put)
+
+        assert await client.call("Put", key=b"k") == BUSY
+
+
 async def test_calls_outlive_their_clients_goaway(scene):
     """npm's etcd3 says it when it gives a channel up, with watches still open."""
     client = await scene.start()
@@ -316,7 +377,8 @@ async def test_watches_leave_room_for_other_calls(scene, monkeypatch):
 
     assert await client.status(await client.watch()) == BUSY
     assert await client.call("Put", key=b"k") == OK
-    client.open("LeaseKeepAlive")
+    renewals = client.open("LeaseKeepAlive", request("LeaseKeepAlive", ID=1))
+    await client.until(lambda: client.data[renewals])
     assert await client.call("Put", key=b"k") == BUSY
     client.h2.reset_stream(first)
     while await client.call("Put", key=b"k") != OK:

@@ -1,0 +1,176 @@
+"""The short way for the most frequent calls of gRPC: a get, a put, and an update as Kubernetes makes it.
+
+Each is one query or command of the store.  It stands in a batch (backend.py) where a future would, and is answered from
+there: a task and its coroutines would cost as much as all the rest.
+
+The same `Caller` admits it.  A call that would have to wait for anything else, or is refused, is left untouched for the
+usual way (grpc_api.py).  So is one that has changed nothing, and whose result needs that way after all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from actors.etcd.errors import EtcdError
+from actors.etcd.grpc import limits
+from actors.etcd.grpc.connection import PREFIX_BYTES, Call
+from actors.etcd.sizes import result_bytes_max
+from actors.etcd.store_client import encoded, result_of
+from actors.gateway.budget import FREE_BYTES, Places
+from actors.gateway.lease_guard import limited
+from actors.gateway.pacing import UNPACED_BYTES_MAX
+from storage.kv.etcd_protocol import NOT_BEGUN, PutRequest, RangeRequest, RequestOp, TxnRequest
+from storage.kv.etcd_rules import put_of_update
+
+if TYPE_CHECKING:
+    from actors.etcd.auth import Caller
+    from actors.etcd.grpc_codec import Codec
+    from actors.etcd.services import Services
+
+METHOD_NAMES: Final = frozenset({"KV/Range", "KV/Put", "KV/Txn"})
+_FAILURE_BYTES_MAX: Final = result_bytes_max(TxnRequest(failure=[RequestOp(RangeRequest(b"any"))]))
+
+
+class DirectCalls:
+    """Begins calls on the short way.  places: those of all calls.  repeat: serves a counted call on the usual way."""
+
+    def __init__(self, services: Services, places: Places, repeat: Callable[[Call], Awaitable[None]]) -> None:
+        self.admission = services.admission
+        self.backend = services.backend
+        self.places = places
+        self.repeat = repeat
+
+    def begin(self, call: Call, caller: Caller, codec: Codec) -> bool:
+        """Take an admitted call whose request has come.  Returns False, or raises EtcdError, to leave it."""
+        data, client = call.stream.unread, caller.client
+        size = len(data) - PREFIX_BYTES
+        if int.from_bytes(data[:PREFIX_BYTES]) != size or (size > FREE_BYTES and not caller.body.take(size)):
+            return False
+        message = bytes(data[PREFIX_BYTES:])
+        if size <= UNPACED_BYTES_MAX:
+            request = codec.decode(message)
+        elif self.admission.pace.is_due(client, size):
+            request = self.admission.pace.run(client, partial(codec.decode, message))
+        else:
+            return False
+        if not _is_simple(request) or not self.places.take(client, limits.CALLS_MAX):
+            return False
+        try:
+            DirectCall(self, call, caller, client, codec).begin(request)
+        except EtcdError:
+            self.places.release(client)
+            raise
+        return True
+
+
+class DirectCall:
+    """One call on the short way.  It keeps its place until the store has answered, also if its client gives up."""
+
+    _is_done = _is_read = _lacks_failure = False
+    _revision_min = 0
+
+    def __init__(self, calls: DirectCalls, call: Call, caller: Caller, client: str, codec: Codec) -> None:
+        self._calls = calls
+        self._call = call
+        self._caller = caller
+        self._client = client
+        self._codec = codec
+
+    def begin(self, request: RangeRequest | PutRequest | TxnRequest) -> None:
+        """Add it to a batch.  Raises EtcdError."""
+        admission, backend, caller = self._calls.admission, self._calls.backend, self._caller
+        if type(request) is RangeRequest:
+            caller.check("read", request)
+            self._is_read, batcher, item = True, backend.reads[request.serializable], encoded(request)
+            self._revision_min = backend.revision if request.serializable else 0
+        else:
+            caller.check("write", request)
+            if type(request) is TxnRequest and request.failure and not caller.result.take(_FAILURE_BYTES_MAX):
+                # Most comparisons hold.  If this one fails, nothing is changed, and the whole is tried again.
+                request, self._lacks_failure = TxnRequest(request.compare, request.success), True
+            rights = caller.lease_rights()
+            batcher, item = backend.writes, encoded(limited(request, rights) if rights else request)
+        try:
+            caller.count()
+            batcher.enter(item, self)
+        except EtcdError as error:  # the usual way would count it again
+            self.set_exception(error)
+            return
+        caller.is_under_way = True
+        if admission.tokens is not None:
+            admission.open_calls[caller] = self
+
+    # --- what the batch calls -----------------------------------------------------------------------------------------
+
+    def done(self) -> bool:
+        """Whether it has its result."""
+        return self._is_done
+
+    def set_result(self, result: bytes) -> None:
+        """Answer the client."""
+        self._is_done, call = True, self._call
+        try:
+            if call.stream.is_open:
+                self._answer(result_of(result))
+        except Exception as error:
+            if isinstance(error, EtcdError) and (error.code, error.message) == NOT_BEGUN:
+                self._repeat()
+            else:
+                call.fail(error)
+        if call.task is None:
+            self._release()
+
+    def set_exception(self, error: Exception) -> None:
+        """Tell the client why there is no result."""
+        self._is_done = True
+        self._call.fail(error)
+        self._release()
+
+    # --- what the admission calls when the caller has lost its rights -------------------------------------------------
+
+    def cancelling(self) -> bool:
+        """Whether it has ended for its client."""
+        return not self._call.stream.is_open
+
+    def cancel(self) -> None:
+        """End it with the refusal."""
+        self._call.fail(self._caller.why_ended())
+        self._call.cancel()
+
+    # ------------------------------------------------------------------------------------------------------------------
+
+    def _answer(self, response: Any) -> None:
+        if response.header.revision < self._revision_min or (self._lacks_failure and not response.succeeded):
+            self._repeat()
+            return
+        self._calls.backend.sign(response.header)
+        message = self._codec.encode(response)
+        if self._call.answer(message):
+            return
+        if self._is_read and not self._caller.answer.take(len(message)):
+            self._repeat()  # a thousand waiting calls must not keep a thousand copies
+        else:
+            self._call.stream.unread.clear()
+            self._call.start(partial(self._send, message)).add_done_callback(self._release)
+
+    async def _send(self, message: bytes, call: Call) -> None:
+        await self._caller.answer.wait(len(message))
+        self._caller.keep_only_answer()
+        await self._caller.send(call, call.send(message))
+
+    def _repeat(self) -> None:
+        self._release()
+        self._call.start(self._calls.repeat)
+
+    def _release(self, _task: object = None) -> None:
+        self._caller.release()
+        self._calls.admission.open_calls.pop(self._caller, None)
+        self._calls.places.release(self._client)
+
+
+def _is_simple(request: RangeRequest | PutRequest | TxnRequest) -> bool:
+    if isinstance(request, RangeRequest):
+        return not (request.range_end or (request.serializable and request.revision))
+    return not request.prev_kv if isinstance(request, PutRequest) else put_of_update(request) is not None

@@ -129,7 +129,9 @@ class GrpcApi:
             return
         try:
             call.count_unread(_window(caller))
-            await exchange.finish(caller, await self._json.answer(exchange, call.connection.is_refused))
+            reply = await self._json.answer(exchange, call.connection.is_refused)
+            await exchange.skip_body()
+            await exchange.finish(caller, reply)
         finally:
             caller.release()
             self._calls.release(client)

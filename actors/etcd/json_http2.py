@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterable, Mapping
+from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 from urllib.parse import parse_qsl, unquote
 
 from actors.etcd.exchanges import HEADERS, STREAM_HEADERS, Reply
 from actors.etcd.grpc.headers import header_block
 from actors.gateway.budget import FREE_BYTES
+from actors.http.limits import READ_BYTES
 
 if TYPE_CHECKING:
     from actors.etcd.grpc.connection import Call
     from actors.gateway.admission import Caller
+
+SKIP_S: Final = 2.0
 
 
 class Http2Request:
@@ -83,6 +88,14 @@ class Http2Exchange:
     def drop_unread(self) -> None:
         if self._is_writing:
             self._call.reset()
+
+    async def skip_body(self) -> None:
+        """Let the rest of a refused request arrive.  curl drops a response whose stream is reset during its upload."""
+        if not self._call.stream.is_whole and not self.has_begun:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SKIP_S):
+                    while await self.read(READ_BYTES):
+                        pass
 
     async def finish(self, caller: Caller, reply: Reply | None) -> None:
         """End the response.  Half of one must not pass for a whole one, so a reply after a part cuts it off."""

@@ -341,6 +341,20 @@ async def test_json_by_http2_is_answered_as_by_http1(scene):
         assert (await ask(path, body, **more))[0] == status
 
 
+async def test_a_refusal_of_json_waits_for_the_end_of_its_request(scene, monkeypatch):
+    """An earlier one would reset the stream, and curl would show no answer."""
+    monkeypatch.setattr("actors.etcd.json_http2.SKIP_S", DEADLINE_S)
+    client = await scene.start()
+    stream = client.open("/v3/none", headers={"content-type": "application/json"})
+    assert await client.call("Range", key=b"k") == OK
+
+    client.h2.send_data(stream, b"{}", end_stream=True)
+
+    await client.until(lambda: stream in client.ended)
+    assert client.headers[stream][":status"] == "404"
+    assert events.StreamReset not in client.events
+
+
 async def test_a_breach_of_http2_ends_that_connection(scene, monkeypatch):
     """Nonsense, and headers beyond their limit. A stream more than the server has allowed is refused alone."""
     monkeypatch.setattr("actors.etcd.grpc.connection.CALLS_PER_CONNECTION_MAX", 20)

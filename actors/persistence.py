@@ -1,7 +1,9 @@
 """The persistence actor: the only one that uses the disk.
 
 1. A write is answered after it is on the disk, never before.
-2. Commits run on the event loop: a thread would cost a lone write more than the disk does.
+2. What it is asked for is done in order, one job at a time (actors/runtime/jobs.py).  A commit waits for the disk in a
+   thread, except in a steady stream of writes to a fast disk (storage/disk/disk_thread.py).  The statements before a
+   commit run on the event loop: in the thread each would wait for the interpreter's lock.
 3. A write that a full disk has refused is answered with the error, and so are all later ones until it is sent again: no
    write may leave a gap before it.  The files stay usable.
 4. After an I/O error of a sync it is unknown what is on the disk, and a second sync may succeed without the pages that
@@ -13,6 +15,7 @@
 7. Changes to the files by others are found at the next write, or within a second: what was acknowledged must stay on
    the disk.
 8. A store in quarantine is copied as evidence while the files are closed, so the actor is restarted for that.
+9. A stop finishes all jobs, and a crash drops them.  After both, the files stay open until the thread has done.
 
 Syncs fail for lack of room on btrfs, NFS and thin volumes.
 """
@@ -24,8 +27,9 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, Final, ParamSpec
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from attrs import define, field
 from msgspec import Struct
@@ -33,12 +37,13 @@ from msgspec.structs import replace
 from tenacity import AsyncRetrying, retry_if_exception_type, wait_fixed
 
 from actors.runtime.actor import Actor, Context, Sender, StartAnew, handles
+from actors.runtime.jobs import Job, Jobs
+from storage.disk.disk_thread import STALL_S, Pace
 from storage.disk.keyring_file import KeyringWrite, KeyringWritten, write_keyring
 from storage.disk.quarantine import begin_quarantine, end_quarantine, keep_evidence
 from storage.disk.raft_messages import (
     QuarantineStore,
     RaftLoad,
-    RaftLoaded,
     RaftWrite,
     RaftWritten,
     SnapshotHold,
@@ -48,7 +53,7 @@ from storage.disk.raft_messages import (
     SnapshotStaged,
 )
 from storage.disk.serf_db import SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
-from storage.disk.sqlite_file import why_no_room
+from storage.disk.sqlite_file import Commit, why_no_room
 from storage.errors import FullAtSync, StorageError, WriteError
 from transport.telemetry.logs import logger
 from transport.wire import Json, message
@@ -93,16 +98,17 @@ class CommitTimes:
 
 # --- the actor --------------------------------------------------------------------------------------------------------
 
-P = ParamSpec("P")
-
-SLOW_COMMIT_S = 0.1
+LARGE_WRITE_BYTES = 1 << 20
+"""SQLite writes parts of a larger transaction before its commit, and may sync then."""
+STUCK_S = 2.0
+"""A call that is in the thread for so long is logged before it ends."""
 ROOM_PERIOD_S = 1.0
 """How often a full disk is tried again: that writes a few megabytes."""
 CHECK_PERIOD_S = 1.0
 """How often the files are checked for changes by others."""
 SHRINK_PAUSE_S = 0.05
 SHRINK_SHARE = 0.1
-"""Steps that shrink raft.db take about this share of the time at most, so that writes go on even on a slow disk."""
+"""Steps that shrink a file take about this share of the time at most, so that writes go on even on a slow disk."""
 LAST_ANSWERS_S = 0.5
 """The delay before a restart for quarantine closes the links, so that the answer to `verify` can leave."""
 _FOR_EVIDENCE = "the store is in quarantine, and its files are copied as evidence"
@@ -115,7 +121,7 @@ class CheckFiles(Struct, frozen=True):
 
 
 class Shrink(Struct, frozen=True):
-    """The timer's message: take the next step that shrinks raft.db."""
+    """The timer's message: take the next step that shrinks a file."""
 
 
 class PersistenceActor(Actor):
@@ -126,22 +132,29 @@ class PersistenceActor(Actor):
         self._data_dir = data_dir
         self._raft: RaftDb
         self._serf: SerfDb
+        self._jobs = Jobs(context, data_dir.thread)
+        self._pace = Pace()
+        self._tell_raft = context.ref("raft").tell
         self._raft_incarnation = 0
         self._written = 0
         """The last of its writes that is on the disk."""
         self._refused: int | None = None
         """The first of its writes that was refused, until it is sent again."""
         self._serf_write: SerfWrite | None = None
-        """The writes of this turn to serf.db, and those of earlier turns that were refused, merged into one."""
+        """The writes to serf.db that wait, and those that were refused, merged into one."""
         self._serf_writers: list[Sender] = []
+        self._is_serf_write_due = False
         self._full: FullAtSync | None = None
         """The sync that has failed for lack of room; nothing is written until there is some."""
-        self._is_evidence_due = False
-        self._is_shrink_due = False
+        self._is_quarantine_begun = self._is_evidence_due = False
+        self._is_shrink_due = self._is_check_due = False
+        self._reported_call: float | None = None
+        """When the call began that was last logged as stuck."""
         self._commits: defaultdict[str, CommitTimes] = defaultdict(CommitTimes)
 
     async def on_start(self) -> None:
         """Open both files.  That needs some room on the disk, and waits for it."""
+        await self._jobs.finish()  # the last incarnation may have left a commit in the thread
         if self._data_dir.quarantine():
             self._data_dir.close_files()
             await asyncio.to_thread(keep_evidence, self._data_dir.path)
@@ -155,71 +168,120 @@ class PersistenceActor(Actor):
 
     async def on_stop(self) -> None:
         """Close both files, so that the next start has nothing to recover."""
+        await self._jobs.finish()
         self._data_dir.close_files()
 
     # --- raft.db ---
 
     @handles(RaftLoad)
-    def load_raft(self, msg: RaftLoad, sender: Sender) -> RaftLoaded:
-        """Read raft.db.  From now on only this incarnation of the raft actor may write."""
+    def load_raft(self, msg: RaftLoad, sender: Sender) -> None:
+        """Read raft.db.  From then on only this incarnation of the raft actor may write."""
+        self._jobs.add(_on_loop(self._load_raft, msg, sender))
+
+    def _load_raft(self, msg: RaftLoad, sender: Sender) -> None:
         loaded = self._raft.load()
         self._raft.hold(())
         self._raft_incarnation, self._written, self._refused = msg.incarnation, 0, None
         # A raft actor that loads a quarantine asks for a refill at once, so the evidence comes first.
         if self._is_evidence_due:
             raise StartAnew(_FOR_EVIDENCE)
-        return replace(loaded, quarantine=self._data_dir.quarantine(), evidence=self._data_dir.evidence())
+        loaded = replace(loaded, quarantine=self._data_dir.quarantine(), evidence=self._data_dir.evidence())
+        self.context.reply(sender, loaded)
 
     @handles(RaftWrite)
     def write_raft(self, msg: RaftWrite, sender: Sender) -> None:
         """Write one transaction to raft.db, and answer the raft actor."""
+        self._jobs.add(self._write_raft(msg))
+
+    def _write_raft(self, msg: RaftWrite) -> Job:
         if msg.incarnation != self._raft_incarnation:
             _log.info("dropped a write of raft@%d: raft@%d has loaded", msg.incarnation, self._raft_incarnation)
             return
-        refusal = ""
         if self._refused is not None and msg.sequence > self._refused:
-            refusal = f"write {self._refused} before it was refused"
-        elif msg.sequence > self._written:
-            try:
-                self._commit("raft.db", self._raft.write, msg)
-                self._written, self._refused = msg.sequence, None
-                if msg.snapshot is not None and msg.snapshot.received and self._data_dir.quarantine():
-                    end_quarantine(self._data_dir.path)
-            except WriteError as error:
-                self._refused, refusal = msg.sequence, str(error)
-        self.context.ref("raft").tell(RaftWritten(msg.incarnation, msg.sequence, refusal))
+            self._tell_raft(RaftWritten(msg.incarnation, msg.sequence, f"write {self._refused} before it was refused"))
+            return
+        if msg.sequence <= self._written:
+            self._tell_raft(RaftWritten(msg.incarnation, msg.sequence))
+            return
+        try:
+            if self._full is not None or self._pace.needs_thread(self.context.now()):
+                yield from self._commit("raft.db", partial(self._prepare_write, msg), is_of_log=True)
+            else:
+                self._write_on_loop(msg)
+        except WriteError as error:
+            self._refused = msg.sequence
+            self._tell_raft(RaftWritten(msg.incarnation, msg.sequence, str(error)))
+            return
+        self._written, self._refused = msg.sequence, None
+        if msg.snapshot is not None and msg.snapshot.received and self._data_dir.quarantine():
+            yield partial(end_quarantine, self._data_dir.path)
+        self._tell_raft(RaftWritten(msg.incarnation, msg.sequence))
+        if self._raft.has_long_log():
+            yield from self._fold_log()
+
+    def _prepare_write(self, write: RaftWrite) -> Commit:
+        size = sum(len(data) for data, _, _ in write.append) + sum(len(chunk) for _, chunk in write.stage)
+        return partial(self._raft.write, write) if size > LARGE_WRITE_BYTES else self._raft.prepare_write(write)
+
+    def _write_on_loop(self, write: RaftWrite) -> None:
+        self.context.excuse()
+        began = self.context.now()
+        try:
+            self._raft.prepare_write(write)()
+        except StorageError as error:
+            self._fail(error)
+        self._took("raft.db", began, self.context.now(), is_of_log=True)
 
     @handles(SnapshotStage)
-    def stage_chunk(self, msg: SnapshotStage, sender: Sender) -> SnapshotStaged:
-        """Store a chunk of a snapshot that is being made or received."""
+    def stage_chunk(self, msg: SnapshotStage, sender: Sender) -> None:
+        """Store a chunk of a snapshot that is being made."""
+        self._jobs.add(self._stage_chunk(msg, sender))
+
+    def _stage_chunk(self, msg: SnapshotStage, sender: Sender) -> Job:
         if msg.incarnation != self._raft_incarnation:
-            return SnapshotStaged(f"raft@{self._raft_incarnation} has loaded since")
+            self.context.reply(sender, SnapshotStaged(f"raft@{self._raft_incarnation} has loaded since"))
+            return
         try:
-            self._commit("raft.db", self._raft.stage, msg.number, msg.chunk)
+            yield from self._commit("raft.db", partial(self._raft.prepare_stage, msg.number, msg.chunk))
         except WriteError as error:
-            return SnapshotStaged(str(error))
-        return SnapshotStaged()
+            self.context.reply(sender, SnapshotStaged(str(error)))
+            return
+        self.context.reply(sender, SnapshotStaged())
+        if self._raft.has_long_log():
+            yield from self._fold_log()
 
     @handles(SnapshotRead)
-    def read_chunk(self, msg: SnapshotRead, sender: Sender) -> SnapshotPiece:
+    def read_chunk(self, msg: SnapshotRead, sender: Sender) -> None:
         """Read a chunk of a snapshot, and check it."""
-        return SnapshotPiece(self._raft.chunk(msg.index, msg.number))
+        self._jobs.add(self._read_chunk(msg, sender))
+
+    def _read_chunk(self, msg: SnapshotRead, sender: Sender) -> Job:
+        found: list[bytes | None] = []
+        yield lambda: found.append(self._raft.chunk(msg.index, msg.number))
+        self.context.reply(sender, SnapshotPiece(found[0]))
 
     @handles(SnapshotHold)
     def hold_snapshots(self, msg: SnapshotHold, sender: Sender) -> None:
         """Keep the snapshots that are being sent to other servers."""
+        self._jobs.add(_on_loop(self._hold_snapshots, msg))
+
+    def _hold_snapshots(self, msg: SnapshotHold) -> None:
         if msg.incarnation == self._raft_incarnation:
             self._raft.hold(msg.indexes)
 
     @handles(QuarantineStore)
     def quarantine_store(self, msg: QuarantineStore, sender: Sender) -> None:
         """Mark the store, and start anew.  The raft actor asks until that has happened."""
-        if self._is_evidence_due:
-            return
+        if not self._is_quarantine_begun:
+            self._is_quarantine_begun = True
+            self._jobs.add(self._quarantine_store(msg.why))
+
+    def _quarantine_store(self, why: str) -> Job:
         try:
-            begin_quarantine(self._data_dir.path, msg.why)
+            yield partial(begin_quarantine, self._data_dir.path, why)
         except WriteError as error:
             _log.error("%s", error)
+            self._is_quarantine_begun = False
             return
         self._is_evidence_due = True
         self.context.spawn(self._restart_for_evidence(), name="quarantine")
@@ -231,28 +293,56 @@ class PersistenceActor(Actor):
     # --- serf.db ---
 
     @handles(SerfLoad)
-    def load_serf(self, msg: SerfLoad, sender: Sender) -> SerfLoaded:
+    def load_serf(self, msg: SerfLoad, sender: Sender) -> None:
         """Read serf.db, after the writes that came before."""
-        self._flush_serf()
-        return SerfLoaded(self._serf.load())
+        self._jobs.add(self._load_serf(sender))
+
+    def _load_serf(self, sender: Sender) -> Job:
+        yield from self._flush_serf()
+        self.context.reply(sender, SerfLoaded(self._serf.load()))
 
     @handles(SerfWrite)
     def write_serf(self, msg: SerfWrite, sender: Sender) -> None:
-        """Write to serf.db at the end of the turn, so that all writes of a turn share one commit."""
+        """Write to serf.db after the turn, so that all writes that wait by then share one commit."""
         self._serf_write = msg if self._serf_write is None else merged(self._serf_write, msg)
         self._serf_writers.append(sender)
+
+    def on_turn_end(self) -> None:
+        """Have the turn's writes to serf.db committed."""
+        if self._serf_writers and not self._is_serf_write_due:
+            self._is_serf_write_due = True
+            self._jobs.add(self._flush_serf())
+
+    def _flush_serf(self) -> Job:
+        write, writers = self._serf_write, self._serf_writers
+        self._serf_write, self._serf_writers, self._is_serf_write_due = None, [], False
+        if write is None:
+            return
+        answer = SerfWritten()
+        try:
+            yield from self._commit("serf.db", partial(self._serf.prepare_write, write))
+        except WriteError as error:
+            _log.error("%s", error)
+            answer = SerfWritten(str(error))
+            self._serf_write = merged(*filter(None, (write, self._serf_write)))
+        for sender in writers:
+            self.context.reply(sender, answer)
 
     # --- keyring ---
 
     @handles(KeyringWrite)
-    def write_ring(self, msg: KeyringWrite, sender: Sender) -> KeyringWritten:
+    def write_ring(self, msg: KeyringWrite, sender: Sender) -> None:
         """Replace the keyring file; if that fails, the old one stays."""
+        self._jobs.add(self._write_ring(msg, sender))
+
+    def _write_ring(self, msg: KeyringWrite, sender: Sender) -> Job:
+        answer = KeyringWritten()
         try:
-            write_keyring(self._data_dir.path, msg.ring)
+            yield partial(write_keyring, self._data_dir.path, msg.ring)
         except WriteError as error:
             _log.error("%s", error)
-            return KeyringWritten(str(error))
-        return KeyringWritten()
+            answer = KeyringWritten(str(error))
+        self.context.reply(sender, answer)
 
     # --- figures ---
 
@@ -262,79 +352,99 @@ class PersistenceActor(Actor):
         commits = {file: times.report() for file, times in self._commits.items()}
         return Json({"commits": commits, "bytes": self._data_dir.sizes()})
 
-    def on_turn_end(self) -> None:
-        """Commit the turn's writes to serf.db."""
-        if self._serf_writers:
-            self._flush_serf()
-
-    def _flush_serf(self) -> None:
-        if self._serf_write is None:
-            return
-        try:
-            self._commit("serf.db", self._serf.write, self._serf_write)
-        except WriteError as error:
-            _log.error("%s", error)
-            answer = SerfWritten(str(error))
-        else:
-            self._serf_write, answer = None, SerfWritten()
-        writers, self._serf_writers = self._serf_writers, []
-        for sender in writers:
-            self.context.reply(sender, answer)
-
     # --- the disk ---
 
     @handles(CheckFiles)
     def check_files(self, msg: CheckFiles, sender: Sender) -> None:
-        """Find files that were removed, replaced or overwritten."""
-        if self._full is None:
+        """Find files that were removed, replaced or overwritten, and a disk that does not answer."""
+        since = self._jobs.waits_since if self._data_dir.thread.is_busy else None
+        if since is not None and since != self._reported_call and self.context.now() - since >= STUCK_S:
+            self._reported_call = since
+            _log.warning(
+                "a write to %s has not ended for %.0f s: the disk is slow or busy, or stuck; check the kernel's log",
+                self._data_dir.path,
+                self.context.now() - since,
+            )
+        if not self._is_check_due:
+            self._is_check_due = True
+            self._jobs.add(_on_loop(self._check_files))
+
+    def _check_files(self) -> None:
+        self._is_check_due = False
+        if self._full is not None:
+            return
+        try:
             try:
-                self._guarded(self._data_dir.look)
-            except WriteError as error:
-                _log.error("%s", error)
-            else:
-                self._shrink_after(SHRINK_PAUSE_S)
+                self._data_dir.look()
+            except StorageError as error:
+                self._fail(error)
+        except WriteError as error:
+            _log.error("%s", error)
+        else:
+            self._shrink_after(SHRINK_PAUSE_S)
 
     @handles(Shrink)
     def shrink(self, msg: Shrink, sender: Sender) -> None:
         """Take a step, and plan the next.  If the disk refuses it, the next check of the files tries again."""
+        self._jobs.add(self._shrink())
+
+    def _shrink(self) -> Job:
+        began = self.context.now()
         self._is_shrink_due = False
-        if self._full is None:
-            self.context.excuse()
-            began = self.context.now()
-            with suppress(WriteError):
-                self._guarded(self._raft.shrink)
-                self._shrink_after(max(SHRINK_PAUSE_S, (self.context.now() - began) / SHRINK_SHARE))
+        with suppress(WriteError):
+            for db in (self._raft, self._serf):
+                if db.can_shrink:
+                    yield from self._commit("", db.prepare_shrink)
+            self._shrink_after(max(SHRINK_PAUSE_S, (self.context.now() - began) / SHRINK_SHARE))
 
     def _shrink_after(self, pause_s: float) -> None:
-        if self._raft.can_shrink and not self._is_shrink_due:
+        if (self._raft.can_shrink or self._serf.can_shrink) and not self._is_shrink_due:
             self._is_shrink_due = True
             self.context.after(pause_s, Shrink())
 
-    def _commit(self, file: str, write: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
-        """Write through `_guarded`, and record the time."""
+    def _fold_log(self) -> Job:
+        """Make raft.db's checkpoint, which SQLite would make within a commit: perhaps on the loop, before an answer."""
+        return self._commit("", lambda: self._raft.fold_log)
+
+    def _commit(self, file: str, prepare: Callable[[], Commit], *, is_of_log: bool = False) -> Job:
+        """Prepare a transaction here and commit it in the thread; its time counts for `file`.  Raises as `_fail`."""
         if self._full is not None:
             raise WriteError(str(self._full))
-        self.context.excuse()
-        began = self.context.now()
-        self._guarded(write, *args, **kwargs)
-        elapsed_s = self.context.now() - began
-        self._commits[file].add(elapsed_s)
-        if elapsed_s > SLOW_COMMIT_S:
-            _log.warning("a commit of %s took %.0f ms: the disk is slow or busy", file, elapsed_s * 1000)
+        now = self.context.now
+        began = ended = now()
 
-    def _guarded(self, use: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
-        """Use the files.  WriteError: nothing of the write was kept.  After any other error the files are closed."""
+        def timed() -> None:
+            nonlocal ended
+            commit()
+            ended = now()  # here, since a busy loop hears of it later
+
         try:
-            use(*args, **kwargs)
-        except WriteError:
-            raise
-        except FullAtSync as error:
+            commit = prepare()
+            yield timed
+        except StorageError as error:
+            self._fail(error)
+        self._took(file, began, ended, is_of_log=is_of_log)
+
+    def _took(self, file: str, began: float, ended: float, *, is_of_log: bool) -> None:
+        elapsed_s = ended - began
+        if file:
+            self._commits[file].add(elapsed_s)
+        if is_of_log:
+            self._pace.note(ended, elapsed_s)
+        if elapsed_s >= STALL_S:
+            self._pace.stalled(ended)
+            what = f"a commit of {file}" if file else "tidying the files"
+            _log.warning("%s took %.0f ms: the disk is slow or busy", what, elapsed_s * 1000)
+
+    def _fail(self, error: StorageError) -> NoReturn:
+        """Raise WriteError if nothing of a write was kept, or the disk is full.  Any other error closes the files."""
+        if isinstance(error, FullAtSync):
             self._full = error
             self.context.spawn(self._await_room(), name="room")
             raise WriteError(str(error)) from error
-        except StorageError:
+        if not isinstance(error, WriteError):
             self._data_dir.close_files()
-            raise
+        raise error
 
     async def _await_room(self) -> None:
         """Restart this actor once the disk has room."""
@@ -343,5 +453,10 @@ class PersistenceActor(Actor):
             await asyncio.sleep(ROOM_PERIOD_S)
             # In a thread, since a nearly full disk may answer slowly.
             has_room = not await asyncio.to_thread(why_no_room, self._data_dir.path)
-        self._data_dir.close_files()
         raise StartAnew("the disk has room again, and what a failed sync has left there is read")
+
+
+def _on_loop(work: Callable[..., None], *arguments: object) -> Job:
+    """A job that needs no thread, only its place in the order."""
+    work(*arguments)
+    yield from ()

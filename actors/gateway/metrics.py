@@ -88,7 +88,7 @@ DEFINITIONS: Final = (
     Metric("loop_lag_seconds", "gauge", "How late the event loop was within the last two seconds."),
     Metric("storage_commit_seconds", "histogram", "Time to write and sync a transaction.", _FILE),
     Metric("storage_bytes", "gauge", "Size of a file with its write-ahead log.", _FILE),
-    Metric("storage_failing", "gauge", "1 while the disk refuses writes."),
+    Metric("storage_failing", "gauge", "1 while the disk refuses writes, or one is stuck."),
     Metric("store_keys", "gauge", "Keys in the store."),
     Metric("store_bytes", "gauge", "Size of the keys and values, with 8 to 33 bytes more for each."),
     Metric("store_quota_bytes", "gauge", "This server's `--quota`; 0 without one."),
@@ -143,7 +143,7 @@ def raft_samples(raft: Json) -> Samples:
         "raft_peer_heard_seconds": _known(peers, "heard_s_ago"),
         **{name: _one(raft.get(name, 0)) for name in ("store_keys", "store_bytes", "store_quota_bytes")},
         "store_full": _one(int(bool(raft.get("store_full")))),
-        "storage_failing": _one(int(bool(raft["storage_error"]))),
+        "storage_failing": _one(int(bool(raft["storage_error"] or raft.get("disk_stuck_s")))),
     }
 
 

@@ -335,11 +335,17 @@ def _raft_checks(raft: Raft | None) -> list[Json]:
     return [
         _check("leader", bool(leader), f"{leader} leads in term {raft['term']}" if leader else "no leader is known"),
         _quorum_check(raft),
-        _check("disk", not raft["storage_error"], str(raft["storage_error"] or "raft.db takes writes")),
+        _disk_check(raft),
         _check("history", not raft["divergence"], str(raft["divergence"] or "no leader contradicts what is committed")),
         *([_check("replica", ok=False, detail=raft["quarantine"])] if raft.get("quarantine") else ()),
         *([_check("apply", ok=False, detail=raft["apply_error"])] if raft.get("apply_error") else []),
     ]
+
+
+def _disk_check(raft: Raft) -> Json:
+    if stuck_s := raft.get("disk_stuck_s"):
+        return _check("disk", ok=False, detail=f"a write to raft.db has not ended for {stuck_s:.0f} s")
+    return _check("disk", not raft["storage_error"], str(raft["storage_error"] or "raft.db takes writes"))
 
 
 def _quorum_check(raft: Raft) -> Json:

@@ -37,15 +37,19 @@ from actors.raft.messages import (
 from actors.raft.reads import Reads
 from actors.raft.snapshots import SnapshotReceiver, SnapshotSender
 from actors.raft.state import Outbox, Quarantine, RaftState, Random
+from actors.raft.stuck_disk import StuckDisk
 from actors.raft.transfer import Transfer
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
 from storage.levels import LEVEL
+from transport.telemetry.logs import logger
 
 UNCOMMITTED_ENTRIES_MAX = 4_096
 
 _WITHOUT_A_WRITE = (Heartbeat, ReadIndex)
 """The message types that a server still handles while its disk refuses writes."""
+
+_log = logger("quorate.raft")
 
 
 class Terms:
@@ -138,6 +142,7 @@ class RaftCore:
         self.receiver = SnapshotReceiver(self.state, loaded.arriving)
         self.reads = Reads(self.state, self.leader)
         self.handover = Transfer(self.state, self.leader)
+        self.stuck_disk = StuckDisk(self.state, self.leader)
         self.changes = MembershipChanges(self.state, self.leader, self.handover)
         self.terms = Terms(self.state, self.election, self._step_down)
         self.take_write: Callable[[], RaftWrite | None] = journal.take_write
@@ -193,9 +198,10 @@ class RaftCore:
         return index, term
 
     def read(self, now: float, token: int) -> None:
-        """Ask for an index at which ``token`` reads linearizably. A halted server would not apply that far."""
+        """Ask for an index at which ``token`` reads linearizably. A halted or stuck follower would not get there."""
         self.state.now = now
-        if self.is_halted or self.state.why_no_reads:
+        state = self.state
+        if self.is_halted or state.why_no_reads or (not state.engine.is_leader and self.stuck_disk.is_stuck):
             self.reads.failed.append(token)
         else:
             self.reads.request(token)
@@ -220,7 +226,7 @@ class RaftCore:
 
     def written(self, now: float, sequence: int) -> None:
         """Write ``sequence`` is on disk."""
-        self.state.now = now
+        self.state.now = self.stuck_disk.moved_at = now
         self.state.journal.written(sequence)
 
     def found(self, now: float, configuration: Configuration) -> None:
@@ -394,6 +400,10 @@ class RaftCore:
         state = self.state
         if not self.leader.hears_quorum():
             self._step_down(state.engine.term)
+            return
+        if self.stuck_disk.must_hand_over():
+            _log.warning("handing over the leadership: this server's disk is stuck, and those of a majority are not")
+            self.abdicate(state.now)
             return
         self.handover.tick()
         self.changes.raise_level()

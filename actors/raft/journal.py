@@ -292,6 +292,11 @@ class Journal(EngineJournal):
         """The sequence number of the write that makes the current state durable."""
         return self.issued_sequence + self.is_write_due
 
+    @property
+    def can_wait(self) -> bool:
+        """Whether the next write may be put off. A snapshot must reach the disk before chunks are staged or read."""
+        return self._unsaved.snapshot is None and not self._unsaved.stage
+
     def take_write(self) -> RaftWrite | None:
         """The next write, or None when nothing needs one."""
         if not self.is_write_due:

@@ -21,6 +21,9 @@ from transport.protocol import Numbers, numbers_of
 Proposal = tuple[int, bytes]
 """(the gateway's key, command)."""
 
+GATHERED_MAX: Final = 256
+"""How many proposals may wait for the write under way. More are appended, and so meet the limits of the log."""
+
 _NOT_LEADER: Final = "not_leader"
 
 
@@ -182,10 +185,15 @@ class Proposals:
             self._core.propose(self._now(), self._log_clock.entry(self._now(), []))
         if not self.waiting or self._core.changes.awaits_first_level:
             return
-        proposals, self.waiting = self.waiting, []
         if not self._core.state.engine.is_leader or self._core.handover.is_under_way:
-            self._applier.refuse([key for key, _ in proposals], _NOT_LEADER)
+            self._applier.refuse([key for key, _ in self.waiting], _NOT_LEADER)
+            self.waiting = []
             return
+        journal = self._core.state.journal
+        is_writing = journal.issued_sequence > journal.written_sequence and journal.durable_index < journal.last_index
+        if is_writing and len(self.waiting) < GATHERED_MAX:
+            return  # they could not be committed sooner, and one entry costs all servers less than many
+        proposals, self.waiting = self.waiting, []
         while proposals:
             fresh, proposals = self._repeats.sift(proposals)
             self._append(fresh)

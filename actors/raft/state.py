@@ -132,6 +132,10 @@ class Random(Protocol):
         ...
 
 
+PROMISES_MAX = 10_000
+"""So many messages wait for a stuck disk. Further ones are dropped, as if they were lost on the way."""
+
+
 class Outbox:
     """Outgoing messages, each held until the state that it depends on is durable.
 
@@ -160,7 +164,7 @@ class Outbox:
 
     def promise(self, peer: str, message: object) -> None:
         """Send a message once everything that is true now is on disk."""
-        if not self.is_mute:
+        if not self.is_mute and len(self._promises) < PROMISES_MAX:
             write = self._journal.next_promise
             self._promises.append((write, peer, message))
             self.waits_for = min(self.waits_for, write)

@@ -225,7 +225,7 @@ class Turn:
         sends_snapshots = self.holds or bool(core.sender.outgoing)
         if sends_snapshots:
             self.hold()
-        write = core.take_write() if state.journal.is_write_due else None
+        write = self._next_write() if state.journal.is_write_due else None
         if write is not None:
             self.write(write)
         if sends_snapshots:
@@ -238,3 +238,12 @@ class Turn:
         if not self.applies_later and (has_entries or core.restore is not None):
             self.apply()
         self.answer()
+
+    def _next_write(self) -> RaftWrite | None:
+        """None while a write is under way: each costs a sync, so the next one gathers all that comes meanwhile."""
+        core, journal = self.core, self.core.state.journal
+        if journal.issued_sequence == journal.written_sequence:
+            core.stuck_disk.moved_at = core.state.now
+        elif journal.can_wait:
+            return None
+        return core.take_write()

@@ -11,6 +11,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 
 from msgspec import Struct
@@ -272,6 +273,7 @@ class Timer:
 # --- the actor ---
 
 F = TypeVar("F", bound="Callable[..., Any]")
+T = TypeVar("T")
 
 _HANDLES = "_quorate_handles"
 """The attribute of a handler that holds its message classes."""
@@ -370,6 +372,11 @@ class Context:
         """This actor."""
         return self.ref(self.name)
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether this incarnation has ended. In `on_stop` that means a crash."""
+        return self._life.ended
+
     def ref(self, actor: str, address: str | None = None) -> Ref:
         """The actor of that name on this server, or on the server at `address`."""
         key = (actor, address)
@@ -394,6 +401,19 @@ class Context:
     def spawn(self, coro: Coroutine[Any, Any, Any], *, name: str = "") -> asyncio.Task[Any]:
         """Run a task that is cancelled when this incarnation ends.  Its exception is a crash of the actor."""
         return self._life.spawn(coro, name)
+
+    def from_thread(self, callback: Callable[[T], None]) -> Callable[[T], None]:
+        """A function by which another thread has `callback` run on the event loop, unless this incarnation ends before.
+
+        An exception of the callback is a crash of the actor.
+        """
+        life = self._life
+
+        def hand_over(value: T) -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                life.system.loop.call_soon_threadsafe(life.call_back, callback, value)
+
+        return hand_over
 
     def reply(self, sender: Sender, msg: object) -> None:
         """Answer an ask whose handler has returned None, or will.  Nothing is sent to a sender that did not ask."""

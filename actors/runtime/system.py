@@ -255,6 +255,17 @@ class Life:
         task.add_done_callback(self._spawned_done)
         return task
 
+    def call_back(self, callback: Callable[[Any], None], value: object) -> None:
+        """Run a callback for another thread, and give those actors their turns that it has sent something."""
+        if self.ended:
+            return
+        self.system.scheduler.is_awake = True
+        try:
+            callback(value)
+        except Exception as error:
+            self._on_crash(error)
+        self.system.scheduler.run()
+
     def _spawned_done(self, task: asyncio.Task[Any]) -> None:
         if not task.cancelled() and (error := task.exception()):
             self._on_crash(error)

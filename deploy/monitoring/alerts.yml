@@ -117,7 +117,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The disk of {{ $labels.instance }} takes no writes
-          description: Free some space. The server goes on by itself.
+          description: Free some space, or find out why the disk hangs. The server goes on by itself.
 
       - alert: QuorateDiskSlow
         expr: histogram_quantile(0.99, rate(quorate_storage_commit_seconds_bucket{file="raft.db"}[5m])) > 0.25

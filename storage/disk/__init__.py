@@ -5,6 +5,7 @@
 - log_table.py, snapshot_table.py, snapshot_store.py: the parts of raft.db
 - serf_db.py, keyring_file.py: this server's identity and the members it knew; its keys during a rotation
 - sqlite_file.py, wal.py: one SQLite file, and the checks of its write-ahead log
+- disk_thread.py: the thread that waits for the disk, and when it is needed
 - data_check.py, recovery.py: finding damage; writing a recovery
 - quarantine.py: the mark and the evidence of a store that differs from the majority's
 """

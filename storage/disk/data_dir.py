@@ -22,6 +22,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from storage.disk.disk_thread import DiskThread
 from storage.disk.quarantine import evidence_in, read_quarantine
 from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from storage.disk.raft_db import RaftDb
@@ -160,6 +161,8 @@ class DataDir:
     def __init__(self, path: Path, lock: DirLock) -> None:
         """Not called directly: see `open`."""
         self.path = path
+        self.thread = DiskThread()
+        """It outlives the actor that uses it: a commit cannot be cancelled, and its file must stay open."""
         self._lock = lock
         self._raft: RaftDb | None = None
         self._serf: SerfDb | None = None
@@ -253,7 +256,8 @@ class DataDir:
         self._lock.look()
 
     def close_files(self) -> None:
-        """Close both files."""
+        """Close both files, once the thread has ended its call."""
+        self.thread.wait()
         dbs = self._raft, self._serf
         self._raft = self._serf = None
         for db in dbs:
@@ -262,6 +266,7 @@ class DataDir:
     def close(self) -> None:
         """Close the files and let go of the directory."""
         self.close_files()
+        self.thread.stop()
         self._lock.give_back()
 
     def _make_files(self) -> None:

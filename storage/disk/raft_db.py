@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from msgspec import Struct
@@ -19,11 +19,11 @@ from msgspec.structs import astuple, replace
 from storage.disk.log_table import SCHEMA as LOG_SCHEMA
 from storage.disk.log_table import Entry, LogTable
 from storage.disk.raft_messages import HardState, RaftLoaded, RaftWrite, SnapshotSave
-from storage.disk.snapshot_store import SnapshotStore
+from storage.disk.snapshot_store import Snapshots, SnapshotStore
 from storage.disk.snapshot_table import SCHEMA as SNAPSHOT_SCHEMA
 from storage.disk.snapshot_table import SnapshotRow, Staging
-from storage.disk.sqlite_file import FreeSpace, SqliteFile, errors_of, record_checksum
-from storage.errors import CorruptFile, InvalidWriteError, WriteError
+from storage.disk.sqlite_file import Commit, FreeSpace, SqliteFile, errors_of, record_checksum
+from storage.errors import CorruptFile, InvalidWriteError
 from storage.levels import LEVEL
 
 # --- the journal's state ----------------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ _GARBAGE_ROWS = 1024
 
 
 class RaftDb:
-    """An open raft.db. Every method blocks until the disk has answered."""
+    """An open raft.db. Every method blocks until the disk has answered, but `prepare_…` leave that to a `Commit`."""
 
     def __init__(self, path: Path) -> None:
         """Open an existing file and check its state. Raises CorruptFile or StorageError."""
@@ -164,6 +164,8 @@ class RaftDb:
         self._file = SqliteFile(path, _SCHEMA, LEVEL)
         self._log = LogTable(self._file.connection, path)
         self._space = FreeSpace(self._file)
+        self.has_long_log = self._file.has_long_log
+        self.fold_log = self._file.fold_log
         try:
             with errors_of(path):
                 self._state = read_state(self._file.connection, path)
@@ -264,12 +266,16 @@ class RaftDb:
 
         Raises WriteError when it cannot be kept, or does not follow the chunk before it; the staging is off then.
         """
+        self.prepare_stage(number, chunk)()
+
+    def prepare_stage(self, number: int, chunk: bytes) -> Commit:
+        """`stage` up to its commit."""
         snapshots = self._snapshots.present
         self._snapshots.adopt(replace(snapshots, made=Staging()), has_garbage=True)
-        with self._file.transaction():
+        with self._file.preparation():
             snapshots = replace(snapshots, made=self._snapshots.stage(snapshots.made, number, chunk))
             has_garbage = self._snapshots.collect_garbage(snapshots)
-        self._snapshots.adopt(snapshots, has_garbage=has_garbage)
+        return partial(self._commit, self._state, self._first_row, snapshots, has_garbage)
 
     def write(self, write: RaftWrite) -> None:
         """One transaction, on the disk when this returns.
@@ -277,8 +283,12 @@ class RaftDb:
         Raises WriteError (nothing kept, the file can be used), SyncError (unknown what was kept: close and reopen) or
         InvalidWriteError (a program error, nothing kept).
         """
+        self.prepare_write(write)()
+
+    def prepare_write(self, write: RaftWrite) -> Commit:
+        """`write` up to its commit."""
         save = write.snapshot
-        with self._file.transaction():
+        with self._file.preparation():
             state = self._state
             if write.hard_state is not None:
                 state = state.voted(write.hard_state.term, write.hard_state.voted_for)
@@ -305,6 +315,11 @@ class RaftDb:
             if first_row <= state.anchor_index:
                 first_row = self._log.collect_garbage(first_row, state.anchor_index, write.append)
             has_garbage = self._snapshots.has_garbage and self._snapshots.collect_garbage(snapshots)
+        return partial(self._commit, state, first_row, snapshots, has_garbage)
+
+    def _commit(self, state: JournalState, first_row: int, snapshots: Snapshots, has_garbage: bool) -> None:
+        """Commit, and only then take over what the transaction has changed."""
+        self._file.commit()
         self._state, self._first_row = state, first_row
         if snapshots is not self._snapshots.present or has_garbage != self._snapshots.has_garbage:
             self._snapshots.adopt(snapshots, has_garbage=has_garbage)
@@ -320,13 +335,11 @@ class RaftDb:
         self._state = state
 
     def look(self) -> None:
-        """Make sure that what was written is still on the disk, and delete a little garbage.
+        """Make sure that what was written is still on the disk, and count the free pages.
 
         Raises FileGone, or as ``write``.
         """
         self._file.look()
-        with suppress(WriteError):
-            self._collect_garbage()
         snapshot = self._snapshots.present.in_force
         self._space.look(reserved_bytes=snapshot.size if snapshot else 0)
 
@@ -335,21 +348,20 @@ class RaftDb:
         """Whether there is garbage to delete, or room to give back."""
         return self._snapshots.has_garbage or self._first_row <= self._state.anchor_index or self._space.has_surplus
 
-    def shrink(self) -> None:
-        """Delete some garbage or release some free pages; raises as ``write``."""
-        self._collect_garbage()
-        self._space.give_back()
-
-    def _collect_garbage(self) -> None:
-        """Delete some garbage without a write: a server may get none for long."""
+    def prepare_shrink(self) -> Commit:
+        """Delete some garbage and release some free pages: a server may get no write for long. Raises as ``write``."""
         first_row, anchor_index = self._first_row, self._state.anchor_index
-        if self._snapshots.has_garbage or first_row <= anchor_index:
-            with self._file.transaction():
-                if first_row <= anchor_index:
-                    first_row = self._log.collect_garbage(first_row, anchor_index, [], _GARBAGE_ROWS)
-                has_garbage = self._snapshots.collect_garbage(self._snapshots.present)
-            self._first_row = first_row
-            self._snapshots.adopt(self._snapshots.present, has_garbage=has_garbage)
+        with self._file.preparation():
+            if first_row <= anchor_index:
+                first_row = self._log.collect_garbage(first_row, anchor_index, [], _GARBAGE_ROWS)
+            has_garbage = self._snapshots.collect_garbage(self._snapshots.present)
+            self._space.give_back()
+
+        def commit() -> None:
+            self._commit(self._state, first_row, self._snapshots.present, has_garbage)
+            self._space.given_back()
+
+        return commit
 
     def close(self) -> None:
         """Fold the WAL into the file and close. Raises StorageError when that fails, with the file closed."""

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from storage.disk.sqlite_file import FreeSpace, SqliteFile, errors_of, record_checksum
+from storage.disk.sqlite_file import Commit, FreeSpace, SqliteFile, errors_of, record_checksum
 from storage.errors import CorruptFile
 from transport.util.decoding import decoder
 from transport.wire import message
@@ -140,7 +140,7 @@ class SerfLoaded(Struct, frozen=True):
 
 
 class SerfDb:
-    """An open serf.db. Every method blocks until the disk has answered."""
+    """An open serf.db. Every method blocks until the disk has answered, but `prepare_…` leave that to a `Commit`."""
 
     def __init__(self, path: Path) -> None:
         """Open an existing file. Raises CorruptFile or StorageError."""
@@ -162,7 +162,7 @@ class SerfDb:
 
     def begin(self, name: str, app: str) -> None:
         """Count a start of the server, under this name and with this state machine."""
-        self._commit(replace(self.me, boot=self.me.boot + 1, name=name, app=app), [], [])
+        self._prepare(replace(self.me, boot=self.me.boot + 1, name=name, app=app), [], [])()
 
     def load(self) -> SerfState:
         """Everything in the file. Raises CorruptFile when a record is damaged."""
@@ -174,26 +174,51 @@ class SerfDb:
 
         Raises WriteError (nothing kept) or SyncError (close and reopen).
         """
-        self._commit(replace(self.me, **_outcome(self.me, write)), write.upsert, write.remove)
+        self.prepare_write(write)()
+
+    def prepare_write(self, write: SerfWrite) -> Commit:
+        """`write` up to its commit."""
+        return self._prepare(replace(self.me, **_outcome(self.me, write)), write.upsert, write.remove)
 
     def look(self) -> None:
         """As `RaftDb.look`."""
         self._file.look()
         self._space.look()
 
+    @property
+    def can_shrink(self) -> bool:
+        """Whether there is room to give back."""
+        return self._space.has_surplus
+
+    def prepare_shrink(self) -> Commit:
+        """Release some free pages. Raises as `write`."""
+        with self._file.preparation():
+            self._space.give_back()
+
+        def commit() -> None:
+            self._file.commit()
+            self._space.given_back()
+
+        return commit
+
     def close(self) -> None:
         """Fold the WAL into the file and close. Raises StorageError when that fails, with the file closed."""
         self._file.close()
 
-    def _commit(self, me: SerfState, upsert: list[KnownMember], remove: list[str]) -> None:
-        with self._file.transaction():
+    def _prepare(self, me: SerfState, upsert: list[KnownMember], remove: list[str]) -> Commit:
+        with self._file.preparation():
             if me != self.me:
                 _put_self(self._file.connection, me)
             self._file.connection.executemany(
                 "INSERT OR REPLACE INTO members VALUES (?, ?, ?, ?, ?, ?, ?)", map(_member_row, upsert)
             )
             self._file.connection.executemany("DELETE FROM members WHERE id = ?", [(gone,) for gone in remove])
-        self.me = me
+
+        def commit() -> None:
+            self._file.commit()
+            self.me = me
+
+        return commit
 
     def _read_self(self) -> SerfState:
         rows = self._file.connection.execute("SELECT * FROM self").fetchall()

@@ -58,8 +58,10 @@ FORMAT = 5
 
 _APPLICATION_ID = 0x51524154
 _CHECKPOINT_PAGES = 500
-"""A checkpoint stops the event loop: for 1.5 ms where it was measured, with 1000 pages for 2.4 (3.5 and 5 ms with large
+"""Writes wait for a checkpoint: for 1.5 ms where it was measured, with 1000 pages for 2.4 (3.5 and 5 ms with large
 entries). The throughput is the same."""
+_LONG_LOG_PAGES = 450
+"""SQLite makes its checkpoint within a commit. From here on the caller can do so before it, at a better moment."""
 _WAL_BYTES_KEPT = 8 << 20
 """A log grown by one large transaction is cut back to this after its checkpoint."""
 _BUSY_TIMEOUT_S = 0.5
@@ -76,22 +78,28 @@ _FIRST_GENERATION_MAX = 1 << 30
 
 _log = logger("quorate.storage")
 
+Commit = Callable[[], None]
+"""Ends a prepared transaction: it is on the disk when this returns. Any thread may call it, and until it has returned
+the file must not be used otherwise. Raises as `SqliteFile.transaction`."""
+
 
 class SqliteFile:
-    """An open database file. Not for use by several threads."""
+    """An open database file. One thread at a time may use it."""
 
     def __init__(self, path: Path, schema: Sequence[str], known_level: int = 1) -> None:
         """Open an existing file, of a level up to this one. Raises CorruptFile or StorageError."""
         self.path = path
         check_wal(path)
         self._pair = FilePair(path)
-        self._has_written = False
+        self._has_written = self._is_left_open = False
         self._generation: int | None = None
         """The generation that the current transaction writes, if it is the first in its WAL."""
         try:
             with errors_of(path):
                 name = f"file:{quote(str(path))}?mode=rw"
-                self.connection = sqlite3.connect(name, uri=True, isolation_level=None, timeout=_BUSY_TIMEOUT_S)
+                self.connection = sqlite3.connect(
+                    name, uri=True, isolation_level=None, timeout=_BUSY_TIMEOUT_S, check_same_thread=False
+                )
         except BaseException:
             self._pair.close()
             raise
@@ -139,6 +147,12 @@ class SqliteFile:
         Raises WriteError when nothing was kept and the file can be used, SyncError when what was kept is unknown, and
         FileGone when somebody else has removed or changed the file.
         """
+        self._is_left_open = False
+        return self
+
+    def preparation(self) -> Self:
+        """As `transaction`, but the block leaves the part that waits for the disk to `commit`."""
+        self._is_left_open = True
         return self
 
     def __enter__(self) -> None:
@@ -156,7 +170,11 @@ class SqliteFile:
     def __exit__(self, _kind: type[BaseException] | None, error: BaseException | None, _trace: object) -> None:
         if error is not None:
             self._roll_back(error)
-            return
+        elif not self._is_left_open:
+            self.commit()
+
+    def commit(self) -> None:
+        """End the open transaction (see `Commit`)."""
         try:
             self.connection.execute("COMMIT")
         except BaseException as failure:
@@ -167,9 +185,17 @@ class SqliteFile:
             if not self._has_written:
                 self._has_written = True
                 # A release that knows no generations may have written since the file was copied: until now the copy has
-                # the same one. If this checkpoint fails, a later one will do.
-                with suppress(sqlite3.Error):
-                    self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+                # the same one.
+                self.fold_log()
+
+    def has_long_log(self) -> bool:
+        """After a commit: whether `fold_log` is due."""
+        return self._pair.has_frames(_LONG_LOG_PAGES)
+
+    def fold_log(self) -> None:
+        """Make a checkpoint. If it fails, the log still has everything, and a later one will do."""
+        with suppress(sqlite3.Error):
+            self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
 
     def mark(self, level: int) -> None:
         """Within a transaction: let only releases that know this level open the file."""
@@ -386,18 +412,13 @@ class FreeSpace:
         """How many pages to give back."""
 
     def look(self, reserved_bytes: int = 0) -> None:
-        """Count the free pages, and give back a few that are not needed. To be called once a second.
-
-        Raises as `SqliteFile.transaction`, except when the disk refuses the write: the next call tries again.
-        """
+        """Count the free pages. To be called once a second."""
         self._looks += 1
         self._least_free = min(self._least_free, self._number("freelist_count"))
         if self._looks == PERIOD_LOOKS:
             reserved = max(reserved_bytes // self._number("page_size"), _KEPT_PAGES)
             self._surplus = max(0, self._least_free - reserved)
             self._looks, self._least_free = 0, sys.maxsize
-        with suppress(WriteError):
-            self.give_back()
 
     @property
     def has_surplus(self) -> bool:
@@ -405,18 +426,17 @@ class FreeSpace:
         return self._surplus > 0
 
     def give_back(self) -> None:
-        """Give back a few of those pages. Raises as `SqliteFile.transaction`."""
-        pages = min(self._surplus, _STEP_PAGES)
-        if not pages:
-            return
-        with self._file.transaction():
-            for _ in range(pages):
-                # One by one: Python's module takes only the first step of a statement without rows.
-                self._file.connection.execute("PRAGMA incremental_vacuum(1)")
-        self._surplus -= pages
-        if not self._surplus:
+        """Within a transaction: give back a few of those pages. `given_back` follows its commit."""
+        for _ in range(min(self._surplus, _STEP_PAGES)):
+            # One by one: Python's module takes only the first step of a statement without rows.
+            self._file.connection.execute("PRAGMA incremental_vacuum(1)")
+
+    def given_back(self) -> None:
+        """The transaction of `give_back` is on the disk."""
+        if 0 < self._surplus <= _STEP_PAGES:
             # The file gets shorter with a checkpoint, and without further writes there would be none.
-            self._number("wal_checkpoint(PASSIVE)")
+            self._file.fold_log()
+        self._surplus = max(0, self._surplus - _STEP_PAGES)
 
     def _number(self, pragma: str) -> int:
         with errors_of(self._file.path):

@@ -188,6 +188,8 @@ def _sum(words: tuple[int, ...], seed: Checksum) -> Checksum:
 # --- an open file and its log -----------------------------------------------------------------------------------------
 
 _FIRST_BYTES = 100
+_PAGE_SIZE, _SALTS, _FRAME_SALTS = slice(8, 12), slice(16, 24), slice(8, 16)
+"""Where the log's header has these, and where a frame's header has the salts."""
 
 Place = tuple[int, int]
 
@@ -257,6 +259,15 @@ class FilePair:
             if self._note < 0:
                 self._note = os.open(self._note_path, os.O_WRONLY | os.O_CREAT, 0o600)
             os.pwrite(self._note, b"%010d\n" % generation, 0)
+
+    def has_frames(self, count: int) -> bool:
+        """After a commit: whether the log has so many frames. Those left from earlier generations have other salts."""
+        header = self._log_header
+        at = HEADER_BYTES + (count - 1) * (_FRAME_HEADER.size + int.from_bytes(header[_PAGE_SIZE]))
+        try:
+            return os.pread(self._log, _FRAME_HEADER.size, at)[_FRAME_SALTS] == header[_SALTS] != b""
+        except OSError:
+            return False  # the next transaction finds out what is wrong
 
     def has_log(self, *, is_sure: bool) -> bool:
         """Whether the log is still in place. If not, nothing is lost: SQLite has it open and can fold it into the file.

@@ -42,6 +42,8 @@ class SimDisk:
         self.on_its_way: deque[RaftWrite] = deque()
         self.refuses_until = NEVER_S
         """Until then it takes no writes."""
+        self.stuck_until = NEVER_S
+        """A sync that begins before then ends after it."""
         self.breaks_sync: bool | None = None
         """The next sync fails, and whether the write is on the disk all the same."""
         self._held: dict[int, list[bytes]] = {}

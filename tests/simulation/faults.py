@@ -11,6 +11,7 @@ from attrs import evolve
 
 from actors.gossip.member import Status
 from storage.sessions import SessionMachine
+from tests.simulation.clock import START_S
 from tests.simulation.guarded import GuardedProcess
 from tests.simulation.process import Process
 from tests.simulation.schedule import Fault, Strike
@@ -100,6 +101,23 @@ class Faults:
         if not isinstance(process, GuardedProcess):
             return False
         process.server.disk.breaks_sync = strike.how < 0.5
+        return True
+
+    def _stick_disk(self, process: Process, strike: Strike) -> bool:
+        """Syncs hang, of one server or of all, until the storm ends at the latest."""
+        simulation = self._simulation
+        if not isinstance(process, GuardedProcess):
+            return False
+        until = min(simulation.clock.now + strike.pick_span(1.0, 3.0, 6.0), START_S + simulation.weather.storm_s)
+        for disk in simulation.judge.disks.values() if strike.how < 0.15 else [process.server.disk]:
+            disk.stuck_until = until
+        return True
+
+    def _crash_persistence(self, process: Process, _: Strike) -> bool:
+        """The actor ends while its next commit is in the thread."""
+        if not isinstance(process, GuardedProcess):
+            return False
+        process.doom(process.kill_persistence, DOOM_S)
         return True
 
     # --- links ----------------------------------------------------------------------------------------------------
@@ -237,6 +255,8 @@ _STRIKES: Final[dict[Fault, Callable[[Faults, Process, Strike], bool | None]]] =
     Fault.OUT_OF_MEMORY: Faults._exhaust_memory,
     Fault.FULL_DISK: Faults._fill_disk,
     Fault.BROKEN_SYNC: Faults._break_sync,
+    Fault.STUCK_DISK: Faults._stick_disk,
+    Fault.CRASH_PERSISTENCE: Faults._crash_persistence,
     Fault.CUT: Faults._cut,
     Fault.ISOLATE: Faults._isolate,
     Fault.SPLIT: Faults._split,

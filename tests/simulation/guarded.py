@@ -89,10 +89,13 @@ class GuardedProcess(Process):
         self._persistence = SimPersistence(
             self.server.disk,
             lambda: self.simulation.clock.now,
-            self._sync,
-            self._hear_disk,
-            self._loaded,
-            self._sync_failed,
+            soon=partial(self.later, 0.0),
+            wait=self._sync,
+            is_slow=lambda: self.simulation.disk_s > 0 or self.simulation.clock.now < self.server.disk.stuck_until,
+            written=self._hear_disk,
+            loaded=self._loaded,
+            failed=self._persistence_ended,
+            count=self.simulation.count,
         )
         self._gateway = SimGateway(self)
         self.reconciling = Reconciling(self)
@@ -117,7 +120,12 @@ class GuardedProcess(Process):
             return
         self._stop_raft()
         self._gateway.raft_died()
-        self.later(delay_s, self._start_raft)
+        self.later(delay_s, partial(self._start_raft_after, self._raft_incarnation))
+
+    def _start_raft_after(self, incarnation: int) -> None:
+        """Unless it was started with the persistence actor meanwhile."""
+        if self._raft_incarnation == incarnation:
+            self._start_raft()
 
     def _stop_raft(self) -> None:
         if self.server.running is not None:
@@ -221,7 +229,10 @@ class GuardedProcess(Process):
     def _tick(self, at: float) -> None:
         if self._tick_at == at:
             self._tick_at = inf
+            led = self.server.leads
             self.server.conduct.tick(self.local_now())
+            if led and not self.server.leads and self.server.core.leader.hears_quorum():
+                self.simulation.count("stuck leader handed over")
             self.wake()
 
     def _later_for_raft(self, delay_s: float, action: Callable[[], None]) -> None:
@@ -235,7 +246,7 @@ class GuardedProcess(Process):
     # --- the disk -------------------------------------------------------------------------------------------------
 
     def _sync(self, done: Callable[[], None]) -> None:
-        took_s = self.simulation.sync_s()
+        took_s = self.simulation.sync_s() + max(0.0, self.server.disk.stuck_until - self.simulation.clock.now)
         self.writing(took_s)
         self.later(took_s, done)
 
@@ -253,9 +264,12 @@ class GuardedProcess(Process):
             self._later_for_raft(RETRY_S, self._retry_disk)
         self.wake()
 
-    def _sync_failed(self) -> None:
-        """Persistence has ended, and every actor behind it is started again with it."""
-        self.simulation.count("sync failed")
+    def kill_persistence(self) -> None:
+        """The persistence actor crashes."""
+        self.do(self._persistence.kill_actor)
+
+    def _persistence_ended(self) -> None:
+        """Every actor behind it is started again with it."""
         self._stop_raft()
         self._gateway.raft_died()
         self._start_raft()

@@ -24,6 +24,8 @@ class Fault(StrEnum):
     OUT_OF_MEMORY = "no memory to apply an entry"
     FULL_DISK = "full disk"
     BROKEN_SYNC = "failing sync"
+    STUCK_DISK = "stuck disk"
+    CRASH_PERSISTENCE = "crash of the persistence actor"
     CUT = "one-way cut"
     ISOLATE = "isolation"
     SPLIT = "split"
@@ -58,6 +60,12 @@ _WEIGHTS = {
     Fault.CHANGE: 3,
     Fault.MOVE: 0.3,
 }
+_VARIANTS = {
+    Fault.RESTART_RAFT: Fault.OUT_OF_MEMORY,
+    Fault.FULL_DISK: Fault.STUCK_DISK,
+    Fault.BROKEN_SYNC: Fault.CRASH_PERSISTENCE,
+}
+"""What takes the place of every second fault of a kind."""
 
 
 @frozen
@@ -87,8 +95,7 @@ def schedule(rng: random.Random, weather: Weather) -> list[Strike]:
     while at_s < weather.storm_s:
         (fault,) = rng.choices(kinds, weights)
         strikes.append(Strike(at_s, fault, rng.random() < 0.4, rng.random(), rng.random(), rng.random(), rng.random()))
-        if fault is Fault.RESTART_RAFT and strikes[-1].other < 0.5:
-            # This ends in a restart too, but in the midst of an entry.
-            strikes[-1] = evolve(strikes[-1], fault=Fault.OUT_OF_MEMORY)
+        if fault in _VARIANTS and strikes[-1].other < 0.5:
+            strikes[-1] = evolve(strikes[-1], fault=_VARIANTS[fault])
         at_s += rng.expovariate(1.0 / weather.fault_every_s)
     return strikes

@@ -16,7 +16,7 @@ from tests.simulation.runner import run_seeds
 from tests.simulation.schedule import Fault
 from tests.unit.project.sources import ROOT
 
-SEEDS = (*range(12), 28, 32, 42, 45, 49, 53, 54, 73, 74)
+SEEDS = (*range(12), 24, 28, 74, 198)
 """Few that together have every kind of fault."""
 SEEDS_MAX = 600
 """So many are tried for the kinds that are missing: a change of the product makes other runs of the same seeds."""
@@ -32,6 +32,8 @@ KINDS = (
     "crash: writes lost",
     "crash: torn write",
     "sync failed",
+    "persistence ended in a commit",
+    "stuck leader handed over",
     "state dropped",
     "refused connection heard of",
     "message: lost",

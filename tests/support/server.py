@@ -43,7 +43,7 @@ class Server:
         self.log = folder / f"{name}.log"
         self.key = key
         self.options = options
-        self.program: tuple[str, str] = PROGRAM
+        self.program: tuple[str, ...] = PROGRAM
         self._process: subprocess.Popen[bytes] | None = None
 
     def __repr__(self) -> str:

@@ -5,11 +5,14 @@ from unittest.mock import PropertyMock, patch
 from msgspec.structs import replace
 
 from actors.persistence import PersistenceActor
+from actors.raft import stuck_disk
 from actors.raft.engine import Engine
 from actors.raft.journal import Journal
 from actors.raft.leader import Leader
+from actors.raft.stuck_disk import StuckDisk
 from actors.runtime.actor import Sender
-from storage.disk.raft_messages import RaftWrite
+from actors.runtime.jobs import Job, Jobs
+from storage.disk.raft_messages import RaftWrite, RaftWritten
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()
@@ -66,3 +69,43 @@ def a_dead_actors_write_is_done() -> Patch:
         original(self, replace(msg, incarnation=self._raft_incarnation), sender)
 
     return patch.object(PersistenceActor, "write_raft", write)
+
+
+@MUTATIONS.row(22)
+def a_write_is_answered_while_it_is_in_the_thread() -> Patch:
+    """the raft actor hears of a write before its commit has ended"""
+    original = PersistenceActor._write_raft
+
+    def write(self: PersistenceActor, msg: RaftWrite) -> Job:
+        self._tell_raft(RaftWritten(msg.incarnation, msg.sequence))
+        yield from original(self, msg)
+
+    return patch.object(PersistenceActor, "_write_raft", write)
+
+
+@MUTATIONS.row(22, story="actors/test_persistence_thread.py::test_a_stop_finishes_what_waits")
+def files_are_closed_under_a_commit() -> Patch:
+    """the persistence actor ends without waiting for its thread (simulated actors have no stop)"""
+
+    async def finish(self: Jobs) -> None:
+        return
+
+    return patch.object(Jobs, "finish", finish)
+
+
+@MUTATIONS.row(22, story="actors/raft/test_actor_disk_errors.py::test_a_snapshot_is_saved_before_the_next_is_staged")
+def a_snapshot_waits_for_the_write_before() -> Patch:
+    """the next snapshot's chunks may overtake the write that saves this one (simulated servers stage none)"""
+    return patch.object(Journal, "can_wait", PropertyMock(return_value=True))
+
+
+@MUTATIONS.row(10, story="actors/raft/test_stuck_disk.py::test_a_leader_whose_disk_is_stuck_hands_over")
+def a_stuck_leader_leads_on() -> Patch:
+    """a leader whose disk is stuck keeps the others from electing (a storm's disks go on in the end)"""
+    return patch.object(StuckDisk, "must_hand_over", return_value=False)
+
+
+@MUTATIONS.row(10, story="actors/raft/test_stuck_disk.py::test_the_lead_stays_where_all_disks_are_slow")
+def slow_disks_pass_the_lead_around() -> Patch:
+    """a leader hands over to servers whose disks are nearly as slow (a storm has many elections anyway)"""
+    return patch.object(stuck_disk, "SLOWER", 0)

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from threading import Thread
+from typing import Any
 
 import pytest
 
@@ -31,7 +32,7 @@ from storage.disk.raft_messages import (
 from storage.disk.serf_db import KnownMember, SerfLoad, SerfLoaded, SerfWrite, SerfWritten
 from tests.unit.actors.runtime.harness import Stage
 from tests.unit.actors.runtime.virtual_time import story
-from tests.unit.storage.disk.fakes import FULL, SYNC_FAILED, RefusingDisk
+from tests.unit.storage.disk.fakes import FULL, SYNC_FAILED, HeldThread, RefusingDisk
 from tests.unit.storage.disk.journals import entries
 
 
@@ -59,6 +60,7 @@ class House:
     def __init__(self, stage: Stage, data_dir: DataDir) -> None:
         self.stage = stage
         self.data_dir = data_dir
+        self.thread = data_dir.thread = HeldThread()
         self.loaded: list[RaftLoaded] = []
         self.heard: list[tuple[int, int, str]] = []
 
@@ -66,7 +68,7 @@ class House:
         """Tell a write."""
         self.stage.tell("persistence", RaftWrite(incarnation, sequence, **changes))  # type: ignore[arg-type]
 
-    async def ask(self, msg: object) -> object:
+    async def ask(self, msg: object) -> Any:
         """Ask the persistence actor."""
         return await self.stage.system.ref("persistence").ask(msg, timeout_s=5)
 
@@ -80,9 +82,9 @@ class House:
         assert self.data_dir._serf is not None
         return RefusingDisk(self.data_dir._serf)
 
-    async def settle(self) -> list[tuple[int, int, str]]:
+    async def settle(self, seconds: float = 10.0) -> list[tuple[int, int, str]]:
         """Let everything happen; returns and forgets what the raft actor has heard."""
-        await self.stage.settle()
+        await self.stage.settle(seconds)
         heard, self.heard = self.heard, []
         return heard
 
@@ -225,7 +227,7 @@ async def test_a_disk_that_is_full_only_at_the_sync_is_waited_for(
         built.write(2, append=entries(5, 6))
         ((_, _, error),) = await built.settle()
         assert "the disk is full (No space left on device); free some space" in error
-        assert "the disk is full" in (await built.ask(SerfWrite(clock=5))).error  # type: ignore[attr-defined]
+        assert "the disk is full" in (await built.ask(SerfWrite(clock=5))).error
 
         reasons.clear()
         while len(built.loaded) < 2:
@@ -353,7 +355,7 @@ async def test_refused_serf_writes_are_tried_with_the_next(tmp_path: Path) -> No
 
 @story
 async def test_a_slow_commit_is_reported_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """A disk that takes long stops gossip too: one line says so, whatever else watches for slow handlers."""
+    """On the loop or in the thread: one line says so, whatever else watches for slow handlers."""
     async with house(tmp_path) as built:
         watch = built.stage.system.handler_watch
 
@@ -363,9 +365,16 @@ async def test_a_slow_commit_is_reported_once(tmp_path: Path, caplog: pytest.Log
             looker.start()
             looker.join()
 
+        for sequence in range(1, 10):
+            built.write(sequence, hard_state=HardState(sequence, None))
+        await built.settle(0.001)
         built.raft_disk().on_commit = built.serf_disk().on_commit = drag
-        built.write(1, hard_state=HardState(1, None))
-        await built.ask(SerfWrite(incarnation=5))
+        built.write(10, hard_state=HardState(10, None))
+        await built.settle(0.001)
+        built.thread.is_held = True
+        built.stage.tell("persistence", SerfWrite(incarnation=5))
+        await built.settle(0.0001)
+        built.thread.let_go()
         await built.settle()
 
     said = [record.message for record in caplog.records if record.levelno >= logging.WARNING]

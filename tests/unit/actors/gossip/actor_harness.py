@@ -21,6 +21,7 @@ from actors.runtime.system import RemoteSender
 from storage.disk.data_dir import DataDir
 from storage.disk.serf_db import SerfState
 from tests.unit.actors.runtime.harness import Stage
+from tests.unit.storage.disk.fakes import HeldThread
 from transport.errors import QuorateError
 from transport.wire import PROTOCOL_VERSION, Header, Letter, Origin
 
@@ -61,6 +62,7 @@ class Server:
     async def start(self, cluster_id: str = "") -> Server:
         """Start its actors on its data directory; with a cluster id it founds that cluster."""
         data_dir = DataDir.open(self.house.folder / self.name)
+        data_dir.thread = HeldThread()
         self._open.callback(data_dir.close)
         known = data_dir.identify(self.name)
         cluster_id = known.cluster_id or cluster_id

@@ -20,7 +20,7 @@ from storage.kv.protocol import put
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.actors.runtime.harness import Stage
-from tests.unit.storage.disk.fakes import RefusingDisk
+from tests.unit.storage.disk.fakes import HeldThread, RefusingDisk
 from transport.wire import PROTOCOL_VERSION, Header, Origin, encode_body, kind_of
 
 ELECTION_S = 2.0
@@ -103,6 +103,7 @@ class House:
 async def house(path: Path, *, has_sessions: bool = False) -> AsyncIterator[House]:
     """Build it, have it lead, and leave nothing open. has_sessions: commands and queries come in envelopes."""
     data_dir = DataDir.open(path)
+    data_dir.thread = HeldThread()
     try:
         async with Stage() as stage:
             built = House(stage, data_dir)

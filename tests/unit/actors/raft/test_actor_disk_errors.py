@@ -76,3 +76,26 @@ async def test_a_full_disk_costs_nothing_but_a_try_now_and_then(tmp_path: Path) 
         await built.pass_time(100.0)
 
         assert built.stage.row("raft")["handled"] - before < 100 * 10
+
+
+@story
+async def test_a_snapshot_is_saved_before_the_next_is_staged(tmp_path: Path) -> None:
+    """Although a write is under way when the first is finished, and the second is due at once."""
+    async with house(tmp_path) as built:
+        thread, raft = built.data_dir.thread, built.stage.system._cells["raft"]._life.actor
+        built.propose(1)
+        await built.pass_time(0.1)
+        thread.is_held = True
+        raft._snapshots.make()
+        await built.pass_time(0.01)
+        built.propose(2)
+        await built.pass_time(0.01)
+        while raft._snapshots._is_under_way:
+            thread.end_call()
+            built.propose(3)
+            await built.pass_time(0.01)
+        assert not raft._core.state.journal.is_write_due
+
+        thread.let_go()
+        await built.pass_time(0.1)
+        assert (await built.status())["snapshot_index"] > 1

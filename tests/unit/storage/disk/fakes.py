@@ -6,6 +6,7 @@ import sqlite3
 from collections.abc import Callable
 from typing import Any
 
+from storage.disk.disk_thread import Call, DiskThread, Done
 from storage.disk.raft_db import RaftDb
 from storage.disk.serf_db import SerfDb
 
@@ -14,11 +15,43 @@ WRITE_FAILED = sqlite3.SQLITE_IOERR_WRITE
 SYNC_FAILED = sqlite3.SQLITE_IOERR_FSYNC
 
 
+class HeldThread(DiskThread):
+    """In place of the disk's thread in virtual time. A call ends at once, or while `is_held` when it is let go."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_held = False
+        self.calls = 0
+        self._held: tuple[Call, Done] | None = None
+
+    def start(self, call: Call, done: Done) -> None:
+        assert self._busy.acquire(blocking=False), "the thread is busy"
+        self.calls += 1
+        self._held = call, done
+        if not self.is_held:
+            self.end_call()
+
+    def end_call(self) -> None:
+        """The call under way takes effect, and ends."""
+        work, self._held = self._held, None
+        if work is not None:
+            self._carry_out(*work)
+
+    def let_go(self) -> None:
+        """Hold no call any more."""
+        self.is_held = False
+        self.end_call()
+
+    def wait(self, timeout_s: float = -1) -> None:
+        assert not self.is_busy, "the event loop would wait for the disk"
+
+
 class RefusingDisk:
     """Stands in front of a database's connection; statements pass until `refuse`."""
 
     def __init__(self, database: RaftDb | SerfDb) -> None:
-        self._connection = database._file.connection
+        connection = database._file.connection
+        self._connection = connection._connection if isinstance(connection, RefusingDisk) else connection
         self._code: int | None = None
         self.commits = 0
         """How many there were."""

@@ -33,6 +33,13 @@ def fill(db: RaftDb, first: int = 2, *, mib: int = 40) -> int:
     return first + mib - 1
 
 
+def tidy(db: RaftDb | SerfDb) -> None:
+    """The least that a server does in a second."""
+    db.look()
+    if db.can_shrink:
+        db.prepare_shrink()()
+
+
 @story
 async def test_a_store_that_was_emptied_gets_small_without_a_write(tmp_path: Path) -> None:
     """The log behind the last snapshot is deleted, and the disk has its room again within minutes."""
@@ -62,7 +69,7 @@ def test_writes_go_on_between_the_steps(tmp_path: Path) -> None:
     db.write(turn(snapshot=snapshot(last, 1, last, 1, chunks=[], staged=40)))
     before = size_of(tmp_path)
     for _ in range(2 * PERIOD_LOOKS + 120):
-        db.look()
+        tidy(db)
         last += 1
         db.write(turn(append=entries(last, last)))
 
@@ -85,7 +92,7 @@ def test_room_that_is_needed_again_soon_is_kept(tmp_path: Path) -> None:
         last = fill(db, last + 1, mib=10)
         db.write(turn(snapshot=snapshot(last, 1, last, 1)))
         for _ in range(PERIOD_LOOKS // 2):
-            db.look()
+            tidy(db)
         sizes.add((tmp_path / "raft.db").stat().st_size // MIB)
     db.close()
 
@@ -102,7 +109,7 @@ def test_members_that_were_forgotten(tmp_path: Path) -> None:
     assert size_of(tmp_path, "serf.db") > 10 * MIB
 
     for _ in range(2 * PERIOD_LOOKS + 120):
-        db.look()
+        tidy(db)
     db.write(SerfWrite(remove=["none"]))
     assert (tmp_path / "serf.db").stat().st_size < 5 * MIB
     assert db.load().members == []

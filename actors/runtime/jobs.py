@@ -1,0 +1,79 @@
+"""An actor's work that may block, done in order while the actor goes on with its mail.
+
+A job is a generator. It runs on the event loop, and yields each call that is to run in a thread. It goes on when that
+call has ended; what the call raised is raised at the `yield`. A job that yields nothing and finds none before it is
+done at once, without a task or a change of thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Generator
+from typing import TYPE_CHECKING, Final, Protocol
+
+if TYPE_CHECKING:
+    from actors.runtime.actor import Context
+
+Job = Generator[Callable[[], object], None, None]
+
+_POLL_S: Final = 0.002
+
+
+class Worker(Protocol):
+    """A thread that runs one call at a time. It may outlive an incarnation of the actor."""
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a call has not ended yet."""
+
+    def start(self, call: Callable[[], object], done: Callable[[BaseException | None], None]) -> None:
+        """Begin a call; `done` gets what it has raised, or None."""
+
+
+class Jobs:
+    """The jobs of one incarnation. An exception that leaves one is a crash, and those behind it are never begun."""
+
+    def __init__(self, context: Context, worker: Worker) -> None:
+        self._context = context
+        self._worker = worker
+        self._jobs: deque[Job] = deque()
+        """The first one is under way."""
+        self._has_failed = False
+        self._resume = context.from_thread(self._go_on)
+        self.waits_since: float | None = None
+        """When the call began that the first job waits for; None while there is no job."""
+
+    def add(self, job: Job) -> None:
+        """Do a job after those that were added before it."""
+        self._jobs.append(job)
+        if len(self._jobs) == 1:
+            self._go_on(None)
+
+    async def finish(self) -> None:
+        """Wait until all jobs are done; after a crash, only for the call in the thread."""
+        while self._worker.is_busy or (self._jobs and not self._has_failed and not self._context.has_ended):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+
+    def _go_on(self, error: BaseException | None) -> None:
+        self.waits_since = None
+        try:
+            while self._jobs:
+                call = next(self._jobs[0], None) if error is None else _thrown_into(self._jobs[0], error)
+                if call is not None:
+                    self.waits_since = self._context.now()
+                    self._worker.start(call, self._resume)
+                    return
+                self._jobs.popleft()
+                error = None
+        except BaseException:
+            self._has_failed = True
+            raise
+
+
+def _thrown_into(job: Job, error: BaseException) -> Callable[[], object] | None:
+    """The job's next call after an error of the last one; None if it has ended."""
+    try:
+        return job.throw(error)
+    except StopIteration:
+        return None

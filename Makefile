@@ -22,7 +22,7 @@ LATE ?= 1
 # What is imported again and again is compiled once, here too where Python is told to keep nothing of it.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo test unit simulate mutate fuzz live chaos linearizable platform bookings neighbours soak page recipes beat etcd patroni kubernetes operating package deployments distance lint format check bench bench-before bench-etcd bench-watchers bench-replicated bench-serf scale snapshots growth failover gossip-scale reference clean
+.PHONY: help setup demo test unit simulate mutate fuzz live chaos linearizable platform bookings neighbours soak page recipes beat etcd patroni kubernetes operating package deployments distance lint format check bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-serf scale snapshots growth failover gossip-scale reference clean
 
 help:           ## Show the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 18
@@ -159,6 +159,9 @@ bench-etcd: $(ETCD_READY) ## Compare etcd's API, by gRPC and JSON, with etcd's o
 
 bench-watchers: $(ETCD_READY) ## Compare the cost of 5,000 watchers with etcd's (half a minute), into docs/performance.md
 	@$(RUN) -m bench.etcd_watchers --out docs/results
+
+bench-disks: $(ETCD_READY) ## Compare with etcd on slow and stalling disks (2 minutes; Debian: gcc), into docs/performance.md
+	@$(RUN) -m bench.disks --out docs/results
 
 bench-replicated: $(READY) ## Compare replicated classes with keys and PySyncObj (2 minutes), into docs/performance.md; ROWS="lone 64" only prints some
 	@$(RUN) -m bench.replicated $(or $(ROWS),--out docs/results)

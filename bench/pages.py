@@ -17,6 +17,8 @@ from typing import TypeVar
 import msgspec
 
 from bench.reports.compare import ETCD, QUORATE, Result, median_row, tables
+from bench.reports.disks import DisksResult
+from bench.reports.disks import table as disks_table
 from bench.reports.etcd_api import EtcdApiResult
 from bench.reports.etcd_api import tables as etcd_api_tables
 from bench.reports.etcd_watchers import EtcdWatchersResult
@@ -41,6 +43,7 @@ HEADLINES = "python -m bench.pages"
 COMPARED = "benchmarks.json"
 ETCD_API = "etcd-api.json"
 ETCD_WATCHERS = "etcd-watchers.json"
+DISKS = "disks.json"
 FAILOVERS = "failover.json"
 MEMBERSHIP = "membership.json"
 GROWTH = "growth.csv"
@@ -175,6 +178,7 @@ RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make bench": (COMPARED, lambda path: of_loads(read(path, Result))),
     "make bench-etcd": (ETCD_API, lambda path: etcd_api_tables(read(path, EtcdApiResult))),
     "make bench-watchers": (ETCD_WATCHERS, lambda path: etcd_watchers_table(read(path, EtcdWatchersResult))),
+    "make bench-disks": (DISKS, lambda path: disks_table(read(path, DisksResult))),
     "make bench-replicated": (REPLICATED, lambda path: replicated_table(read(path, ReplicatedResult))),
     "make failover": (FAILOVERS, lambda path: of_failovers(read(path, FailoverResult))),
     "make bench-serf": (MEMBERSHIP, lambda path: of_membership(read(path, SerfResult))),

@@ -46,6 +46,12 @@ def frame(load: Load) -> bytes:
     return b"\0" + struct.pack(">I", len(message)) + message
 
 
+def stale_get_frame() -> bytes:
+    """A Range of the key that is `serializable`, which is field 7."""
+    message = _field(1, KEY.encode()) + bytes([7 << 3, 1])
+    return b"\0" + struct.pack(">I", len(message)) + message
+
+
 def _message(load: Load) -> bytes:
     if load.kind is Kind.GET:
         return _field(1, KEY.encode())

@@ -25,6 +25,7 @@ from actors.raft.messages import SnapshotChunk
 from actors.raft.proposals import Proposals, Repeats
 from actors.raft.snapshot_tasks import TAIL_BYTES_MAX
 from actors.raft.turn import LogClock, Turn
+from storage.digests import compared_state_of
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
 from storage.kv.leases import Lease
@@ -72,6 +73,8 @@ class FrozenState:
     term: int | None
     configuration: bytes
     chunks: Iterable[bytes]
+    compared: Iterable[bytes]
+    """Without the history, of which each server keeps its own amount."""
 
 
 @define(eq=False)
@@ -183,7 +186,7 @@ class SimServer:
 
     def state(self) -> bytes:
         """Its whole replicated state."""
-        return b"".join(self.applier.machine.snapshot())
+        return b"".join(compared_state_of(self.applier.machine))
 
     # --- its life -------------------------------------------------------------------------------------------------
 
@@ -250,11 +253,12 @@ class SimServer:
         if self.is_restoring or index != self.core.applied_index or (last is not None and last.index >= index):
             return None
         term, configuration = state.journal.term_at(index), state.configurations.at(index).encode()
-        return FrozenState(index, term, configuration, snapshot_of(self.applier.machine))
+        machine = self.applier.machine
+        return FrozenState(index, term, configuration, snapshot_of(machine), compared_state_of(machine))
 
     def save(self, now: float, view: FrozenState, chunks: list[bytes], tail: int) -> None:
         """Keep a snapshot and cut the log, but for a tail (actors/raft/snapshot_tasks.py)."""
-        self.judge.ledger.snapshot(self.id, view.index, _checksum(chunks))
+        self.judge.ledger.snapshot(self.id, view.index, _checksum(view.compared))
         state = self.core.state
         newer = state.snapshot
         if view.term is None or (newer is not None and newer.index >= view.index):
@@ -281,8 +285,8 @@ class SimServer:
         machine = self.make_machine(self.effects)
         if chunks:
             machine.restore(iter(chunks))
-        self.judge.ledger.restored(self.id, snapshot, _checksum(chunks))
         self.applier.replace(machine, snapshot.index, Configuration.decode(snapshot.configuration).level)
+        self.judge.ledger.restored(self.id, snapshot, _checksum(compared_state_of(machine)))
         self.core.state.freshness.applied(snapshot.index)
         if self.comparison is not None:
             self.comparison.restored()

@@ -129,9 +129,10 @@ _SETTING_TYPES: Mapping[Any, tuple[str, tuple[type, ...]]] = {
 @public
 @frozen
 class NodeConfig:
-    """One server's settings; the names are those of the command line.
+    """One server's settings.  Each stands for an option of `quorate start`, whose help says more.
 
     data_dir: the directory of raft.db and serf.db.
+    name: the server's name, which must be unique in the cluster.
     bind: the address that the server listens on.
     advertise: the address that others are told; "" for that of `bind`.
     peers: servers to join.  Without one, a server with an empty data directory starts a new cluster.

@@ -29,8 +29,12 @@ class Client(TransportClient):
     It needs the address of one server and finds the others.  `kv` is the key-value store; `propose` and `read` are for
     a state machine of your own.  Many tasks can use one client at the same time.
 
-    key: the key file of the cluster, or a client's.  timeout_s: how long each call may take, unless it says otherwise.
-    exactly_once: send a write again when its outcome is unknown; the servers apply it only once.
+    addresses: servers as HOST:PORT.  Give several, so that it can start while one is down.
+    key: the path of the cluster's key file, or of a client's.
+    timeout_s: how long a call may take with all its retries, unless the call has a `timeout_s` of its own.
+    exactly_once: send a write again when its answer is lost; the servers apply it only once.  With False, such a write
+    raises OutcomeUnknown.
+    limits: how calls are batched.  The defaults suit most programs.
 
     Every call raises a ClientError when it fails.
     """
@@ -56,9 +60,9 @@ class Client(TransportClient):
             async with client.lock("report", value="host-7") as lock:
                 await client.kv.txn([lock.guard()], [Put("report/done", b"yes")])
 
-        ttl_s: if the holder dies, the next one gets the lock after this time.  value: what `client.holder("report")`
-        shows of the holder, so that a lock is an election too.  timeout_s: raise LockBusy if another one still holds
-        the lock after this time; 0 to wait for nobody, None to wait for ever.
+        ttl_s: if the holder dies, the next one gets the lock after this time.
+        value: what `client.holder("report")` shows of the holder.  With it, a lock is also an election.
+        timeout_s: raise LockBusy if the lock is not free within this time.  0 does not wait, and None waits for ever.
 
         A program that stood still for longer than `ttl_s` has lost its lock and does not know it yet.  So a write under
         a lock needs `lock.guard()`, or `lock.token` for anything outside of this cluster.
@@ -70,7 +74,7 @@ class Client(TransportClient):
         return Lock(self.kv, name, ttl_s=ttl_s, value=value_bytes(value), timeout_s=timeout_s)
 
     async def holder(self, name: str) -> Found | None:
-        """The holder of a lock, with its `value` and, as `revision`, its token; None if nobody holds the lock."""
+        """The key of a lock's holder, or None.  Its `value` is the holder's, and its `revision` the fencing token."""
         return await holder_of(self.kv, name)
 
     async def close(self) -> None:

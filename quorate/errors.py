@@ -10,7 +10,7 @@ from transport.util.public import public
 class Conflict(ClientError):  # noqa: N818 - named by what is the case, as the store's codes are
     """The key has another revision or value than the call expected.  Nothing was changed.
 
-    revision: that of the key, 0 if it does not exist.
+    revision: the key's present revision, 0 if it does not exist.
     """
 
     def __init__(self, text: str, revision: int = 0) -> None:  # pickle passes only the text
@@ -22,7 +22,7 @@ class Conflict(ClientError):  # noqa: N818 - named by what is the case, as the s
 class Compacted(ClientError):  # noqa: N818 - as above
     """The servers have dropped the changes of the revision that was asked for.
 
-    revision: the oldest one that they still have.
+    revision: the oldest revision that they still have.
     """
 
     def __init__(self, text: str, revision: int = 0) -> None:  # pickle passes only the text

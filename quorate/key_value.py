@@ -77,8 +77,8 @@ class KeyValue:
     Keys are text, and values are bytes; a value given as `str` is stored as UTF-8.  Every change has a *revision*, a
     number that rises with each change of the store.
 
-    Every call takes `timeout_s`, and raises a ClientError when it fails.  A client sends a write again until the time
-    is over, but the write is applied only once.  If a write raises OutcomeUnknown, it may have been applied or not.
+    Every call raises a ClientError when it fails.  A client sends a write again until `timeout_s` is over, but the
+    write is applied only once.  If a write raises OutcomeUnknown, it may have been applied or not.
     Arguments of a wrong type raise TypeError, and numbers out of range ValueError.
     """
 
@@ -96,10 +96,14 @@ class KeyValue:
     ) -> int:
         """Set a key; returns the revision of the change.
 
+            revision = await client.kv.put("color", "red")
+            await client.kv.put("color", "blue", revision=revision)  # only if it is unchanged
+
         revision: set it only if the key still has this revision; 0 means that it must not exist.  Otherwise Conflict is
         raised.
         lease: remove the key when this lease ends.  NotFound is raised if it has ended already.
-        For both at once, use `txn`.
+
+        For a revision and a lease at once, use `txn`.
         """
         raw = _checked_put(key, value)
         if revision is not None or lease != 0:
@@ -111,6 +115,8 @@ class KeyValue:
 
     async def put_many(self, pairs: Mapping[str, bytes | str], *, timeout_s: float | None = None) -> int:
         """Set 1 to 128 keys at once, all or none of them; returns the revision that they share.
+
+            await client.kv.put_many({"users/7/name": "Ann", "users/7/city": "Oslo"})
 
         Together the keys and values may have 1.5 MiB, or a little less than 1 MiB in a cluster below level 3.  If they
         have more, TooLarge is raised, and nothing is changed.
@@ -137,6 +143,10 @@ class KeyValue:
     ) -> Answered:
         """Do the operations in `then` if every comparison in `when` holds, else those in `otherwise`.
 
+            is_new = Compare("job", "revision", "==", 0)
+            answer = await client.kv.txn([is_new], [Put("job", b"mine")], [Get("job")])
+            owner = b"mine" if answer.succeeded else answer.results[0].value
+
         All of them are done at one revision, or none.  Operations are `Put(key, value)`, `Delete(key)` and `Get(key)`,
         up to 128.  `Compare("job", "revision", "==", 0)` holds if the key "job" does not exist.
 
@@ -149,7 +159,10 @@ class KeyValue:
         return _result(await self._machine.propose(ForStore(encode(command)), timeout_s=timeout_s), Answered)
 
     async def get(self, key: str, *, revision: int = 0, timeout_s: float | None = None) -> Found | None:
-        """A key with its value and revision, or None if it does not exist.
+        """A key with its value and revision, or None if it does not exist.  It sees all earlier writes.
+
+            found = await client.kv.get("color")
+            color = found.value.decode() if found else "none"
 
         revision: read the store as it was then.  Compacted is raised if that is too long ago.
         """
@@ -164,7 +177,14 @@ class KeyValue:
         return Stale(_found(stale.answer), stale.age_s)
 
     async def delete(self, key: str, *, timeout_s: float | None = None) -> bool:
-        """Remove a key; False if it did not exist."""
+        """Remove a key.
+
+            await client.kv.put("draft", "text")
+            await client.kv.delete("draft")  # True
+            await client.kv.delete("draft")  # False
+
+        Returns whether the key existed.  To delete several keys at once, or only under a condition, use `txn`.
+        """
         check_key(key)
         try:
             await self._change(delete(key), timeout_s)
@@ -173,7 +193,14 @@ class KeyValue:
         return True
 
     async def cas(self, key: str, old: bytes | str | None, new: bytes | str, *, timeout_s: float | None = None) -> bool:
-        """Set a key to `new` if its value is `old`, or, with None, if it does not exist; returns whether it was set."""
+        """Compare and swap: set a key to `new` if its value is `old`; returns whether it was set.
+
+            await client.kv.cas("door", None, "open")  # True
+            await client.kv.cas("door", "open", "shut")  # True
+            await client.kv.cas("door", "open", "locked")  # False
+
+        old: the value that the key must have, or None if the key must not exist.
+        """
         raw = _checked_put(key, new)
         try:
             await self._change(cas(key, None if old is None else value_bytes(old), raw), timeout_s)
@@ -191,6 +218,12 @@ class KeyValue:
         timeout_s: float | None = None,
     ) -> Page:
         """A page of the keys that begin with `prefix`, in order, with their values.
+
+            page = await client.kv.list("users/")
+            users = page.items
+            while page.next:
+                page = await client.kv.list("users/", start=page.next, revision=page.revision)
+                users += page.items
 
         start: the first key of the page.  For the next page, give the `next` of this one; it is "" on the last page.
         limit: a page has at most so many keys, and it ends earlier when it is larger than 1 MiB.
@@ -217,6 +250,7 @@ class KeyValue:
         """As `list`, in descending order: from `start` down, or from the last key.  `limit=1` finds the last key.
 
         until: leave out keys that were changed after this revision.  Such a page may be empty and still have a `next`.
+
         BadRequest is raised if the server is of an earlier release, which does not know this call.
         """
         check_key(prefix)

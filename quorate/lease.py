@@ -34,11 +34,11 @@ ENTERED_TWICE: Final = (
 class Lease:
     """A lease that is renewed for as long as its `async with` lasts: `client.lease(ttl_s=10)`.
 
-    id: for `put(..., lease=lease.id)`, which removes the key when the lease ends.
+    id: the lease's number.  `put(..., lease=lease.id)` removes the key when the lease ends.
 
     If the lease is lost, the body of the `async with` is cancelled, and LeaseLost is raised.  A program that was paused
     for longer than `ttl_s` notices that only when it goes on, so anything that two must not do at once needs the token
-    of a lock as well (docs/locks.md).
+    of a `Lock` as well.
 
     One `Lease` is for one task at a time: RuntimeError is raised if it is entered twice.  It can be entered again
     afterwards.

@@ -50,7 +50,8 @@ class Lock:
     Entering it waits until the lock is free and all who came earlier have had it.  A waiter that loses its place, as
     in an outage longer than `ttl_s`, queues again.
 
-    token: rises with each holder, so storage can refuse an earlier one.  key: exists as long as the lock is held.
+    token: the fencing token.  It rises with each holder, so storage can refuse the writes of an earlier one.
+    key: the holder's key, which exists as long as the lock is held.
 
     If the lock is lost, the body of the `async with` is cancelled, and LeaseLost is raised.
 

@@ -52,7 +52,8 @@ def check_state_machine(
     queries: asked after each command.  Together they should show the whole state.
     previous: the class as it is deployed.  Both must agree on the commands, and read each other's snapshots.
     step_ms: how far the clock of a `Timed` class moves before each command.
-    hash_seeds: how many are tried, each in a process that imports the class.  0 starts none, and shifts no clock.
+    hash_seeds: how many values of PYTHONHASHSEED are tried, each in a process that imports the class.  One more
+    process runs with a shifted clock.  0 starts no process.
     compare_snapshots: False if a snapshot has more than the state in it, such as the time in a gzip header.
     """
     if _IN_CHILD in os.environ:

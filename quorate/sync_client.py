@@ -45,8 +45,11 @@ class SyncClient(BlockingClient[Client]):
 
     It connects at the first call, and ends with its `with`, with `close`, or when it is garbage-collected.
 
-    key: the key file of the cluster, or a client's.  timeout_s: how long each call may take, unless it says otherwise.
-    exactly_once: send a write again when its outcome is unknown; the servers apply it only once.
+    address, addresses: servers as HOST:PORT.  Give several, so that it can start while one is down.
+    key: the path of the cluster's key file, or of a client's.
+    timeout_s: how long a call may take with all its retries, unless the call has a `timeout_s` of its own.
+    exactly_once: send a write again when its answer is lost; the servers apply it only once.  With False, such a write
+    raises OutcomeUnknown.
 
     Every call raises a ClientError when it fails.
     """
@@ -74,7 +77,7 @@ class SyncClient(BlockingClient[Client]):
         return self._again, ()
 
     def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
-        """Ask the server at the first address for an operation by its name, such as "leave"; returns its answer.
+        """Run an operation by its name, such as "raft.peers", at the first address; returns the answer as plain data.
 
         It is sent once, and to no other server: many operations are about the one that is asked.
         """
@@ -108,9 +111,9 @@ class SyncClient(BlockingClient[Client]):
             with client.lock("report", value="host-7") as lock:
                 client.kv.txn([lock.guard()], [Put("report/done", b"yes")])
 
-        ttl_s: if the holder dies, the next one gets the lock after this time.  value: what `client.holder("report")`
-        shows of the holder.  timeout_s: raise LockBusy if another one still holds the lock after this time; 0 to wait
-        for nobody, None to wait for ever.
+        ttl_s: if the holder dies, the next one gets the lock after this time.
+        value: what `client.holder("report")` shows of the holder.  With it, a lock is also an election.
+        timeout_s: raise LockBusy if the lock is not free within this time.  0 does not wait, and None waits for ever.
 
         A program that stood still for longer than `ttl_s` has lost its lock and does not know it yet.  So a write under
         a lock needs `lock.guard()`, or `lock.token` for anything outside of this cluster.
@@ -119,7 +122,7 @@ class SyncClient(BlockingClient[Client]):
         return SyncLock(self, lambda client: client.lock(name, ttl_s=ttl_s, value=value, timeout_s=timeout_s))
 
     def holder(self, name: str) -> Found | None:
-        """The holder of a lock, with its `value` and, as `revision`, its token; None if nobody holds the lock."""
+        """The key of a lock's holder, or None.  Its `value` is the holder's, and its `revision` the fencing token."""
         return _run(holder_of(KeyValue(_Machine(self)), name))
 
 
@@ -173,7 +176,7 @@ class SyncKeyValue:
         return _run(self._kv.delete(key, timeout_s=timeout_s))
 
     def cas(self, key: str, old: bytes | str | None, new: bytes | str, *, timeout_s: float | None = None) -> bool:
-        """Set a key to `new` if its value is `old`, or, with None, if it does not exist; returns whether it was set."""
+        """Set a key to `new` if its value is `old`; returns whether it was set.  With `old=None` it must not exist."""
         return _run(self._kv.cas(key, old, new, timeout_s=timeout_s))
 
     def list(
@@ -212,8 +215,10 @@ class SyncKeyValue:
     def watch(self, key: str, *, prefix: bool = False, after: int | None = None) -> SyncWatch:
         """Follow the changes of a key, or of all keys that begin with it (prefix=True).
 
-        for update in client.kv.watch("jobs/", prefix=True):
-            print(update.revision, update.changes)
+            for update in client.kv.watch("jobs/", prefix=True):
+                print(update.revision, update.changes)
+
+        after: begin after this revision, not now.
         """
         return SyncWatch(_run(self._kv.watch(key, prefix=prefix, after=after)))
 
@@ -237,8 +242,8 @@ class SyncKeyValue:
 class SyncWatch:
     """The changes of a key, or of all keys with a prefix: `for update in watch`.
 
-    Each `Update` comes once and in order, and none is missing.  revision: that of the last change that has come;
-    another watch can begin after it.  Another `for` over the same watch goes on there.
+    Each `Update` comes once and in order, and none is missing.  A second `for` over the same watch goes on where the
+    first one ended.
     """
 
     def __init__(self, watch: Watch) -> None:
@@ -247,7 +252,7 @@ class SyncWatch:
 
     @property
     def revision(self) -> int:
-        """The revision of the last change that has come."""
+        """The revision of the last update.  Pass it as `after` to go on in another watch."""
         return self._watch.revision
 
     def __iter__(self) -> Iterator[Update]:

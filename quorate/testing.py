@@ -40,8 +40,10 @@ READY_S: Final = 60.0
 class Servers:
     """A cluster of `count` servers, on a thread of their own: `with Servers(3) as servers`.
 
-    It begins when every server has its vote.  addresses: for a client.
+    Entering waits until every server votes.  The data is temporary.
+
     machine: the class of your own state machine, in place of the key-value store.
+    addresses: an attribute with the servers' addresses, for `SyncClient(*servers.addresses)`.
     """
 
     def __init__(self, count: int = 1, machine: Callable[[], StateMachine] | None = None) -> None:
@@ -121,7 +123,12 @@ else:
 
     @pytest.fixture(scope="session")
     def quorate_servers(request: pytest.FixtureRequest) -> Iterator[Servers]:
-        """Servers that run until the last test has ended.  Its parameter is their number, a class, or both."""
+        """A pytest fixture: `Servers` that run until the last test has ended.  Import it into your test module.
+
+        There is one server, unless a test asks for more with
+        `@pytest.mark.parametrize("quorate_servers", [3], indirect=True)`.  The parameter may also be the class of a
+        state machine, or `(3, Class)`.
+        """
         given = getattr(request, "param", 1)
         arguments = given if isinstance(given, tuple) else (1, given) if callable(given) else (given,)
         with Servers(*arguments) as servers:

@@ -47,8 +47,10 @@ class Caller(Protocol):
 class Watch:
     """The changes of a key, or of all keys with a prefix: `async for update in watch`.
 
-    Each `Update` comes once and in order, and none is missing.  revision: that of the last change that has come;
-    another watch can begin after it.
+    Each `Update` comes once and in order, and none is missing.  The loop waits through outages.  It raises Compacted if
+    it falls so far behind that the servers have dropped changes.
+
+    revision: the revision of the last update.  Pass it as `after` to go on in another watch.
     """
 
     def __init__(self, client: Caller, key: str, *, is_prefix: bool, after: int, result: Any) -> None:

@@ -93,12 +93,14 @@ class KeyPair:
 
 @public
 class ClusterKey(Struct, frozen=True):
-    """What a key file holds. `server` is None in a client's file, and only a limited client's has a `grant`."""
+    """The content of a key file. Programs usually pass the file's path instead."""
 
     server_public: bytes
     client: KeyPair
     server: KeyPair | None = None
+    """None in a client's file."""
     grant: Grant | None = None
+    """Only a limited client's file has one."""
 
     @property
     def can_serve(self) -> bool:

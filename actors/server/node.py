@@ -78,8 +78,11 @@ _log = logger("quorate.node")
 class Node:
     """One server inside this process and event loop: `async with Node(config) as node` starts and stops it.
 
-    `machine()` makes an empty state machine.  Without it, the server takes that of `config.app`, or the key-value
-    store.  With `etcd="HOST:PORT"` it serves etcd's API there.  Raises ConfigError or AppError, one clear line each.
+    machine: the class of your state machine, or a function that returns an empty one.  Without it, the server runs
+    `config.app`, or the key-value store.
+    etcd: serve etcd's API at this HOST:PORT.
+
+    Raises ConfigError for a setting that cannot work, and QuorateError if `config.app` cannot be loaded.
     """
 
     def __init__(

@@ -24,11 +24,13 @@ from transport.client.blocking import give_back
 
 
 def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s: float = 5.0) -> Hosted:
-    """One server for all workers of this host, in a process of its own, and a client of its cluster.
+    """Run one server for all workers of this host, in a process of its own, and connect to its cluster.
 
-        async with hosted() as client: ...     # a Client
-        with hosted() as client: ...           # a SyncClient
-        client = hosted().start()              # a SyncClient, until this process ends
+        with hosted() as client:
+            client.kv.put("greeting", "hello")
+
+    `with` gives a `SyncClient`, and `async with` a `Client`.  `hosted().start()` gives a `SyncClient` that lasts until
+    this process ends.
 
     Processes with the same data directory share the server.  It is restarted if it dies, and stops after the last one.
 
@@ -51,7 +53,7 @@ class Hosted:
         self._worker: Worker | None = None
 
     def start(self) -> SyncClient:
-        """Hold the server until this process ends, for a program with no place for a `with`; returns a client."""
+        """Keep the server until this process ends; returns a client.  Use it where no `with` fits, as in Flask."""
         client = self.__enter__()
         atexit.register(self._end_with_process)
         return client

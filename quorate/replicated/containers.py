@@ -102,7 +102,8 @@ class Table(Container, MutableMapping[K, V]):
     ) -> Iterator[tuple[K, V]]:
         """The keys and values with `start <= key < stop`, at most `limit` of them.
 
-        prefix: the start of a str key, or the first parts of a tuple key.  reverse: begin with the highest key.
+        prefix: the start of a str key, or the first parts of a tuple key.
+        reverse: begin with the highest key.
         """
         if limit is not None and limit < 0:
             raise ValueError(f"limit is a number of rows, 0 or more, not {limit}")

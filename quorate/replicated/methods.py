@@ -89,7 +89,11 @@ def _is_lazy(kind: type) -> bool:
 
 
 class BoundMethod(Generic[P, R]):
-    """A command or a query of one object."""
+    """A command or a query of one object, such as `desk.book`.
+
+    `desk.book("A7", "ann")` blocks until the transaction has ended, and returns or raises what the method did.  It
+    raises a ClientError if the cluster stays away.  After OutcomeUnknown, the command may have taken effect.
+    """
 
     __slots__ = ("_backend", "_method", "_object")
 
@@ -128,12 +132,15 @@ class BoundMethod(Generic[P, R]):
 
 
 class BoundQuery(BoundMethod[P, R]):
-    """A query of one object."""
+    """A query of one object, such as `desk.count`.  It is called like a command, and in these ways too."""
 
     __slots__ = ()
 
     def watch(self, /, *args: P.args, **kwargs: P.kwargs) -> QueryWatch[R]:
-        """The present answer, and then each new one: `async for count in desk.count.watch()`."""
+        """The present answer, and then each new one: `async for count in desk.count.watch()`.
+
+        With a SyncClient, `for` works too.  A slow loop skips to the latest answer.
+        """
         return QueryWatch(self._backend, self._call(args, kwargs))
 
     def stale(self, /, *args: P.args, **kwargs: P.kwargs) -> Stale[R]:

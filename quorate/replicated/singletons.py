@@ -45,8 +45,8 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
     With a SyncClient, `with` and `start` work too.  Entering does not wait for this process's turn.
 
     work: a function or a coroutine function.  If it raises, the error is logged, and it starts again, here or
-    elsewhere.  If it returns, this process keeps the turn.  ttl_s: if this process dies, another one takes over after
-    this time.
+    elsewhere.  If it returns, this process keeps the turn.
+    ttl_s: if this process dies, another one takes over after this time.
 
     Commands of replicated objects that `work` calls take effect only during its turn.  At the end of the turn a
     coroutine is cancelled, and a function gets LeaseLost from its next call of a replicated object.

@@ -46,7 +46,10 @@ Test = Literal["==", "!=", "<", ">"]
 
 @public
 class Put(msgspec.Struct, tag="put", array_like=True, frozen=True, gc=False):
-    """Set a key, whatever its value. lease: the key is removed when this lease ends; 0: it stays."""
+    """Set a key, whatever its value.
+
+    lease: remove the key when this lease ends; 0 for no lease.
+    """
 
     key: str
     value: bytes
@@ -65,7 +68,7 @@ class PutMany(msgspec.Struct, tag="put_many", array_like=True, frozen=True, gc=F
 
 @public
 class Delete(msgspec.Struct, tag="delete", array_like=True, frozen=True, gc=False):
-    """Remove a key; "not_found" when it is not there."""
+    """Remove a key. In a transaction, its result is whether the key existed."""
 
     key: str
 
@@ -95,7 +98,10 @@ class DeleteIf(msgspec.Struct, tag="delete_if", array_like=True, frozen=True, gc
 
 @public
 class Get(msgspec.Struct, tag="get", array_like=True, frozen=True, gc=False):
-    """Ask for a key, as it was at a revision (0: as it is; in a transaction no other can be asked for)."""
+    """Read a key. In a transaction, its result is a `Found`, or None if the key does not exist.
+
+    revision: read the key as it was then; 0 for now. A transaction allows only 0.
+    """
 
     key: str
     revision: int = 0
@@ -105,8 +111,10 @@ class Get(msgspec.Struct, tag="get", array_like=True, frozen=True, gc=False):
 class Compare(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A condition of a transaction.
 
-    of: what is compared with `operand`: the key's "revision" (0 when it is not there) or its "value" (bytes). A key
-    that is not there has no value, which differs from every value and is neither less nor more.
+    of: what is compared: the key's "revision", which is 0 for a missing key, or its "value". For the value of a missing
+    key, only "!=" holds.
+    test: "==", "!=", "<" or ">".
+    operand: an int for a revision, bytes for a value.
     """
 
     key: str
@@ -224,7 +232,7 @@ class Changed(msgspec.Struct, tag="changed", array_like=True, frozen=True, gc=Fa
 
 @public
 class Found(msgspec.Struct, tag="found", array_like=True, frozen=True, gc=False):
-    """A key that was asked for. revision: that of its last change."""
+    """A key with its value, and the revision of its last change."""
 
     key: str
     value: bytes
@@ -233,7 +241,12 @@ class Found(msgspec.Struct, tag="found", array_like=True, frozen=True, gc=False)
 
 @public
 class Leased(msgspec.Struct, tag="leased", array_like=True, frozen=True):
-    """A lease as it is. left_ms: until it ends, by the log's time; keys: how many are attached."""
+    """The state of a lease.
+
+    lease: its id.
+    left_ms: how long it lasts unless it is renewed.
+    keys: how many keys end with it.
+    """
 
     lease: int
     ttl_ms: int
@@ -250,23 +263,23 @@ class Answered(msgspec.Struct, tag="answered", array_like=True, frozen=True):
     revision: int
     """The store's revision, which is that of the change if there was one."""
     results: list[Found | bool | None]
-    """One for each operation that was done: None for a put, whether it was there for a delete, the key or None."""
+    """One for each operation: None for a Put, whether the key existed for a Delete, and Found or None for a Get."""
 
 
 @public
 class Page(msgspec.Struct, tag="page", array_like=True, frozen=True):
-    """Some of the keys that were asked for."""
+    """One page of a list of keys."""
 
     items: list[Found]
     next: str
     """The `start` of the next page, "" when this is the last."""
     revision: int
-    """The state that it shows: the revision asked for, else that of the store's last change."""
+    """The revision that the page shows. Pass it with `next`, so that all pages fit together."""
 
 
 @public
 class Change(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One key of a change. value: None when it was removed."""
+    """The change of one key. Its `value` is None if the key was removed."""
 
     key: str
     value: bytes | None

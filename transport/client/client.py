@@ -246,7 +246,7 @@ class Client:
         return result
 
     async def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
-        """Ask a server for an operation by its name, such as "raft.peers"; returns its answer, as from JSON."""
+        """Run an operation by its name, such as "raft.peers"; returns the answer as plain data."""
         _, promise = self._ask(op, {} if arguments is None else arguments, timeout_s)
         return await promise
 

@@ -133,13 +133,12 @@ _PACE_KEPT: Final = 0.8
 @public
 @frozen
 class CallLimits:
-    """batch_commands_max, batch_bytes_max: commands or queries in one request.
+    """How a `Client` batches and retries its calls.
 
-    under_way_max: commands and queries without an answer; more wait in the queue, where they make larger batches.
-
-    attempt_s: the time that one server gets, beside that of the way, for a call that may be sent again. With more, a
-    server that is cut off would use up the time in which another one has a leader. Any other call gets all of its
-    caller's time, since the end of an attempt could leave its outcome unknown.
+    batch_commands_max, batch_bytes_max: the most commands or queries, and bytes, in one request.
+    under_way_max: the most calls that await an answer. Further ones queue in the client, and form larger batches.
+    attempt_s: how long one server gets, plus the round trip, before a call is sent to another. With more, a server that
+    is cut off would use up the call's time. A call that must not be sent twice stays with its first server.
     """
 
     batch_commands_max: int = 256

@@ -1,7 +1,7 @@
 """`make reference`: write the reference pages in docs/, and the dashboard.
 
 The pages about commands and configuration are made here, from the help texts in commands/.  Those about HTTP, etcd's
-API and limits are made in the files beside this one, and that about metrics in actors/gateway/metrics.py.
+API, Python and limits are made in the files beside this one, and that about metrics in actors/gateway/metrics.py.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from scripts.dashboard import dashboard
 from scripts.etcd_reference import etcd_reference
 from scripts.http_reference import http_reference
 from scripts.limits_reference import limits_reference
+from scripts.python_reference import python_reference
 
 DOCS: Final = Path(__file__).resolve().parent.parent / "docs"
 CLI_HEAD: Final = """\
@@ -230,6 +231,7 @@ def main() -> None:
     (DOCS / "reference-config.md").write_text(config_reference(), "utf-8")
     (DOCS / "reference-http.md").write_text(http_reference(), "utf-8")
     (DOCS / "reference-etcd.md").write_text(etcd_reference(), "utf-8")
+    (DOCS / "reference-python.md").write_text(python_reference(), "utf-8")
     (DOCS / "limits.md").write_text(limits_reference(), "utf-8")
     (DOCS / "metrics.md").write_text(metrics_reference(), "utf-8")
     (DOCS.parent / "deploy/monitoring/dashboard.json").write_text(dashboard(), "utf-8")

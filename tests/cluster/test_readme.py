@@ -1,98 +1,109 @@
-"""A newcomer follows the README: three servers by hand, a killed leader, a client, all as it stands there."""
+"""A newcomer follows the README: a replicated class, three servers by hand, a killed leader, a client and etcdctl."""
 
 from __future__ import annotations
 
 import re
-import shlex
+import shutil
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from tests.ports import PortBlock, free_ports
-from tests.support.command import PROGRAM, environment
-from tests.support.waiting import wait_until
+from tests.support.command import ROOT
+from tests.support.reader import Shell, blocks, commands
 from tests.unit.project.running import said
-from tests.unit.project.test_docs import README, one_with, section
 
 pytestmark = pytest.mark.cluster
-PORTS = (7946, 7956, 7966)
+THREE_VOTERS = r"( yes .*){3}"
 
 
-class Terminals:
-    """Where the README's commands are typed, with other ports than its own."""
+class Terminals(Shell):
+    """A shell for commands, and one more for each server."""
 
-    def __init__(self, folder: Path, first: int) -> None:
-        self.folder = folder
-        self.ports = {str(port): str(first + port - PORTS[0]) for port in PORTS}
-        self.servers: dict[str, subprocess.Popen[bytes]] = {}
+    def __init__(self, folder: Path, first_port: int) -> None:
+        own = [f"127.0.0.1:{first_port + offset}" for offset in (0, 10, 20, 5)]
+        places = dict(zip(["127.0.0.1:7946", "127.0.0.1:7956", "127.0.0.1:7966", "127.0.0.1:2379"], own, strict=True))
+        super().__init__(folder, places | {f"10.0.0.{host}:7946": own[host - 1] for host in (1, 2, 3)})
+        self.servers: list[subprocess.Popen[bytes]] = []
+        (folder / "cli.py").symlink_to(ROOT / "cli.py")
 
-    def here(self, text: str) -> str:
-        """The text with this test's ports."""
-        return re.sub("|".join(self.ports), lambda found: self.ports[found[0]], text)
-
-    def type(self, line: str) -> str:
-        """Run one line; returns what it prints, "" when it fails. A server goes on in its terminal."""
-        words = shlex.split(self.here(line), comments=True)
-        if words[:3] == ["python", "cli.py", "start"]:
-            bind = [] if "--bind" in words else ["--bind", f"127.0.0.1:{self.ports['7946']}"]
-            self.servers[" ".join(words)] = self._open([*words[2:], *bind])
-            return ""
-        if words[0] == "pkill":
-            (process,) = [server for typed, server in self.servers.items() if words[-1] in typed]
-            process.kill()
-            process.wait()
-            return ""
-        assert words[:2] == ["python", "cli.py"], line
-        address = [] if "--address" in words else ["--address", f"127.0.0.1:{self.ports['7946']}"]
-        command = [*PROGRAM, *words[2:], *address]
-        done = subprocess.run(command, cwd=self.folder, env=environment(), capture_output=True, text=True, check=False)
-        return done.stdout if done.returncode == 0 else ""
-
-    def _open(self, words: list[str]) -> subprocess.Popen[bytes]:
-        with (self.folder / "log").open("ab") as log:
-            return subprocess.Popen([*PROGRAM, *words], cwd=self.folder, env=environment(), stdout=log, stderr=log)
+    def start(self, line: str) -> None:
+        """Start a server, which goes on in its terminal."""
+        line += "" if "--bind" in line else " --bind 127.0.0.1:7946"
+        command = ["bash", "-c", f"exec {self.here(line)}"]
+        self.servers.append(subprocess.Popen(command, cwd=self.folder, env=self.environment))
 
 
-@contextmanager
-def terminals(folder: Path) -> Iterator[Terminals]:
-    """Some terminals, and the end of all that runs in them."""
-    ports = PortBlock()
-    typed = Terminals(folder, ports.first)
-    try:
-        yield typed
-    finally:
-        for server in typed.servers.values():
+@pytest.fixture
+def shell(tmp_path: Path) -> Iterator[Terminals]:
+    """Terminals, and the end of all that runs in them."""
+    with closing(PortBlock()) as ports:
+        terminals = Terminals(tmp_path, ports.first)
+        yield terminals
+        for server in terminals.servers:
             server.kill()
             server.wait()
-        ports.close()
 
 
 def test_the_replicated_class(tmp_path: Path) -> None:
     """The first program prints what its comment says, and its next run finds the seat booked."""
-    program = f"import os; os.environ['QUORATE_BIND'] = '127.0.0.1:{free_ports(2)}'\n" + one_with("README.md", "hosted")
+    program = (
+        f"import os; os.environ['QUORATE_BIND'] = '127.0.0.1:{free_ports(2)}'\n" + blocks("README.md", "python")[0]
+    )
 
     assert said(program, tmp_path) == "True False\n"
     assert said(program.replace('"ann"', '"eve"'), tmp_path) == "False False\n"
 
 
-def test_three_servers_a_killed_leader_and_a_client(tmp_path: Path) -> None:
-    """Every line of the section, in its order; a command that comes too early is typed again, as the page says."""
-    blocks = re.findall(r"^```console\n(.*?)^```", section(README, "Three servers"), re.MULTILINE | re.DOTALL)
-    (activate, *starts), (put, peers), (kill, get, members) = (
-        re.findall(r"^\$ (.+)", one, re.MULTILINE) for one in blocks[:3]
-    )
-    program = one_with("README.md", "import Client")
-    assert activate == ". .venv/bin/activate"
-    with terminals(tmp_path) as shell:
-        for line in starts:
-            shell.type(line)
-        wait_until("a write", lambda: shell.type(put))
-        wait_until("three voters", lambda: len(re.findall(r" yes ", shell.type(peers))) == len(PORTS))
+def test_three_servers_a_killed_leader_and_the_store(shell: Terminals) -> None:
+    """Every line of both sections, in its order."""
+    starts, (put, peers), (kill, get, members), _ = map(commands, blocks("README.md", "console", "Three servers"))
+    (program,) = blocks("README.md", "python", "The store and etcd's API")
+    ((restart, etcdctl),) = map(commands, blocks("README.md", "console", "The store and etcd's API"))
+    for line in starts:
+        shell.start(line)
+    shell.until(put)
+    shell.until(peers, THREE_VOTERS)
 
-        shell.type(kill)
-        assert shell.type(get) == "hello"
-        wait_until("the others miss it", lambda: re.search(r"\bfailed\b", shell.type(members)))
-        assert said(shell.here(program), tmp_path) == "hello\n"
+    assert shell.run(kill).returncode == 0
+    assert shell.servers[0].wait() == -9
+    shell.until(get, "^hello$")
+    shell.until(members, r"\bfailed\b")
+    assert said(shell.here(program), shell.folder) == "hello again\n"
+
+    shell.start(restart)
+    if not shutil.which("etcdctl"):
+        pytest.skip("the last line needs etcdctl (Debian: etcd-client)")
+    shell.until(etcdctl, "^greeting\nhello again$")
+
+
+def test_the_line_for_three_machines(shell: Terminals) -> None:
+    """The same line with three addresses founds one cluster."""
+    generate, start = commands(blocks("README.md", "console", "Three servers")[-1])
+    shell.until(generate)
+    for host in (1, 2, 3):
+        shell.start(start.replace("--bind 10.0.0.1", f"--name s{host} --data-dir d{host} --bind 10.0.0.{host}"))
+
+    shell.until("python cli.py raft peers --key cluster.key", THREE_VOTERS)
+
+
+def test_the_diagram_shows_the_supervisors_of_a_real_server(shell: Terminals) -> None:
+    """Each box has the actors that its supervisor has when all options are on."""
+    (diagram,) = blocks("README.md", "text")
+    shell.start(f"python cli.py start --etcd 127.0.0.1:2379 --compact-after 1h --monitor-port {free_ports(3)}")
+    shell.until("python cli.py actors tree", r"etcd@1 +running")
+
+    tree = re.findall(r"^(\w+) .*\n((?: .*\n)+)", shell.run("python cli.py actors tree").stdout, re.MULTILINE)
+
+    assert dict(boxes(diagram.splitlines())) == {name: set(re.findall(r"(\w+)@", rows)) for name, rows in tree}
+
+
+def boxes(lines: list[str]) -> Iterator[tuple[str, set[str]]]:
+    """The name of each box of a drawing, and the bracketed words in it."""
+    for top, line in enumerate(lines):
+        for lid in re.finditer(r"\+=[=|]* (\w+) [=|]+\+", line):
+            inside = "".join(below[lid.start() : lid.end()] + "\n" for below in lines[top:])
+            yield lid[1], set(re.findall(r"\[(\w+)\]", inside.partition("\n+")[0]))

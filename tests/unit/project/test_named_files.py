@@ -19,7 +19,7 @@ FOLDER = re.compile(f"({'|'.join(PACKAGES)})/(.+/)?__init__.py")
 PLACEHOLDERS = {"tests/unit/actors/reconciler/test_x.py", "tests/unit/actors/gossip/test_x.py"}
 
 DESIGN = ROOT / "docs" / "design.md"
-PAGES = (ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md")), *sorted((ROOT / "tests").rglob("*.md")))
+PAGES = (*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").glob("*.md")), *sorted((ROOT / "tests").rglob("*.md")))
 
 
 def remarks(path: Path) -> Iterator[str]:

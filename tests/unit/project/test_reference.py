@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+import quorate
 from actors.gateway.metrics import reference as metrics_reference
 from commands.common.config_file import CLIENT_TABLE, defaults
 from commands.start import start
@@ -15,6 +16,7 @@ from commands.status import status
 from scripts.etcd_reference import etcd_reference
 from scripts.http_reference import http_reference
 from scripts.limits_reference import LIMITS, limits_reference
+from scripts.python_reference import OTHER_HOMES, SECTIONS, python_reference
 from scripts.reference import CONFIG_HEAD, cli_reference, config_reference
 from tests.unit.project.sources import ROOT
 
@@ -26,6 +28,7 @@ from tests.unit.project.sources import ROOT
         ("reference-config", config_reference),
         ("reference-etcd", etcd_reference),
         ("reference-http", http_reference),
+        ("reference-python", python_reference),
         ("limits", limits_reference),
         ("metrics", metrics_reference),
     ],
@@ -80,6 +83,16 @@ def test_the_reference_has_every_command_and_key() -> None:
     assert all(f"`{name}`\n" in cli for name in ("start", "members", "kv put", "raft peers", "cluster up", "lock"))
     assert all(f"| `{key}` |" in config for key in ("data-dir", "app", "tag", "timeout"))
     assert "fault-hooks" not in cli + config
+
+
+def test_the_python_reference_has_every_public_name() -> None:
+    """A new name needs a section.  Inherited methods and the docstrings of fields are there too."""
+    listed = {name for names in SECTIONS.values() for name in names.split()}
+    page = python_reference()
+
+    assert listed - OTHER_HOMES.keys() == set(quorate.__all__) - {"__version__"}
+    assert all(f"#### `{name}`\n" in page for name in ("Client.propose", "SyncClient.close", "SyncLock.is_held"))
+    assert "    # Whether every comparison held.\n    succeeded: bool\n" in page
 
 
 def test_the_file_of_the_reference_is_understood(tmp_path: Path) -> None:

@@ -1,0 +1,233 @@
+"""The page docs/reference-python.md, from the signatures and docstrings of the public names.
+
+It reads the source, not the imported objects: only the source has the docstrings of fields, and the annotations as they
+were written.  In a docstring an indented block is an example, and a line that begins with `name: ` describes that
+argument or attribute.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import textwrap
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+import attrs
+
+import quorate
+
+ROOT: Final = Path(__file__).resolve().parent.parent
+LINE_MAX: Final = 88
+HEAD: Final = """\
+# Python reference
+
+<!-- made by make reference -->
+
+Import these names from `quorate`, and those for tests from `quorate.testing`. They keep working in later releases;
+other modules may change. `quorate.__version__` is the release. The guides to [replicated classes](replicated.md),
+[hosting](hosted.md) and [clients](programs.md) show them at work."""
+SECTIONS: Final = {
+    "Replicated classes": "Replicated command query BoundMethod BoundQuery Table Counter Queue singleton",
+    "Hosting": "hosted Hosted",
+    "Clients": "Client KeyValue Watch Lease Lock CallLimits ClusterKey",
+    "Clients without asyncio": "SyncClient SyncKeyValue SyncWatch SyncLease SyncLock",
+    "Transactions": "Compare Op Put Delete Get Answered",
+    "Results": "Found Page Stale Update Change Leased",
+    "Servers and state machines": "Node NodeConfig Status Member StateMachine Timed frozen_view",
+    "Tests": "quorate_servers Servers check_state_machine",
+    "Errors": (
+        "QuorateError ClientError Unreachable TurnedAway NoLeader Diverged ClusterReplaced OutcomeUnknown "
+        "SessionExpired RequestFailed Overloaded Refused BadRequest TooLarge NotFound Conflict Compacted StoreFull "
+        "LockBusy LeaseLost AddressError ConfigError KeyFileError"
+    ),
+}
+OTHER_HOMES: Final = {
+    "BoundMethod": "quorate.replicated.methods",
+    "BoundQuery": "quorate.replicated.methods",
+    "Servers": "quorate.testing",
+    "check_state_machine": "quorate.testing",
+    "quorate_servers": "quorate.testing",
+}
+"""Names that `quorate` itself does not export."""
+TITLES: Final = {"BoundMethod": "Calling a method", "BoundQuery": "Calling a query"}
+"""Classes whose names a program never writes."""
+NOT_CONSTRUCTED: Final = {
+    *TITLES,
+    *("Replicated", "Table", "Counter", "Queue", "Hosted", "KeyValue", "Watch", "Lease", "Lock"),
+    *("SyncKeyValue", "SyncWatch", "SyncLease", "SyncLock", "Conflict", "Compacted"),
+}
+"""Classes whose objects a program gets from Quorate."""
+INTERNAL: Final = {
+    *("Client.forked", "SyncClient.forked", "QuorateError.is_final"),
+    *("Node.forked", "Node.faults", "Node.link_stats", "Node.client_host"),
+    *("NodeConfig.handlers", "NodeConfig.raft_timing", "NodeConfig.all_tags", "NodeConfig.knows_only_itself"),
+    *("ClusterKey.server_public", "ClusterKey.client", "ClusterKey.server", "ClusterKey.grant", "ClusterKey.limited"),
+}
+"""Members that only Quorate's own code uses."""
+SHOWN_BASES: Final = {"Exception", "Generic", "MutableMapping", "Protocol", "TimeoutError", "ValueError"}
+
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+
+def python_reference() -> str:
+    """The whole page."""
+    parts = [HEAD]
+    for section, names in SECTIONS.items():
+        parts.append(f"## {section}")
+        for name in names.split():
+            parts += _entry(name)
+    return "\n\n".join(part for part in parts if part) + "\n"
+
+
+def _entry(name: str) -> Iterator[str]:
+    found = _find(OTHER_HOMES.get(name, "quorate"), name)
+    assert found is not None, f"{name} is not a public name"
+    module, node = found
+    yield f"### {TITLES.get(name, f'`{name}`')}"
+    if isinstance(node, ast.ClassDef):
+        yield from _class(module, node)
+    elif isinstance(node, Function):
+        yield _code(_signature(node))
+        yield _markdown(ast.get_docstring(node) or "")
+    else:
+        assert isinstance(node, ast.AnnAssign)
+        assert node.value is not None
+        yield _code(f"{name} = {ast.unparse(node.value)}")
+
+
+def _class(module: str, node: ast.ClassDef) -> Iterator[str]:
+    members = {name: one for name, one in _members(module, node).items() if f"{node.name}.{name}" not in INTERNAL}
+    if node.name not in TITLES:
+        yield _code(_declaration(node, members.get("__init__")))
+    yield _markdown(ast.get_docstring(node) or "")
+    for name, member in members.items():
+        if not name.startswith("_"):
+            yield f"#### `{name if node.name in TITLES else f'{node.name}.{name}'}`"
+            yield _code(_signature(member))
+            yield _markdown(ast.get_docstring(member) or "")
+
+
+def _members(module: str, node: ast.ClassDef) -> dict[str, Function]:
+    """A class's methods, with those of the bases that have no entry of their own."""
+    members = {one.name: one for one in node.body if isinstance(one, Function)}
+    for base in map(_base_name, node.bases):
+        found = None if _has_entry(base) else _find(module, base)
+        if found is not None and isinstance(found[1], ast.ClassDef):
+            members |= {name: one for name, one in _members(found[0], found[1]).items() if name not in members}
+    return members
+
+
+def _declaration(node: ast.ClassDef, init: Function | None) -> str:
+    """The class as a stub: its public bases, its fields and its constructor."""
+    shown = [base for base in node.bases if _has_entry(_base_name(base)) or _base_name(base) in SHOWN_BASES]
+    bases = f"({', '.join(map(ast.unparse, shown))})" if shown else ""
+    body = list(_fields(node))
+    if init is not None and node.name not in NOT_CONSTRUCTED:
+        body.append(_signature(init))
+    head = f"class {node.name}{bases}:"
+    return "\n".join([head, textwrap.indent("\n".join(body), "    ")]) if body else f"{head} ..."
+
+
+def _fields(node: ast.ClassDef) -> Iterator[str]:
+    """Each public field, below its docstring as a comment."""
+    for field, following in zip(node.body, [*node.body[1:], None], strict=True):
+        if not isinstance(field, ast.AnnAssign):
+            continue
+        name = ast.unparse(field.target)
+        if name.startswith("_") or f"{node.name}.{name}" in INTERNAL:
+            continue
+        if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
+            yield from (f"# {line}" for line in textwrap.wrap(" ".join(str(following.value.value).split()), 82))
+        yield f"{name}: {ast.unparse(field.annotation)}{_default(node.name, name, field.value)}".replace("'", '"')
+
+
+def _default(owner: str, name: str, value: ast.expr | None) -> str:
+    """A field's default.  One that is computed is taken from the class."""
+    if value is None or isinstance(value, ast.Constant):
+        return "" if value is None else f" = {ast.unparse(value)}"
+    cls = getattr(quorate, owner)
+    default: Any = attrs.fields_dict(cls)[name].default if attrs.has(cls) else attrs.NOTHING
+    if default is attrs.NOTHING:
+        return ""
+    return f" = {default.factory() if hasattr(default, 'factory') else default!r}"
+
+
+def _signature(node: Function) -> str:
+    """The function as a stub, with one argument on each line if it is long."""
+    decorators = [ast.unparse(one) for one in node.decorator_list]
+    returns = ast.unparse(node.returns) if node.returns else "None"
+    if {"property", "cached_property"} & set(decorators):
+        return f"{node.name}: {returns}"
+    head = f"{'async ' if isinstance(node, ast.AsyncFunctionDef) else ''}def {node.name}("
+    arguments = list(_arguments(node.args))
+    lines = [f"{head}{', '.join(arguments)}) -> {returns}: ..."]
+    if len(lines[0]) > LINE_MAX:
+        lines = [head, *(f"    {one}," for one in arguments), f") -> {returns}: ..."]
+    return "\n".join(["@classmethod", *lines] if "classmethod" in decorators else lines).replace("'", '"')
+
+
+def _arguments(arguments: ast.arguments) -> Iterator[str]:
+    def shown(argument: ast.arg, default: ast.expr | None) -> str:
+        return ast.unparse(argument) + (f" = {ast.unparse(default)}" if default else "")
+
+    positional = arguments.posonlyargs + arguments.args
+    yield from map(shown, positional, [*[None] * (len(positional) - len(arguments.defaults)), *arguments.defaults])
+    if arguments.vararg or arguments.kwonlyargs:
+        yield "*" + (ast.unparse(arguments.vararg) if arguments.vararg else "")
+    yield from map(shown, arguments.kwonlyargs, arguments.kw_defaults)
+    if arguments.kwarg:
+        yield f"**{ast.unparse(arguments.kwarg)}"
+
+
+def _markdown(docstring: str) -> str:
+    """A docstring with its examples as code, its arguments as a list, and the errors that it names as links."""
+    blocks = []
+    for block in re.split(r"\n\n(?=\S)|(?<=[.:])\n\n(?= {4})", docstring):
+        if block.startswith("    "):
+            blocks.append(_code(textwrap.dedent(block)))
+            continue
+        text = re.sub(r"^([a-z_]+(?:, [a-z_]+)*): ", _list_item, block, flags=re.MULTILINE)
+        text = re.sub(r"(?<![`\w.])[A-Z][A-Za-z]+\b(?!`)", _linked, re.sub(r"(?<=\S)  +", " ", text))
+        blocks.append(text if text.startswith("- ") else text.replace("\n- ", "\n\n- ", 1))
+    return "\n\n".join(blocks)
+
+
+def _list_item(names: re.Match[str]) -> str:
+    return f"- {', '.join(f'`{name}`' for name in names[1].split(', '))}: "
+
+
+def _linked(word: re.Match[str]) -> str:
+    return f"[`{word[0]}`](#{word[0].lower()})" if word[0] in SECTIONS["Errors"].split() else word[0]
+
+
+def _code(text: str) -> str:
+    return f"```python\n{text}\n```"
+
+
+def _base_name(base: ast.expr) -> str:
+    return ast.unparse(base.value if isinstance(base, ast.Subscript) else base)
+
+
+def _has_entry(name: str) -> bool:
+    return any(name in names.split() for names in SECTIONS.values())
+
+
+@cache
+def _find(module: str, name: str) -> tuple[str, ast.stmt] | None:
+    """The module and the statement that define a name of a module; None if it comes from another package."""
+    path = ROOT / ("quorate/__init__.py" if module == "quorate" else f"{module.replace('.', '/')}.py")
+    if not path.exists():
+        return None
+    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+        if isinstance(node, ast.ClassDef | Function) and node.name == name:
+            return module, node
+        if isinstance(node, ast.AnnAssign) and ast.unparse(node.target) == name:
+            return module, node
+        if isinstance(node, ast.ImportFrom):
+            for alias in node.names:
+                if (alias.asname or alias.name) == name:
+                    return _find(str(node.module), alias.name)
+    return None

@@ -1,0 +1,72 @@
+"""A contributor follows CONTRIBUTING.md: the quick test, and a new operation in a copy of the checkout."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.ports import free_ports
+from tests.support.command import ROOT
+from tests.support.reader import Shell, blocks, commands
+from tests.unit.project.sources import FOLDERS
+
+pytestmark = pytest.mark.cluster
+
+PAGE = "CONTRIBUTING.md"
+ADD = "Add an operation"
+
+
+def test_the_quick_test() -> None:
+    """It passes in the environment that the two lines before it make."""
+    setup, activate, test = commands(blocks(PAGE, "console")[0])
+
+    done = Shell(ROOT, {"127.0.0.1:7946": ""}).run(test)
+
+    assert (setup, activate) == ("make setup", ". .venv/bin/activate")
+    assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.long
+def test_adding_an_operation(tmp_path: Path) -> None:
+    """The new test fails until the page's changes are made.  Then it passes, and a real server answers the command."""
+    for folder in FOLDERS:
+        shutil.copytree(ROOT / folder, tmp_path / folder)
+    for file in ("cli.py", "pyproject.toml"):
+        shutil.copy(ROOT / file, tmp_path)
+    port = free_ports(2)
+    shell = Shell(tmp_path, {"127.0.0.1:7946": f"127.0.0.1:{port}"})
+    row, entry, handler, module = blocks(PAGE, "diff", ADD)
+    test, command = blocks(PAGE, "python", ADD)
+    run_tests, up, ask, down = commands(*blocks(PAGE, "console", ADD))
+
+    append(tmp_path / "tests/unit/actors/gateway/test_operations.py", test)
+    assert "1 failed" in shell.run(f"{run_tests} -k uptime").stdout
+
+    insert(tmp_path / "transport/operations.py", row)
+    insert(tmp_path / "actors/gateway/operations.py", entry)
+    insert(tmp_path / "actors/gateway/operations.py", handler)
+    append(tmp_path / "commands/status.py", command)
+    insert(tmp_path / "commands/root.py", module)
+    done = shell.run(run_tests)
+    assert done.returncode == 0, done.stdout
+    try:
+        shell.until(f"{up} --base-port {port}")
+        shell.until(ask, r"^\d+ s$")
+    finally:
+        shell.until(down)
+
+
+def append(file: Path, code: str) -> None:
+    """Add code to the end of a file."""
+    file.write_text(f"{file.read_text('utf-8')}\n\n{code}", "utf-8")
+
+
+def insert(file: Path, diff: str) -> None:
+    """Apply a diff that only adds lines."""
+    before = "".join(re.findall(r"^ (.*\n)", diff, re.MULTILINE))
+    text = file.read_text("utf-8")
+    assert text.count(before) == 1, before
+    file.write_text(text.replace(before, re.sub(r"^[ +]", "", diff, flags=re.MULTILINE)), "utf-8")

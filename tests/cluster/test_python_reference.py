@@ -1,0 +1,78 @@
+"""The examples of the public docstrings, as the Python reference shows them, run against a real server."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import inspect
+import re
+
+import pytest
+
+import quorate
+from quorate import Client, SyncClient
+from tests.ports import free_ports
+from tests.support.cluster import Cluster
+from tests.support.command import PATIENCE_S, run
+from tests.support.reader import blocks
+
+pytestmark = pytest.mark.cluster
+
+IS_STUB = re.compile(r": \.\.\.$|\A(class \w+(\(.+\))?:\n    (#|\w+: )(?!Table)|\w+: .+\n\Z|Op = )")
+EXAMPLES = [block for block in blocks("docs/reference-python.md", "python") if not IS_STUB.search(block)]
+
+
+class PrintedError(Exception):
+    """Ends the endless loop of a watch at its first update."""
+
+
+def leave_loop(_revision: int, changes: tuple[quorate.Change, ...]) -> None:
+    """Stands in for `print`."""
+    raise PrintedError(changes[0].key)
+
+
+async def run_example(example: str, names: dict[str, object]) -> None:
+    """Run it on this loop if it awaits, and else in a thread."""
+    code = compile(example, "example", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
+    if code.co_flags & inspect.CO_COROUTINE:
+        await eval(code, names)  # noqa: S307 - our own
+    else:
+        await asyncio.to_thread(exec, code, names)
+
+
+async def test_every_example_runs(cluster: Cluster, tmp_path, monkeypatch) -> None:
+    """With the public names, a connected `client`, and a writer for the watches.  Results in comments hold."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("QUORATE_BIND", f"127.0.0.1:{free_ports(2)}")  # for hosted()
+    cluster.key = tmp_path / "cluster.key"
+    assert run("keys", "generate", str(cluster.key)).code == 0
+    server = cluster.add()
+    server.start()
+    cluster.agree()
+    options = {"key": cluster.key, "timeout_s": PATIENCE_S}
+    mail_sent = asyncio.Event()
+
+    async def send_mail() -> None:
+        mail_sent.set()
+
+    assert all(any(f"kv.{call}(" in one for one in EXAMPLES) for call in ("cas", "delete", "put_many", "watch"))
+    async with Client(server.address, **options) as client:
+        for example in EXAMPLES:
+            print(example)
+            example = re.sub(r"10\.0\.0\.\d:7946", server.address, example)
+            example = re.sub(r"^(.+)  # (True|False)$", r"assert (\1) is \2", example, flags=re.MULTILINE)
+            example = example.replace('.key")', f'.key", timeout_s={PATIENCE_S})')
+            example = example.replace("hosted()", f"hosted(timeout_s={PATIENCE_S})")
+            with SyncClient(server.address, **options) as blocking:
+                names = {name: getattr(quorate, name) for name in quorate.__all__}
+                names |= {"print": leave_loop, "send_mail": send_mail, "serve": mail_sent.wait}
+                names["client"] = client if re.search(r"\b(async|await) ", example) else blocking
+                running = asyncio.create_task(run_example(example, names))
+                if ".watch(" in example:
+                    while not running.done():
+                        await client.kv.put("jobs/1", "new")
+                    assert repr(running.exception()) == "PrintedError('jobs/1')"
+                else:
+                    await running
+                if isinstance(names["client"], SyncClient):
+                    names["client"].close()

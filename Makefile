@@ -12,6 +12,7 @@ ETCD_READY := $(VENV)/.etcd-ready
 FUZZ_READY := $(VENV)/.fuzz-ready
 PATRONI_READY := $(VENV)/.patroni-ready
 PACKAGE_READY := $(VENV)/.package-ready
+DOCS_READY := $(VENV)/.docs-ready
 ROUNDS ?= 20
 SECONDS ?= 60
 SEEDS ?= 0-1999
@@ -22,7 +23,7 @@ LATE ?= 1
 # What is imported again and again is compiled once, here too where Python is told to keep nothing of it.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo test unit simulate mutate fuzz live chaos linearizable platform bookings neighbours soak page recipes beat etcd patroni kubernetes operating package deployments distance lint format check bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-serf scale snapshots growth failover gossip-scale reference clean
+.PHONY: help setup demo test unit simulate mutate fuzz live chaos linearizable platform bookings neighbours soak page recipes beat etcd patroni kubernetes operating package deployments distance lint format check bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-serf scale snapshots growth failover gossip-scale reference docs clean
 
 help:           ## Show the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 18
@@ -215,8 +216,17 @@ $(PATRONI_READY): $(READY)
 	@$(INSTALL) --editable '.[patroni-tests]'
 	@touch $@
 
-reference: $(READY) ## Make the references of commands, configuration, HTTP and metrics anew, in docs/
+reference: $(READY) ## Make the references of Python, commands, configuration, HTTP and metrics anew, in docs/
 	@$(RUN) -m scripts.reference
+
+$(DOCS_READY): $(READY)
+	@$(INSTALL) --editable '.[docs]'
+	@touch $@
+
+docs: $(DOCS_READY) ## Build the manual into a searchable site, build/site; a broken link or a page outside the navigation fails
+	@rm -rf build/site build/doctrees
+	@$(RUN) -m sphinx --quiet --fail-on-warning --conf-dir scripts/site --doctree-dir build/doctrees . build/site
+	@echo "open build/site/index.html"
 
 clean:          ## Remove the virtual environment and what the tools left
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis

@@ -209,11 +209,7 @@ class History:
 
     def growth(self, span: Span, revision: int) -> int:
         """How many keys more a span has now than at a revision."""
-        return sum(
-            (block.before[place] is None) - (block.after[place] is None)
-            for block, first in self._since(revision)
-            for place in block.places(span, first)
-        )
+        return sum(block.growth(span, first) for block, first in self._since(revision))
 
     def then(self, key: bytes, revision: int, now: bytes | None) -> bytes | None:
         """A key's record as of a revision. now: its present record."""

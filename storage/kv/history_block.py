@@ -70,6 +70,15 @@ class Block:
             return self.keys.index(key, first)
         return None
 
+    def growth(self, span: Span, first: int) -> int:
+        """How many keys of a span were created from `first` on, less those that were removed."""
+        (start, end), keys = span, self.keys[first:]
+        created, removed = (
+            len([key for key in compress(keys, map(not_, records[first:])) if start <= key < end])
+            for records in (self.before, self.after)
+        )
+        return created - removed
+
     def removals(self) -> list[tuple[bytes, int]]:
         """The keys that were removed, each with the revision."""
         if all(self.after):

@@ -136,7 +136,7 @@ SECTIONS: Final = {
     "Keys and leases through etcd's API": (
         Limit("a key; a byte that is not UTF-8 counts six times", _size, "storage.kv.keys KEY_BYTES_MAX", "refused"),
         Limit(
-            "a range that is not in ascending order of keys, or a transaction's past reads, plus 100 bytes a key",
+            "what a sorted range is sorted by, with its keys, or a transaction's past reads; plus 100 bytes a key",
             _size,
             "actors.etcd.store_client RANGE_BYTES_MAX",
             "refused: read it in parts, with `limit`",
@@ -480,7 +480,7 @@ The manifest for Kubernetes requests this sum, rounded up. Add to it for a large
 - A gRPC stream that sends ahead beyond its client's share of that room ends with `RESOURCE_EXHAUSTED`.
 - Bodies and answers of up to {_size(SMALL_BYTES)} count as small. They never wait for large ones, which get at most
   three quarters of each limit.
-- A long range in ascending order of keys is read at one revision, as the client takes it. Only gRPC limits its size,
+- A long range is read at one revision, as the client takes it. Only gRPC limits its size,
   to 2 GiB. If the server loses that revision meanwhile, the call fails and can be repeated.
 - A client that reads nothing of an answer for {_time(STALL_S)} is dropped, or after {_time(CROWDED_STALL_S)}
   while memory is short. The log names it: `dropped the client token:viewer at 10.0.0.7`. A slow reader is kept.

@@ -4,7 +4,8 @@ Most requests are one command or query.  Three take several, so that no turn of 
 depends on a server's history:
 
 - A range is read in pages, all at the revision of the first, from a frozen view (storage/kv/read_views.py).  The later
-  pages of a long one are read as the client takes them.
+  pages of a long one are read as the client takes them.  Of a long one in another order the keys are sorted first, and
+  their values are read as the client takes them.
 - A range with more keys than one command may remove is deleted in steps, each at a revision of its own.  From
   level 3 on the store takes them by itself, and further commands only ask whether it has finished.
 - A transaction's reads at earlier revisions are made before it.  The past does not change, so nobody can tell.
@@ -17,7 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from functools import partial
 from typing import Any, Final
 
-from attrs import frozen
+from attrs import define, field, frozen
 from msgspec.structs import replace
 
 from actors.gateway.lease_guard import limited
@@ -30,12 +31,14 @@ from transport.limits import COMMAND_BYTES_MAX
 from transport.util.decoding import decoder
 
 RANGE_BYTES_MAX = 32 << 20
-"""The limit of a buffered answer, counting _KEY_BYTES per key: a sorted range, or a transaction's past reads."""
+"""The limit of a buffered answer, counting _KEY_BYTES per key: the keys of a sorted range, or a transaction's past
+reads."""
 HEAD_BYTES = 8 << 20
 """How much of a range in the order of its keys is read before the answer begins."""
 PAGE_BYTES_MAX: Final = LIST_BYTES_MAX + COMMAND_BYTES_MAX
 _KEY_BYTES: Final = 100
 _PART_BYTES: Final = 128 << 10
+_SMALL_VALUE_BYTES: Final = LIST_BYTES_MAX // 64
 
 _RANGE_ATTEMPTS: Final = 4
 _TIMED_OUT: Final = 14, "etcdserver: request timed out"
@@ -50,6 +53,31 @@ Reserving = Callable[[Callable[[], Awaitable[Any]], Callable[[Any], int]], Await
 """Reads a first page, and reserves the memory that the second argument computes from it."""
 
 
+@define
+class _SortedKeys:
+    """The pairs of an answer without their values, and the sizes of the large values by key."""
+
+    kvs: list[etcd.KeyValue] = field(factory=list)
+    more: bool = False
+    _sizes: dict[bytes, int] = field(factory=dict)
+
+    def drop_values(self, kvs: Iterable[etcd.KeyValue]) -> None:
+        for kv in kvs:
+            if len(kv.value) > _SMALL_VALUE_BYTES:
+                self._sizes[kv.key] = len(kv.value)
+            kv.value = b""
+
+    def batches(self) -> Iterator[list[bytes]]:
+        """The keys in order, as many at a time as have a page of values."""
+        keys, size = [], 0
+        for kv in self.kvs:
+            keys.append(kv.key)
+            size += self._sizes.get(kv.key, _SMALL_VALUE_BYTES)
+            if size >= LIST_BYTES_MAX or kv is self.kvs[-1]:
+                yield keys
+                keys, size = [], 0
+
+
 @frozen
 class LongRange:
     """The answer to a range, of which only the head is in memory.  following: the query for the next page."""
@@ -57,6 +85,8 @@ class LongRange:
     head: etcd.RangeResponse
     _following: etcd.RangeFrom
     _query: Callable[[etcd.Query], Awaitable[Any]]
+    _sorted: _SortedKeys | None = None
+    """For a range that is not in the order of its keys.  Its head is empty."""
 
     @property
     def header(self) -> etcd.ResponseHeader:
@@ -78,6 +108,12 @@ class LongRange:
 
     async def parts(self) -> AsyncIterator[etcd.RangeResponse]:
         """All keys, a part in each turn.  The last part says whether the limit has left any out."""
+        if self._sorted:
+            for keys in self._sorted.batches():
+                queries = (etcd.RangeFrom(etcd.RangeRequest(key), key, self._following.revision) for key in keys)
+                pages = await asyncio.gather(*map(self._page, queries))
+                yield replace(self.head, kvs=[page.kvs[0] for page in pages], more=self._sorted.more)
+            return
         for part in self._head_parts():
             yield part
             await asyncio.sleep(0)
@@ -174,12 +210,21 @@ class EtcdStore:
         revision = request.revision if request.revision > 0 else first.revision
         kvs: list[etcd.KeyValue] = first.kvs
         needed, size = rules.keys_needed(request), _size(kvs) if page.next else 0
+        sorted_keys: _SortedKeys | None = None
         while page.next and len(kvs) < needed:
             following = etcd.RangeFrom(request, page.next, revision)
             if reserving and size >= HEAD_BYTES and _is_in_key_order(request):
                 return LongRange(rules.arranged(request, kvs, first.count, first.revision), following, query)
+            if reserving and not sorted_keys and size >= RANGE_BYTES_MAX * 3 // 4 and _can_defer(request):
+                # One more first page, so that the view outlasts the last page.
+                await query(etcd.RangeFrom(replace(request, revision=revision)))
+                sorted_keys = _SortedKeys()
+                sorted_keys.drop_values(kvs)
+                size = _size(kvs)
             page = await query(following)
             more = page.kvs[: needed - len(kvs)]
+            if sorted_keys:
+                sorted_keys.drop_values(more)
             kvs += more
             size += _size(more)
             if 0 < request.limit < len(kvs) // 2:
@@ -187,7 +232,11 @@ class EtcdStore:
                 kvs = rules.best(request, kvs)
                 size = _size(kvs)
             _check_size(used + size)
-        return rules.arranged(request, kvs, first.count, first.revision)
+        answer = rules.arranged(request, kvs, first.count, first.revision)
+        if not sorted_keys:
+            return answer
+        sorted_keys.kvs, sorted_keys.more = answer.kvs, answer.more
+        return LongRange(replace(answer, kvs=[], more=False), following, query, sorted_keys)
 
     async def _delete_to_the_end(self, request: etcd.DeleteRangeRequest) -> etcd.DeleteRangeResponse:
         """Go on when the client hangs up: below level 3 nothing else takes the steps."""
@@ -299,6 +348,11 @@ def answer_bytes(kvs: Iterable[etcd.KeyValue]) -> int:
 
 def _is_in_key_order(request: etcd.RangeRequest) -> bool:
     return request.sort_target == etcd.SortTarget.KEY and request.sort_order != etcd.SortOrder.DESCEND
+
+
+def _can_defer(request: etcd.RangeRequest) -> bool:
+    """Whether a range has values that are not needed to sort it."""
+    return not request.keys_only and request.sort_target != etcd.SortTarget.VALUE
 
 
 def _room_for(request: etcd.RangeRequest, first: etcd.RangePage) -> int:

@@ -183,7 +183,8 @@ class EtcdKv:
             size += len(key) + len(kv.value)
             if rules.passes(request, kv):
                 kvs.append(kv)
-        keys.note_page(revision, is_first=not query.start, has_next=bool(following) and len(kvs) < needed)
+        if request.range_end:  # else a sorted range fetches a value, and needs the view for the next one
+            keys.note_page(revision, is_first=not query.start, has_next=bool(following) and len(kvs) < needed)
         return etcd.RangePage(keys.revision, kvs, 0 if query.start else keys.count((start, end), revision), following)
 
     def _check_read(self, key: bytes, revision: int, *, has_begun: bool = False) -> None:

@@ -367,7 +367,7 @@ def is_long(query: bytes) -> bool:
         case Fetch():
             pages = sum(max(limit, _FEW_KEYS) for *_, limit in asked.pages)
             return len(asked.keys) + pages + _FEW_KEYS * len(asked.counts) > 8 * _FEW_KEYS
-        case etcd.RangeFrom(request=request):
+        case etcd.RangeFrom(request=request) if request.range_end:
             return not 0 < request.limit <= _FEW_KEYS or bool(request.sort_order or request.revision or asked.revision)
         case etcd.TxnRequest():
             return any(getattr(part, "range_end", b"") for part in etcd.parts_of(asked))

@@ -482,6 +482,35 @@ async def a_long_range_comes_in_parts_at_one_revision(server, connect):
             assert (answer["count"], "more" in answer) == ("2100", 0 < limit < 2_100)
 
 
+@rule(Json, Grpc)
+async def a_long_sorted_range_needs_room_only_for_its_keys(server, connect):
+    """Its values are those of one revision, although they are replaced and compacted while it is read."""
+    client, parts = await connect("shop"), LongRange.parts
+    numbers = [number * 7 % 30 for number in range(30)]
+    for number in numbers:
+        await server.kv.put(f"k{number:02}", bytes([number]) * 20_000)
+
+    async def parts_after_a_write(found):
+        revision = await server.kv.put_many({f"k{number:02}": b"later" for number in numbers})
+        await client.call("kv/compaction", revision=revision)
+        async for part in parts(found):
+            yield part
+
+    async def listed(**order):
+        answer = await client.call("kv/range", key=b"k", range_end=b"l", **order)
+        values = [b64decode(pair["value"]) for pair in answer["kvs"]]
+        assert ({*map(len, values)}, answer["count"]) == ({20_000}, "30")
+        return [value[0] for value in values], "more" in answer
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("storage.kv.etcd_commands.LIST_LIMIT_MAX", 7)
+        patch.setattr("actors.etcd.store_client.LIST_BYTES_MAX", 100_000)
+        patch.setattr("actors.etcd.store_client.RANGE_BYTES_MAX", 10_000)
+        assert await listed(sort_order="DESCEND", limit=25) == ([*range(29, 4, -1)], True)
+        patch.setattr(LongRange, "parts", parts_after_a_write)
+        assert await listed(sort_order="ASCEND", sort_target="MOD") == (numbers, False)
+
+
 # --- certificates, which Quorate's own port does not have ---
 
 

@@ -223,7 +223,7 @@ def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Com
     "--history-age",
     type=Seconds(min=0),
     metavar="SECONDS",
-    help="Keep changes so long for watches and reads at a revision, also over restarts, unless they are compacted or "
+    help="Keep changes this long for watches and reads at a revision, also over restarts, unless they are compacted or "
     f"exceed --history-size.  [default: {HISTORY_AGE_DEFAULT_S / 60:g}min]",
 )
 @_option(

@@ -170,7 +170,10 @@ def _table(command: click.Command, context: click.Context | None = None) -> str:
         for parameter in command.params
         if parameter.name not in hidden and (record := parameter.get_help_record(context)) is not None and record[1]
     ]
-    return _rows(("option", "what it does"), [(_code(names), _cell(_ranges(text))) for names, text in records])
+    return _rows(
+        ("option", "what it does"),
+        [(_code(names.replace("INTEGER RANGE", "N")), _cell(_ranges(text))) for names, text in records],
+    )
 
 
 def _ranges(text: str) -> str:

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.support.command import ROOT
 from tests.support.pages import blocks, commands
 from tests.support.terminal import Terminal
 from tests.support.waiting import wait_until
@@ -23,6 +24,13 @@ def write_script(path, text):
     """Write an executable shell script."""
     path.write_text(f"#!/bin/sh\n{text}\n")
     path.chmod(0o755)
+
+
+def test_the_demo(terminal, cluster):
+    """The program of `make demo`, on the test's ports."""
+    program = f"from scripts import demo; demo.DEFAULT_PORT = {cluster.port(0)}; demo.PORT_TRIES = 1; demo.main()"
+
+    assert "Stopping the servers" in terminal.type(f"PYTHONPATH={ROOT} python -c '{program}'")
 
 
 def test_three_hosts_found_one_cluster(cluster, tmp_path):

@@ -9,16 +9,14 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.support.command import COMMAND_TIMEOUT_S, PATIENCE_S, ROOT, environment
+from tests.support import pages
+from tests.support.command import COMMAND_TIMEOUT_S, PATIENCE_S, environment
 from tests.support.waiting import wait_until
 
 
 def blocks(page: str, language: str, section: str = "") -> list[str]:
-    """The blocks of one language in a page, or in one of its sections."""
-    text = (ROOT / page).read_text("utf-8")
-    if section:
-        text = text.partition(f"\n## {section}\n")[2].partition("\n## ")[0]
-    return re.findall(rf"^```{language}\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    """The blocks of one language in a page, or under one of its headings."""
+    return [block.text for block in pages.blocks(page, section or None) if block.language == language]
 
 
 def commands(block: str) -> list[str]:

@@ -1,0 +1,184 @@
+"""Every command and program of the README and the docs runs in a test, or is listed with the reason why it cannot.
+
+A page that gains a block fails here. Run the block in a test, with tests/support/pages.py and terminal.py, and name
+that test in CLAIMS.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+
+import pytest
+
+from tests.support.pages import blocks
+from tests.unit.project.sources import ROOT, name
+
+PAGES = [name(path) for path in (*ROOT.glob("*.md"), *sorted((ROOT / "docs").glob("*.md")))]
+NOT_CODE = {"text", "mermaid"}
+"""The languages of sample output and of diagrams."""
+
+
+class NotRun(str):
+    """The reason why no test runs a block as it stands."""
+
+    __slots__ = ()
+
+
+OPERATORS = "cluster/test_pages.py::test_the_commands_for_operators"
+PROGRAMS = "cluster/test_page_programs.py::"
+COMMANDS = "recipes/test_page_commands.py::"
+TOOLS = "operating/test_page_commands.py::"
+GUIDE = "recipes/test_guide.py::"
+HOSTED = "recipes/test_hosted.py::"
+RECIPES = "recipes/test_recipes.py::"
+INSTALL = "package/test_installers.py::test_the_install_line_of_a_page"
+README = "cluster/test_readme.py::test_three_servers_a_killed_leader_and_the_store"
+KUBERNETES = TOOLS + "test_a_server_for_kubernetes_is_backed_up_and_restored"
+EVENTS = COMMANDS + "test_handlers_get_an_event_and_answer_a_query"
+LOCKS = COMMANDS + "test_commands_under_a_lock_and_keys_with_a_lease"
+RECOVERY = COMMANDS + "test_a_recovery_is_undone_and_made_again_with_two_survivors"
+REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes"
+ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
+GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
+
+# For each page and heading, one entry for each block: a test under tests/, or a reason.
+CLAIMS: dict[str, dict[str, list[str]]] = {
+    "README.md": {
+        # CI runs make test.
+        "Quorate": [
+            f"{COMMANDS}test_the_demo package/test_installers.py::test_an_installer_gives_the_command",
+            "cluster/test_readme.py::test_the_replicated_class",
+        ],
+        "Three servers": [*[README] * 3, "cluster/test_readme.py::test_the_line_for_three_machines"],
+        "The store and etcd's API": [README] * 2,
+    },
+    "CONTRIBUTING.md": {
+        "Set up and run a quick test": ["cluster/test_contributing.py::test_the_quick_test"],
+        "Add an operation": ["cluster/test_contributing.py::test_adding_an_operation"] * 7,
+    },
+    "docs/access.md": {
+        "Make a cluster key": [OPERATORS],
+        "Key files for clients": [OPERATORS],
+        "Rotate the cluster key": [OPERATORS] * 2,
+        "Tokens for HTTP": [COMMANDS + "test_a_token_opens_http"],
+        "TLS": [TOOLS + "test_a_server_with_tls"] * 2,
+        "HTTP through a proxy or a browser": [
+            "page/test_proxy.py::test_a_site_behind_nginx_hears_of_changes_and_writes",
+            COMMANDS + "test_a_server_answers_to_the_name_of_its_proxy",
+        ],
+    },
+    "docs/deploying.md": {
+        "systemd": [f"{INSTALL} operating/test_systemd.py::test_three_hosts"],
+        "Back up on a schedule": [TOOLS + "test_the_drop_in_moves_backups_to_another_folder"],
+        "Containers": [NotRun("It needs Docker's engine. make deployments runs the same services in namespaces.")],
+    },
+    "docs/etcd.md": {"etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"]},
+    "docs/events.md": {
+        "Send and watch events": [EVENTS],
+        "Send a query": [EVENTS],
+        "Run a command on an event": [EVENTS],
+    },
+    "docs/guide.md": {
+        "From one process to three hosts": [INSTALL],
+        "Write the state as a class": [ONE_HOST],
+        "Test it without a server": [GUIDE + "test_the_class_is_tested_in_memory"] * 2,
+        "Serve it": [ONE_HOST] * 2,
+        "Run it on three hosts": [GUIDE + "test_two_of_three_hosts_go_on"] * 2,
+        "Roll out version 2": [ONE_HOST],
+        "The whole example": [GUIDE + "test_the_example_shows_a_booking_on_open_pages"],
+    },
+    "docs/hosted.md": {
+        "FastAPI": [HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c"],
+        "Flask": [GUNICORN],
+        "Django": [GUNICORN],
+        "Settings": [COMMANDS + "test_three_hosts_with_the_variables_for_hosted"],
+    },
+    "docs/kubernetes.md": {
+        "Setting it up": [
+            KUBERNETES,
+            NotRun("It is a fragment. make kubernetes starts apiservers with these options and many others."),
+        ],
+        "Backup and restore": [KUBERNETES],
+    },
+    "docs/locks.md": {
+        "Locks, elections and leases": [PROGRAMS + "test_a_lock_and_a_lease"],
+        "Run a command under a lock": [LOCKS],
+        "Locks with a limited key file": [LOCKS],
+        "Celery beat": ["recipes/test_schedulers.py::test_no_tick_is_lost_or_runs_twice_while_leaders_die"],
+        "APScheduler": ["recipes/test_schedulers.py::test_jobs_go_on_at_another_machine"],
+        "A systemd timer, or cron": [
+            TOOLS + "test_a_timer_on_two_machines_runs_its_job_once",
+            TOOLS + "test_systemd_understands_the_units",
+        ],
+        "Leases": [PROGRAMS + "test_a_lock_and_a_lease", LOCKS],
+    },
+    "docs/moving.md": {"Moving from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"]},
+    "docs/operating.md": {
+        "Operating a cluster": [OPERATORS],
+        "Start on several hosts": [COMMANDS + "test_three_hosts_found_one_cluster"],
+        "Add, replace or remove a server": [OPERATORS],
+        "Back up and restore": [OPERATORS],
+        "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],
+    },
+    "docs/patroni.md": {
+        "Setting it up": [
+            COMMANDS + "test_the_servers_for_patroni_take_its_token_as_a_password",
+            "patroni/test_patroni.py::test_kills_leave_one_primary_and_every_row",
+        ]
+    },
+    "docs/performance.md": {"Performance": [NotRun("These are benchmarks, which take minutes on an idle machine.")]},
+    "docs/programs.md": {
+        "FastAPI": [
+            *[RECIPES + "test_a_price_survives_the_program_that_took_it"] * 2,
+            RECIPES + "test_workers_share_the_prices_of_a_cluster",
+        ],
+        "Flask under gunicorn": [RECIPES + "test_workers_count_every_visit"] * 2,
+        "Celery": [RECIPES + "test_an_order_is_shipped_by_one_task"] * 2,
+        "A blocking client": [PROGRAMS + "test_a_script"],
+        "Transactions and watches": [PROGRAMS + "test_a_transaction_and_a_watch"],
+        "A state machine": ["unit/project/test_docs.py::test_the_program_with_a_server_inside"],
+        "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside"],
+        "Tests": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
+        "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
+    },
+    "docs/recovery.md": {"A majority is lost": [RECOVERY] * 2, "Undo a recovery": [RECOVERY]},
+    "docs/reference-config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
+    "docs/reference-http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
+    "docs/replicated.md": {
+        "Replicated classes": [REPLICATED],
+        "Watching a query": [REPLICATED],
+        "Stale answers": [REPLICATED],
+        "Work for one replica": [REPLICATED],
+        "Versions": ["unit/quorate/replicated/test_versions.py::test_the_migration_indexes_what_old_code_has_booked"],
+    },
+    "docs/upgrades.md": {"Upgrade from 0.2.0": [OPERATORS]},
+}
+
+
+WHOLE_PAGES = {
+    "docs/console.md": "cluster/test_console_page.py::test_the_page_from_top_to_bottom",
+    "docs/reference-python.md": "cluster/test_python_reference.py::test_every_example_runs",
+}
+"""Pages whose test finds and runs a new block by itself."""
+
+
+@pytest.mark.parametrize("page", sorted({*PAGES, *CLAIMS} - WHOLE_PAGES.keys()))
+def test_every_block_is_claimed(page: str) -> None:
+    """And no claim is left for a block that has gone."""
+    found = Counter(one.heading for one in blocks(page) if one.language not in NOT_CODE or one.commands)
+
+    assert dict(found) == {heading: len(claims) for heading, claims in CLAIMS.get(page, {}).items()}
+
+
+def test_every_claim_names_a_test() -> None:
+    """A renamed or deleted test runs nothing."""
+    claims = {claim for page in CLAIMS.values() for heading in page.values() for claim in heading}
+    claims |= set(WHOLE_PAGES.values())
+    tests = [test.split("::") for claim in claims if not isinstance(claim, NotRun) for test in claim.split()]
+
+    assert [
+        (file, test)
+        for file, test in tests
+        if not re.search(rf"^(async )?def {test}\(", (ROOT / "tests" / file).read_text("utf-8"), re.MULTILINE)
+    ] == []

@@ -10,7 +10,7 @@ import struct
 import subprocess
 import termios
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -43,13 +43,16 @@ class Terminal:
         os.close(device)
         self._read_until(PROMPT)
 
-    def enter(self, line: str) -> None:
-        """Type a line."""
+    def leave(self, line: str) -> int:
+        """Type a line that ends the command; returns its exit code."""
         os.write(self._screen, f"{line}\r".encode())
+        with suppress(OSError):  # the terminal's end
+            self._read_until(r"(?!)")
+        return self.process.wait(COMMAND_TIMEOUT_S)
 
     def answer(self, line: str) -> str:
         """Type a line; returns the screen up to the next prompt."""
-        self.enter(line)
+        os.write(self._screen, f"{line}\r".encode())
         shown = self._read_until(rf"\n[^\n]*\w[^\n]*\n.*{PROMPT}")
         print(shown)
         return shown
@@ -95,8 +98,7 @@ def test_the_page_from_top_to_bottom(tmp_path: Path) -> None:
                 console = stack.enter_context(closing(Terminal(shell, line)))
                 console.until("help", "".join(rf"(?=.*\n +{name} )" for name in listed))
             elif line == "exit":
-                console.enter(line)
-                assert console.process.wait(COMMAND_TIMEOUT_S) == 0
+                assert console.leave(line) == 0
             elif prompt == PROMPT:
                 # On a busy machine a kill may be done although its answer came too late.
                 console.until(line, f"{shown}|is now incarnation 2")

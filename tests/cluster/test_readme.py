@@ -48,6 +48,15 @@ def shell(tmp_path: Path) -> Iterator[Terminals]:
             server.wait()
 
 
+@pytest.mark.long
+def test_the_demo(tmp_path: Path) -> None:
+    """What `make demo` runs finds every write after the leader's death."""
+    with closing(PortBlock()) as ports:
+        told = said(f"from scripts import demo; demo.DEFAULT_PORT = {ports.first}; demo.main()", tmp_path)
+
+    assert "all there, on " in told
+
+
 def test_the_replicated_class(tmp_path: Path) -> None:
     """The first program prints what its comment says, and its next run finds the seat booked."""
     program = (

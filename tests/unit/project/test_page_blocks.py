@@ -1,7 +1,7 @@
 """Every command and program of the README and the docs runs in a test, or is listed with the reason why it cannot.
 
-A page that gains a block fails here. Run the block in a test, with tests/support/pages.py and terminal.py, and name
-that test in CLAIMS.
+A page that gains a block fails here. Run the block in a test, with tests/support/pages.py and
+tests/support/terminal.py, and name that test in CLAIMS.
 """
 
 from __future__ import annotations

@@ -17,7 +17,8 @@ import pytest
 
 from tests.ports import PortBlock
 from tests.support.command import COMMAND_TIMEOUT_S, ROOT
-from tests.support.reader import Shell, blocks
+from tests.support.pages import blocks
+from tests.support.shell import Shell
 from tests.support.waiting import wait_until
 from tests.unit.actors.console.telnet import CURSOR_ASKED, CURSOR_AT_TOP, ESCAPES
 
@@ -79,8 +80,10 @@ class Terminal:
 
 def steps(shell: Shell) -> Iterator[tuple[str, str, str]]:
     """Each prompt of the page, the line typed there, and a pattern for the first three words of each line it shows."""
-    for block in blocks(PAGE, "console"):
-        for prompt, line, shown in re.findall(rf"^(\$|{PROMPT}) (.+)\n((?:(?!\$|{PROMPT}).*\n)*)", block, re.MULTILINE):
+    for block in blocks(PAGE):
+        for prompt, line, shown in re.findall(
+            rf"^(\$|{PROMPT}) (.+)\n((?:(?!\$|{PROMPT}).*\n)*)", block.text, re.MULTILINE
+        ):
             rows = [row.replace("…", "").split()[:3] for row in shell.here(shown).splitlines()]
             yield prompt, line, ".*".join(r"\s+".join(map(re.escape, row)) for row in rows if row)
 

@@ -10,7 +10,8 @@ import pytest
 
 from tests.ports import free_ports
 from tests.support.command import ROOT
-from tests.support.reader import Shell, blocks, commands
+from tests.support.pages import blocks, commands
+from tests.support.shell import Shell
 from tests.unit.project.sources import FOLDERS
 
 pytestmark = pytest.mark.cluster
@@ -21,7 +22,7 @@ ADD = "Add an operation"
 
 def test_the_quick_test() -> None:
     """It passes in the environment that the two lines before it make."""
-    setup, activate, test = commands(blocks(PAGE, "console")[0])
+    setup, activate, test = blocks(PAGE)[0].commands
 
     done = Shell(ROOT, {"127.0.0.1:7946": ""}).run(test)
 
@@ -38,9 +39,8 @@ def test_adding_an_operation(tmp_path: Path) -> None:
         shutil.copy(ROOT / file, tmp_path)
     port = free_ports(2)
     shell = Shell(tmp_path, {"127.0.0.1:7946": f"127.0.0.1:{port}"})
-    row, entry, handler, module = blocks(PAGE, "diff", ADD)
-    test, command = blocks(PAGE, "python", ADD)
-    run_tests, up, ask, down = commands(*blocks(PAGE, "console", ADD))
+    row, entry, handler, test, command, module, _ = (block.text for block in blocks(PAGE, ADD))
+    run_tests, up, ask, down = commands(PAGE, ADD)
 
     append(tmp_path / "tests/unit/actors/gateway/test_operations.py", test)
     assert "1 failed" in shell.run(f"{run_tests} -k uptime").stdout

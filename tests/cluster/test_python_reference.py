@@ -14,12 +14,12 @@ from quorate import Client, SyncClient
 from tests.ports import free_ports
 from tests.support.cluster import Cluster
 from tests.support.command import PATIENCE_S, run
-from tests.support.reader import blocks
+from tests.support.pages import blocks
 
 pytestmark = pytest.mark.cluster
 
 IS_STUB = re.compile(r": \.\.\.$|\A(class \w+(\(.+\))?:\n    (#|\w+: )(?!Table)|\w+: .+\n\Z|Op = )")
-EXAMPLES = [block for block in blocks("docs/reference-python.md", "python") if not IS_STUB.search(block)]
+EXAMPLES = [block.text for block in blocks("docs/reference-python.md") if not IS_STUB.search(block.text)]
 
 
 class PrintedError(Exception):

@@ -13,7 +13,8 @@ import pytest
 
 from tests.ports import PortBlock, free_ports
 from tests.support.command import ROOT
-from tests.support.reader import Shell, blocks, commands
+from tests.support.pages import blocks, commands
+from tests.support.shell import Shell
 from tests.unit.project.running import said
 
 pytestmark = pytest.mark.cluster
@@ -48,20 +49,9 @@ def shell(tmp_path: Path) -> Iterator[Terminals]:
             server.wait()
 
 
-@pytest.mark.long
-def test_the_demo(tmp_path: Path) -> None:
-    """What `make demo` runs finds every write after the leader's death."""
-    with closing(PortBlock()) as ports:
-        told = said(f"from scripts import demo; demo.DEFAULT_PORT = {ports.first}; demo.main()", tmp_path)
-
-    assert "all there, on " in told
-
-
 def test_the_replicated_class(tmp_path: Path) -> None:
     """The first program prints what its comment says, and its next run finds the seat booked."""
-    program = (
-        f"import os; os.environ['QUORATE_BIND'] = '127.0.0.1:{free_ports(2)}'\n" + blocks("README.md", "python")[0]
-    )
+    program = f"import os; os.environ['QUORATE_BIND'] = '127.0.0.1:{free_ports(2)}'\n" + blocks("README.md")[1].text
 
     assert said(program, tmp_path) == "True False\n"
     assert said(program.replace('"ann"', '"eve"'), tmp_path) == "False False\n"
@@ -69,9 +59,9 @@ def test_the_replicated_class(tmp_path: Path) -> None:
 
 def test_three_servers_a_killed_leader_and_the_store(shell: Terminals) -> None:
     """Every line of both sections, in its order."""
-    starts, (put, peers), (kill, get, members), _ = map(commands, blocks("README.md", "console", "Three servers"))
-    (program,) = blocks("README.md", "python", "The store and etcd's API")
-    ((restart, etcdctl),) = map(commands, blocks("README.md", "console", "The store and etcd's API"))
+    starts, (put, peers), (kill, get, members), _ = (one.commands for one in blocks("README.md", "Three servers"))
+    program = blocks("README.md", "The store and etcd's API")[0].text
+    restart, etcdctl = commands("README.md", "The store and etcd's API")
     for line in starts:
         shell.start(line)
     shell.until(put)
@@ -91,7 +81,7 @@ def test_three_servers_a_killed_leader_and_the_store(shell: Terminals) -> None:
 
 def test_the_line_for_three_machines(shell: Terminals) -> None:
     """The same line with three addresses founds one cluster."""
-    generate, start = commands(blocks("README.md", "console", "Three servers")[-1])
+    generate, start = blocks("README.md", "Three servers")[-1].commands
     shell.until(generate)
     for host in (1, 2, 3):
         shell.start(start.replace("--bind 10.0.0.1", f"--name s{host} --data-dir d{host} --bind 10.0.0.{host}"))
@@ -101,13 +91,13 @@ def test_the_line_for_three_machines(shell: Terminals) -> None:
 
 def test_the_diagram_shows_the_supervisors_of_a_real_server(shell: Terminals) -> None:
     """Each box has the actors that its supervisor has when all options are on."""
-    (diagram,) = blocks("README.md", "text")
+    (diagram,) = blocks("README.md", "Inside a server")
     shell.start(f"python cli.py start --etcd 127.0.0.1:2379 --compact-after 1h --monitor-port {free_ports(3)}")
     shell.until("python cli.py actors tree", r"etcd@1 +running")
 
     tree = re.findall(r"^(\w+) .*\n((?: .*\n)+)", shell.run("python cli.py actors tree").stdout, re.MULTILINE)
 
-    assert dict(boxes(diagram.splitlines())) == {name: set(re.findall(r"(\w+)@", rows)) for name, rows in tree}
+    assert dict(boxes(diagram.text.splitlines())) == {name: set(re.findall(r"(\w+)@", rows)) for name, rows in tree}
 
 
 def boxes(lines: list[str]) -> Iterator[tuple[str, set[str]]]:

@@ -1,4 +1,4 @@
-"""Following a page of the manual as its reader does: its blocks of code, and a shell to type them into."""
+"""A shell for pages whose reader starts several servers on one machine, by hand or with `cluster up`."""
 
 from __future__ import annotations
 
@@ -9,19 +9,8 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.support import pages
 from tests.support.command import COMMAND_TIMEOUT_S, PATIENCE_S, environment
 from tests.support.waiting import wait_until
-
-
-def blocks(page: str, language: str, section: str = "") -> list[str]:
-    """The blocks of one language in a page, or under one of its headings."""
-    return [block.text for block in pages.blocks(page, section or None) if block.language == language]
-
-
-def commands(block: str) -> list[str]:
-    """The lines of a block that are typed into a shell."""
-    return re.findall(r"^\$ (.+)", block, re.MULTILINE)
 
 
 class Shell:

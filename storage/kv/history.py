@@ -38,7 +38,7 @@ TAIL_CHANGES_MAX = 4_096
 TAIL_BYTES_MAX = 1 << 20
 ROOM_PER_CHANGE: Final = 1 << 10
 """A retention allows one change for so many bytes of its size: a search visits every change, however small."""
-SHRUNK_BYTES: Final = 8 << 20
+SHRUNK_BYTES: Final = 4 << 20
 """A store has shrunk much if it was twice as large, and so many bytes more."""
 SPARED_MS = 1_000
 """Removals count towards the limits only after one to two such periods. Else one large delete would push out changes

@@ -676,3 +676,17 @@ def test_each_watcher_is_told_everything_once_and_in_order(
             one for one in expected if one.key == client.key or (client.is_prefix and one.key.startswith(client.key))
         ]
         assert client.seen == wanted
+
+
+def test_a_shared_search_skips_the_history_that_only_an_answered_watch_needed() -> None:
+    """The other watch is up to date, and a long history would keep it waiting."""
+    desk = Desk()
+    for number in range(20):
+        desk.apply(put(f"old/{number}", bytes(600_000)))
+    desk.come(1, "old/", 0)
+    desk.come(2, "new/", desk.store.revision)
+    desk.flush()
+    desk.serve()
+
+    assert [*desk.answers] == [1]
+    assert len(desk.reads) < 5

@@ -284,6 +284,18 @@ async def test_calls_outlive_their_clients_goaway(scene):
     await client.until(lambda: b"last" in client.data[watch])
 
 
+async def test_a_ping_is_answered_also_if_the_call_beside_it_is_not(scene):
+    """A client would take the server for dead while a put waits for a leader."""
+    client = await scene.start()
+    assert await client.call("Range", key=b"k") == OK
+    assert await client.call("Range", key=b"k") == OK
+    with mock.patch.object(GatewayCore, "request"):
+        client.open("Put", request("Put", key=b"k"), end=True)
+        client.h2.ping(bytes(8))
+
+        await client.until(lambda: events.PingAckReceived in client.events)
+
+
 async def test_a_flood_of_pings_is_read_slowly_and_answered(scene, monkeypatch):
     """The connection rests, and goes on."""
     rests, end_rest = [], GrpcConnection._end_rest

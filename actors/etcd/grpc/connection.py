@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import lru_cache
 from time import thread_time
 from typing import Final, cast
 from urllib.parse import quote
 
-from actors.etcd.grpc.frames import PAYLOAD_BYTES_MAX, ProtocolError, Reason
+from actors.etcd.grpc.frames import HEAD_BYTES, PAYLOAD_BYTES_MAX, ProtocolError, Reason
 from actors.etcd.grpc.headers import header_block
 from actors.etcd.grpc.http2 import Http2, Stream
 from actors.etcd.grpc.limits import CALLS_PER_CONNECTION_MAX, CONTROL_FRAMES_PER_S
@@ -30,6 +31,8 @@ BYTES_PER_TURN: Final = 16 << 10
 _WRITE_BYTES: Final = 64 << 10
 _UNREAD_BYTES_MAX: Final = 256 << 10
 """Reading pauses while a client leaves more than this unread: pings and refusals bypass flow control."""
+_PING_BYTES: Final = HEAD_BYTES + 8
+_PING_DELAY_S: Final = 0.02
 _READ_S: Final = 0.002
 _CALL_S: Final = 0.001
 """What the frames of one read may cost, and each call that they begin.  Ordinary clients stay far below."""
@@ -48,6 +51,12 @@ _TOO_FAR_AHEAD: Final = (
 )
 
 log = logger("quorate.grpc")
+
+
+@lru_cache(maxsize=64)
+def _status_block(code: int, message: str, has_begun: bool) -> bytes:
+    status = {"grpc-status": str(code), "grpc-message": quote(message, _PRINTABLE, errors="replace")}
+    return header_block(status if has_begun else _GRPC | status)
 
 
 class Call:
@@ -183,10 +192,7 @@ class Call:
         elif self._has_begun and not code:
             self.end_with(_OK)
         else:
-            status = {"grpc-status": str(code)}
-            if code:
-                status["grpc-message"] = quote(message[:_MESSAGE_CHARACTERS_MAX], _PRINTABLE, errors="replace")
-            self.end_with(header_block(status if self._has_begun else _GRPC | status))
+            self.end_with(_status_block(code, message[:_MESSAGE_CHARACTERS_MAX], self._has_begun))
 
     def end_with(self, block: bytes = b"") -> None:
         """End the response, perhaps with a last header block."""
@@ -281,7 +287,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
         self._buffer = memoryview(bytearray(BYTES_PER_TURN))
         self._blocked: dict[Call, tuple[memoryview, asyncio.Future[None]]] = {}
         """The calls that wait for room, with their unsent bytes.  The one whose turn is next comes first."""
-        self._rests = self._is_flush_due = self._is_closing = False
+        self._rests = self._is_flush_due = self._is_late_flush_due = self._is_closing = False
         self._pinged_at = 0.0
         self._heard_at = self.loop.time()
 
@@ -334,7 +340,10 @@ class GrpcConnection(asyncio.BufferedProtocol):
                 self._begin(Call(self, stream))
         if self._blocked and self.h2.has_new_room:
             self._send_blocked()
-        self.flush_soon()
+        if news and len(self.h2.output) == _PING_BYTES:
+            self._flush_late()
+        else:
+            self.flush_soon()
         if self.h2.is_leaving:
             self.flush_answer()
         if self.is_paused and self.transport.get_write_buffer_size() > _UNREAD_BYTES_MAX:
@@ -440,6 +449,16 @@ class GrpcConnection(asyncio.BufferedProtocol):
             self._timer.cancel()
             # Not at once: closing a socket with unread bytes makes the client's system drop our last answers.
             self._timer = self.loop.call_later(1.0, self.close)
+
+    def _flush_late(self) -> None:
+        """Let the reply to a ping join the next answer.  Go's clients ping with each lone call."""
+        if not self._is_late_flush_due:
+            self._is_late_flush_due = True
+            self.loop.call_later(_PING_DELAY_S, self._late_flush_due)
+
+    def _late_flush_due(self) -> None:
+        self._is_late_flush_due = False
+        self.flush()
 
     def _flush_due(self) -> None:
         self._is_flush_due = False

@@ -1,14 +1,12 @@
 """etcd's API on Quorate and on etcd, by gRPC and by JSON: python -m bench.etcd_api [--out docs/results]
 
-The same generator sends the same bytes to both, and both are held to their answers (adapters/etcd_cluster.py).  They
-take short turns, so a slow time of the machine hits both.  Servers with empty handlers show what the libraries alone
-cost.
+Both get the same requests from the same client, and are held to their answers.  They take short turns, so a slow time
+of the machine hits both.
 """
 
 from __future__ import annotations
 
 import argparse
-import subprocess
 import sys
 import tempfile
 import time
@@ -20,24 +18,48 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from bench.adapters.empty_server import LIBRARIES
-from bench.adapters.etcd_cluster import SERVERS, SETTLE_TIMEOUT_S, EtcdCluster, call, etcd_version
-from bench.adapters.etcd_frames import Api
-from bench.adapters.etcd_load import generate
+from bench.adapters.etcd_cluster import SERVERS, SETTLE_TIMEOUT_S, EtcdCluster, call, encoded, etcd_version
+from bench.adapters.etcd_frames import SPREAD_KEYS, Api
 from bench.adapters.system import measure, running
+from bench.harness.client_process import run_client
 from bench.harness.fleet import FleetError
 from bench.harness.machine import look
-from bench.harness.ports import HOST, Ports
-from bench.harness.sample import Measured, SampleError
-from bench.harness.usage import cpu_s, rss_mb
+from bench.harness.ports import Ports
+from bench.harness.sample import Measured, Sample, SampleError
 from bench.needs import COMPARE, require
 from bench.pages import ETCD_API, keep, write
 from bench.reports.compare import QUORATE
 from bench.reports.etcd_api import EtcdApiResult, tables
-from bench.workloads.loads import Kind, Load, parse_load
+from bench.workloads.loads import VALUE, Kind, Load, parse_load
 
+CLIENTS: Final = "libnghttp2 with the headers and pings of Go's client (gRPC), and by h2load (JSON)"
 # Gets first: etcd 3.4 spends more on them after a burst of puts.
-LOADS: Final = [f"{kind}-{in_flight}" for kind in (Kind.GET, Kind.PUT) for in_flight in (1, 64, 512)]
+LOADS: Final = [f"{kind}-{in_flight}" for kind in (Kind.GET, Kind.PUT, Kind.TXN) for in_flight in (1, 64, 512)]
+
+
+class EtcdAsked(EtcdCluster):
+    """Three servers whose gRPC is asked as by Go's client, and whose JSON by h2load."""
+
+    def fill(self) -> None:
+        """Put the keys that gRPC's client reads and compares."""
+        leader = self.addresses[self.leader()]
+        for key in SPREAD_KEYS:
+            call(leader, "kv/put", key=encoded(key.encode()), value=encoded(VALUE))
+
+    def run(self, load: Load, seconds: float) -> Sample:
+        """Carry a load out on the leader, and hold the servers to what they answered."""
+        if self.api is Api.JSON:
+            return super().run(load, seconds)
+        leader = self.addresses[self.leader()]
+        before = _revision(leader)
+        sample = run_client("bench.adapters.grpc_client", [leader], load, seconds)
+        if _revision(leader) - before != (0 if load.kind is Kind.GET else sample.done):
+            raise SampleError(f"{self.name} has not one revision for each write that was answered")
+        return sample
+
+
+def _revision(address: str) -> int:
+    return int(call(address, "kv/range", key=encoded(b"none"))["header"]["revision"])
 
 
 class QuorateAsEtcd(EtcdCluster):
@@ -64,41 +86,33 @@ class QuorateAsEtcd(EtcdCluster):
         ]
 
 
+class QuorateAsked(QuorateAsEtcd, EtcdAsked):
+    """Three servers of Quorate, asked in the same way."""
+
+
 def compare(result: EtcdApiResult, folder: Path, apis: Sequence[Api], loads: Sequence[str]) -> None:
     """Add the runs of both systems to a result."""
     ports = Ports()
-    systems = [QuorateAsEtcd(folder / "quorate", ports), EtcdCluster(folder / "etcd", ports)]
+    systems = [QuorateAsked(folder / "quorate", ports), EtcdAsked(folder / "etcd", ports)]
     with running(systems):
-        for load, api, _, system in product(loads, apis, range(result.repeats), systems):
-            system.api = api
-            measured = _turn(system, parse_load(load), result.seconds)
-            result.runs.setdefault(api, {}).setdefault(load, {}).setdefault(system.name, []).append(measured)
-            print(f"{api} {load:<8} {system.name:<8} {measured}", file=sys.stderr)
+        for system in systems:
+            system.fill()
+        for name, api, _, system in product(loads, apis, range(result.repeats), systems):
+            load, system.api = parse_load(name, [*Kind]), api
+            if api is Api.GRPC or load.kind is not Kind.TXN:
+                measured = _turn(system, load, result.seconds)
+                result.runs.setdefault(api, {}).setdefault(name, {}).setdefault(system.name, []).append(measured)
+                print(f"{api} {name:<8} {system.name:<8} {measured}", file=sys.stderr)
 
 
 def _turn(system: EtcdCluster, load: Load, seconds: float) -> Measured:
-    seconds *= 2 if load.in_flight > 64 else 1  # a call may take a good part of a second
+    if system.api is Api.GRPC:
+        return measure(system, load, seconds)
+    seconds *= 2 if load.in_flight > 64 else 1  # its connections take a good part of a second to open
     measured = measure(system, load, seconds)
-    # The calls in flight when the warm-up ends are answered within the turn.  A sample leaves them out, which would
-    # cost the slower system more.
+    # The calls in flight when the warm-up ends are answered within the turn.  h2load's sample leaves them out, which
+    # would cost the slower system more.
     return replace(measured, sample=replace(measured.sample, rate=measured.sample.rate + load.in_flight / seconds))
-
-
-def measure_empty(library: str, folder: Path, seconds: float) -> Measured:
-    """What a library does with puts when it has nothing else to do."""
-    port, api = Ports().base([0]), Api.JSON if library == "aiohttp" else Api.GRPC
-    command = [sys.executable, "-m", "bench.adapters.empty_server", library, str(port)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
-        try:
-            if server.stdout is None or not server.stdout.readline():
-                raise FleetError(f"the server on {library} has ended")
-            before = cpu_s(server.pid)
-            made = generate(folder, f"{HOST}:{port}", Load(Kind.PUT, 64), seconds, api)
-            if made.body_bytes < made.calls:
-                raise SampleError(f"{library} answers with errors")
-            return Measured(made.sample, [(cpu_s(server.pid) - before) / made.calls * 1e6], 0, [rss_mb(server.pid)])
-        finally:
-            server.kill()
 
 
 def main() -> None:
@@ -107,18 +121,15 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="the folder of the result and its page")
     parser.add_argument("--apis", nargs="+", type=Api, choices=[*Api], default=[*Api])
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=LOADS)
-    parser.add_argument("--libraries", nargs="*", choices=[*LIBRARIES], default=[*LIBRARIES])
     parser.add_argument("--repeats", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.0, help="of each turn")
     options = parser.parse_args()
     require(COMPARE)
     began, machine = datetime.now(UTC).isoformat(timespec="seconds"), look(Path(tempfile.gettempdir()))
-    result = EtcdApiResult(began, machine, etcd_version(), options.repeats, options.seconds)
+    result = EtcdApiResult(began, machine, etcd_version(), options.repeats, options.seconds, CLIENTS)
     with tempfile.TemporaryDirectory(prefix="quorate-etcd-api-") as folder:
         try:
             compare(result, Path(folder), options.apis, options.loads)
-            for library in options.libraries * options.repeats:
-                result.empty.setdefault(library, []).append(measure_empty(library, Path(folder), options.seconds))
         except (FleetError, SampleError) as error:
             sys.exit(f"the figures would mean nothing: {error}")
     print(tables(result))

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from bench.harness.sample import Sample, SampleError
-from bench.workloads.loads import Load, parse_load
+from bench.workloads.loads import Kind, Load, parse_load
 
 _ROOT = Path(__file__).resolve().parents[2]
 _PATIENCE_S = 30.0
@@ -40,7 +40,7 @@ def run_tool(command: Sequence[str], seconds: float) -> bytes:
 def client_main(drive: Callable[[list[str], Load, float], Sample]) -> None:
     """What a client's process does with its arguments."""
     addresses, load, seconds = sys.argv[1:]
-    sample = drive(addresses.split(","), parse_load(load), float(seconds))
+    sample = drive(addresses.split(","), parse_load(load, [*Kind]), float(seconds))
     sys.stdout.buffer.write(msgspec.json.encode(sample))
 
 

@@ -7,19 +7,19 @@ import msgspec
 from bench.harness.machine import Machine
 from bench.harness.sample import Measured
 from bench.reports.compare import ETCD, QUORATE, median_row, ratio
-from bench.workloads.loads import parse_load
+from bench.workloads.loads import Kind, parse_load
 
 
 class EtcdApiResult(msgspec.Struct):
-    """runs: by API, load and system.  empty: servers that do nothing, by library."""
+    """runs: by API, load and system."""
 
     began: str
     machine: Machine
     etcd: str
     repeats: int
     seconds: float
+    clients: str = "h2load"
     runs: dict[str, dict[str, dict[str, list[Measured]]]] = {}
-    empty: dict[str, list[Measured]] = {}
 
 
 def tables(result: EtcdApiResult) -> str:
@@ -27,8 +27,9 @@ def tables(result: EtcdApiResult) -> str:
     machine = result.machine
     conditions = (
         f"Quorate {machine.quorate} ({machine.commit}), etcd {result.etcd}, Python {machine.python}; {result.began}. "
-        f"{machine}. Three servers each, h2load asks the leader. Medians of {result.repeats} turns of "
-        f"{result.seconds:g} s, twice that with 512 in flight; ratios are of one turn each: median (least to most)."
+        f"{machine}. Three servers each; the leader is asked by {result.clients}. Medians of {result.repeats} turns of "
+        f"{result.seconds:g} s, twice that for h2load with 512 in flight; ratios are of one turn each: median (least "
+        "to most)."
     )
     lines = [conditions, "", "| API | load | Quorate: /s, p50, p99 in ms | etcd | ratio | leaders' CPU, us a call |"]
     lines.append("|---|---|---|---|---|---|")
@@ -37,11 +38,6 @@ def tables(result: EtcdApiResult) -> str:
             rows = [median_row(system, runs[system]) for system in (QUORATE, ETCD)]
             speeds = " | ".join(f"{row.rate:,.0f}, {row.p50_ms:.2f}, {row.p99_ms:.2f}" for row in rows)
             costs = ", ".join(f"{row.cpu_us[0]:.0f}" for row in rows)
-            lines.append(
-                f"| {api} | {parse_load(name).label} | {speeds} | {ratio(runs[QUORATE], runs[ETCD])} | {costs} |"
-            )
-    lines += ["", "| one server with an empty handler, 64 in flight | /s | CPU, us a call |", "|---|---|---|"]
-    for library, measured in result.empty.items():
-        row = median_row(library, measured)
-        lines.append(f"| {library} | {row.rate:,.0f} | {row.cpu_us[0]:.0f} |")
+            label = parse_load(name, [*Kind]).label
+            lines.append(f"| {api} | {label} | {speeds} | {ratio(runs[QUORATE], runs[ETCD])} | {costs} |")
     return "\n".join(lines)

@@ -6,6 +6,7 @@ bench/adapters/etcd_load.py), and what came of it (bench/harness/sample.py).
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from enum import StrEnum
 
 from attrs import frozen
@@ -21,6 +22,8 @@ class Kind(StrEnum):
 
     PUT = "put"
     GET = "get"
+    TXN = "txn"
+    """An update as Kubernetes makes it: compare a key's revision, then put it, or else read it.  Only in gRPC."""
 
 
 @frozen
@@ -58,15 +61,17 @@ LOADS = (
 )
 
 
-def parse_load(name: str) -> Load:
+def parse_load(name: str, kinds: Collection[Kind] = (Kind.PUT, Kind.GET)) -> Load:
     """The load of a name.  Raises ValueError when there is none."""
     kind, _, size = name.partition("-")
     in_flight, _, batch = size.partition("x")
     load = Load(Kind(kind), int(in_flight), int(batch or 1))
+    if load.kind not in kinds:
+        raise ValueError(f"{name}: this benchmark has no such load")
     if load.batch < 1 or load.in_flight < 1 or load.in_flight % load.batch:
         raise ValueError(f"{name}: the number in flight has to be a multiple of the batch")
-    if load.kind is Kind.GET and load.batch > 1:
-        raise ValueError(f"{name}: gets go one by one")
+    if load.kind is not Kind.PUT and load.batch > 1:
+        raise ValueError(f"{name}: all but puts go one by one")
     return load
 
 

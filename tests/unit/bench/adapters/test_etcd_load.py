@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from bench.adapters.etcd_frames import frame, path
+from actors.etcd.grpc.schema import messages_of
+from bench.adapters.etcd_frames import frame, is_done, path
 from bench.adapters.etcd_load import generate, read_log
 from bench.harness.client_process import run_tool
 from bench.harness.sample import SampleError
@@ -42,6 +43,21 @@ def test_a_get_is_a_range_of_one_key_and_linearizable() -> None:
     """RangeRequest with the key alone: `serializable` is left at false."""
     assert frame(Load(Kind.GET, 1)) == b"\x00\x00\x00\x00\x07\x0a\x05bench"
     assert path(Load(Kind.GET, 1)) == "/etcdserverpb.KV/Range"
+
+
+def test_a_transaction_is_an_update_whose_comparison_has_to_hold() -> None:
+    """One that fails would be quicker than one that writes."""
+    load = Load(Kind.TXN, 1)
+    request, response = messages_of(path(load))
+
+    assert request.FromString(frame(load, "k")[5:]) == request(
+        compare=[{"key": b"k", "target": "MOD", "result": "GREATER", "mod_revision": 0}],
+        success=[{"request_put": {"key": b"k", "value": VALUE}}],
+        failure=[{"request_range": {"key": b"k"}}],
+    )
+    for succeeded in (True, False):
+        answer = response(header={"revision": 7}, succeeded=succeeded, responses=[{"response_put": {}}])
+        assert is_done(load, bytes(5) + answer.SerializeToString()) is succeeded
 
 
 def test_the_log_of_the_generator_becomes_figures_without_the_warm_up() -> None:

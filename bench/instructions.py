@@ -1,6 +1,6 @@
 """A server's instructions for a put and a get at each port, beside those of another commit.  It needs valgrind.
 
-    python -m bench.instructions [--calls 200] [--limit 3] COMMIT
+    python -m bench.instructions [--calls 200] [--limit 3] COMMIT [--ports native http]
 
 Each side is one server with keys and tokens.  They get their calls in turn, one at a time, and what their timers cost
 meanwhile is subtracted.  It exits with 1 if this checkout is over the limit.
@@ -39,9 +39,13 @@ def count(*_):
     os.rename(f"{folder}/{child}.out", f"{folder}/{os.getpid()}.count")
 
 signal.signal(signal.SIGURG, count)
+if os.path.exists("storage/disk/disk_thread.py"):
+    from storage.disk.disk_thread import Pace
+    Pace.needs_thread = lambda self, now: False
 runpy.run_path("cli.py", run_name="__main__")
 """
-"""Valgrind writes its count when a process ends, and a child inherits the count so far."""
+"""Valgrind writes its count when a process ends, and a child inherits the count so far. It makes every
+disk look slow, so the server is told to commit as on a fast one."""
 
 
 def counts(servers: list[GuardedServer]) -> list[int]:
@@ -73,13 +77,14 @@ def make_calls(connections: list[Connection], kind: str, calls: int) -> None:
             ask(one, one.put(key, b"x" * 100) if kind == "put" else one.get(key))
 
 
-def compare(servers: list[GuardedServer], calls: int) -> float:
+def compare(servers: list[GuardedServer], calls: int, ports: list[str]) -> float:
     """Print the table, and return the largest rise in percent."""
     counts(servers)
     idle, idle_s = measure(servers, partial(time.sleep, 5))
     rises = []
     print(f"{'':12}{'before':>10}{'now':>10}")
-    for name, connect in PORTS.items():
+    for name in ports:
+        connect = PORTS[name]
         with closing(connect(servers[0], "admin")) as old, closing(connect(servers[1], "admin")) as new:
             for kind in ("put", "get"):
                 # The median leaves out the first round, which warms up.
@@ -99,6 +104,7 @@ def main() -> None:
     parser.add_argument("commit", help="or a folder")
     parser.add_argument("--calls", type=int, default=200, help="in each of three rounds")
     parser.add_argument("--limit", type=float, default=3.0, help="in percent")
+    parser.add_argument("--ports", nargs="+", choices=[*PORTS], default=[*PORTS])
     options = parser.parse_args()
     os.environ["PYTHONHASHSEED"] = "0"
     with TemporaryDirectory(prefix="quorate-instructions-") as name, ExitStack() as stack:
@@ -112,7 +118,7 @@ def main() -> None:
             servers.append(stack.enter_context(guarded_server(folder, ports, program=program, checkout=checkout)))
         for server in servers:
             wait_until_ready(server, voters=1, timeout_s=600)
-        sys.exit(compare(servers, options.calls) > options.limit)
+        sys.exit(compare(servers, options.calls, options.ports) > options.limit)
 
 
 if __name__ == "__main__":

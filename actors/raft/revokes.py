@@ -37,7 +37,8 @@ class Revokes:
     def hold(self, answer: _Answer, envelope: bytes | None = None) -> bool:
         """Keep an answer if it has to wait. Without its envelope, any answer may be that of a revoke."""
         store = self._store
-        if store is None or not self._is_ending(store.time_ms):
+        # Every answer comes here, and most stores have no lease.
+        if store is None or store.next_end_ms is None or not self._is_ending(store.time_ms):
             return False
         if envelope is not None and not any(map(store.keyspace.leases.get, _revoked_in(envelope))):
             return False

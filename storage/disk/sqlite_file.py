@@ -60,8 +60,6 @@ _APPLICATION_ID = 0x51524154
 _CHECKPOINT_PAGES = 500
 """Writes wait for a checkpoint: for 1.5 ms where it was measured, with 1000 pages for 2.4 (3.5 and 5 ms with large
 entries). The throughput is the same."""
-_LONG_LOG_PAGES = 450
-"""SQLite makes its checkpoint within a commit. From here on the caller can do so before it, at a better moment."""
 _WAL_BYTES_KEPT = 8 << 20
 """A log grown by one large transaction is cut back to this after its checkpoint."""
 _BUSY_TIMEOUT_S = 0.5
@@ -91,6 +89,8 @@ class SqliteFile:
         self.path = path
         check_wal(path)
         self._pair = FilePair(path)
+        self.has_long_log = self._pair.has_long_log
+        """After a commit: whether `fold_log` is due."""
         self._has_written = self._is_left_open = False
         self._generation: int | None = None
         """The generation that the current transaction writes, if it is the first in its WAL."""
@@ -187,10 +187,6 @@ class SqliteFile:
                 # A release that knows no generations may have written since the file was copied: until now the copy has
                 # the same one.
                 self.fold_log()
-
-    def has_long_log(self) -> bool:
-        """After a commit: whether `fold_log` is due."""
-        return self._pair.has_frames(_LONG_LOG_PAGES)
 
     def fold_log(self) -> None:
         """Make a checkpoint. If it fails, the log still has everything, and a later one will do."""

@@ -188,8 +188,11 @@ def _sum(words: tuple[int, ...], seed: Checksum) -> Checksum:
 # --- an open file and its log -----------------------------------------------------------------------------------------
 
 _FIRST_BYTES = 100
-_PAGE_SIZE, _SALTS, _FRAME_SALTS = slice(8, 12), slice(16, 24), slice(8, 16)
-"""Where the log's header has these, and where a frame's header has the salts."""
+LONG_LOG_FRAMES = 450
+"""SQLite makes its checkpoint within a commit, a little later. From here on the caller can make it at a better time."""
+_PAGE_SIZE, _SALTS = slice(8, 12), slice(16, 24)
+"""Where the log's header has these."""
+_FRAME_SALTS_AT = _SALTS_BYTES = 8
 
 Place = tuple[int, int]
 
@@ -214,6 +217,9 @@ class FilePair:
         self._log = self._note = -1
         self._log_place: Place = (0, 0)
         self._log_header = b""
+        self._salts: bytes | None = None
+        self._long_at = 0
+        """Where the frame that makes the log long has its salts."""
         self._folded = self._latest = 0
         """The generation in the file, and the latest one, which may still be only in the log."""
         self._first_bytes = b""
@@ -254,18 +260,19 @@ class FilePair:
     def began(self, generation: int) -> None:
         """Record a generation whose first transaction is on the disk. A VACUUM is one too: it counts up by itself."""
         self._latest = generation
-        self._log_header = os.pread(self._log, HEADER_BYTES, 0)
+        self._log_header = header = os.pread(self._log, HEADER_BYTES, 0)
+        frame_bytes = _FRAME_HEADER.size + int.from_bytes(header[_PAGE_SIZE])
+        self._salts = header[_SALTS] or None
+        self._long_at = HEADER_BYTES + (LONG_LOG_FRAMES - 1) * frame_bytes + _FRAME_SALTS_AT
         with suppress(OSError):
             if self._note < 0:
                 self._note = os.open(self._note_path, os.O_WRONLY | os.O_CREAT, 0o600)
             os.pwrite(self._note, b"%010d\n" % generation, 0)
 
-    def has_frames(self, count: int) -> bool:
-        """After a commit: whether the log has so many frames. Those left from earlier generations have other salts."""
-        header = self._log_header
-        at = HEADER_BYTES + (count - 1) * (_FRAME_HEADER.size + int.from_bytes(header[_PAGE_SIZE]))
+    def has_long_log(self) -> bool:
+        """After a commit: whether the log has `LONG_LOG_FRAMES`. Frames of earlier generations have other salts."""
         try:
-            return os.pread(self._log, _FRAME_HEADER.size, at)[_FRAME_SALTS] == header[_SALTS] != b""
+            return os.pread(self._log, _SALTS_BYTES, self._long_at) == self._salts
         except OSError:
             return False  # the next transaction finds out what is wrong
 

@@ -136,7 +136,7 @@ SECTIONS: Final = {
     "Keys and leases through etcd's API": (
         Limit("a key; a byte that is not UTF-8 counts six times", _size, "storage.kv.keys KEY_BYTES_MAX", "refused"),
         Limit(
-            "what a sorted range is sorted by, with its keys, or a transaction's past reads; plus 100 bytes a key",
+            "keys and sort fields of a sorted range, or a transaction's past reads; plus 100 bytes a key",
             _size,
             "actors.etcd.store_client RANGE_BYTES_MAX",
             "refused: read it in parts, with `limit`",

@@ -229,7 +229,7 @@ def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Com
 @_option(
     "--history-size",
     type=Size(),
-    help="The most memory for past changes, which are also in each snapshot.  It allows one change for each KiB.  "
+    help="The most memory for past changes, which are also in each snapshot.  It allows one change for each 2 KiB.  "
     f"[default: {HISTORY_SIZE_DEFAULT >> 20}MiB]",
 )
 @_option(

@@ -36,8 +36,8 @@ CHANGES_MAX = 65_536
 BYTES_MAX = 32 << 20
 TAIL_CHANGES_MAX = 4_096
 TAIL_BYTES_MAX = 1 << 20
-ROOM_PER_CHANGE: Final = 1 << 10
-"""A retention allows one change for so many bytes of its size: a search visits every change, however small."""
+ROOM_PER_CHANGE: Final = 2 << 10
+"""A retention allows one change for so many bytes of its size: small ones cost searches and snapshots too."""
 SHRUNK_BYTES: Final = 4 << 20
 """A store has shrunk much if it was twice as large, and so many bytes more."""
 SPARED_MS = 1_000

@@ -176,7 +176,7 @@ def test_young_changes_stay_and_a_restart_does_not_make_them_younger() -> None:
 
 
 @pytest.mark.usefixtures("small")
-@pytest.mark.parametrize(("value_size", "kept"), [(0, 1_024), (10_000, 104)])
+@pytest.mark.parametrize(("value_size", "kept"), [(0, 512), (10_000, 104)])
 def test_the_size_limits_bytes_and_changes(value_size: int, kept: int) -> None:
     """However young they are."""
     store = keeping(size=1 << 20)

@@ -403,7 +403,7 @@ class Operations:
         if not (name and at and incarnation.isdecimal()):
             raise OperationError(
                 Code.BAD_REQUEST,
-                f"{arguments.target!r} is no incarnation of an actor: write NAME@INCARNATION; 'actors list' shows both",
+                f"{arguments.target!r} is no incarnation of an actor: write NAME@INCARNATION, such as raft@1",
             )
         try:
             return {"result": self._server.system.kill(name, int(incarnation))}

@@ -63,6 +63,7 @@ def test_one_host_books_sends_mail_and_restarts_with_version_2(tmp_path):
             assert re.sub(r"[-0-9a-f]{36}", "…", reader.said(line)) == shown
         wait_until("the mail", lambda: "Dear ann, seat A7 is yours." in reader.log)
         booking = reader.book("A7", "ann")
+        assert request(reader.http, "PUT", f"/seats/{'A' * 3_000}?who=ann")[0] == 400
 
     desk = tmp_path / "laptop/desk.py"
     desk.write_text(re.sub(r"@dataclass\n(.+\n)+", programs(GUIDE)[-1], desk.read_text()))

@@ -46,9 +46,10 @@ def ask(host: Host, method: str, path: str) -> tuple[int, bytes]:
 
 
 def visit(host: Host) -> int:
-    """Write through the program once it is ready; returns the revision."""
+    """Write through the program once it is ready; returns the write's number."""
     wait_until("the program is ready", lambda: ask(host, "GET", "/ready")[0] == 200)
-    return json.loads(ask(host, "POST", "/visit")[1])["revision"]
+    (number,) = json.loads(ask(host, "POST", "/visit")[1]).values()
+    return number
 
 
 def check_end(host: Host, main: subprocess.Popen[bytes]) -> None:

@@ -193,9 +193,9 @@ def test_three_hosts_with_the_variables_for_hosted(cluster, tmp_path):
             stack.enter_context(host.running(f"gunicorn plain:app --bind {site} --timeout 120"))
         for site in sites:
             hosts[0].succeeds(f"curl --fail {site}/ready")
-        revisions = [json.loads(hosts[0].succeeds(f"curl --fail -X POST {site}/visit"))["revision"] for site in sites]
+        visits = [json.loads(hosts[0].succeeds(f"curl --fail -X POST {site}/visit"))["visits"] for site in sites]
 
-    assert revisions == sorted(set(revisions))
+    assert visits == sorted(set(visits))
 
 
 def test_the_fixture_and_the_check_of_a_state_machine(terminal):

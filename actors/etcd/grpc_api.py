@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, suppress
-from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
@@ -52,7 +51,7 @@ class GrpcApi:
                 self._codecs[method] = Codec(method)
         self._methods = {one.route.encode(): one for one in METHODS if one in self._codecs or one.instead}
         self._calls = Places()
-        self._direct = DirectCalls(services, self._calls, partial(self._serve, is_counted=True))
+        self._direct = DirectCalls(services, self._calls, self._repeat)
         self._direct_methods: dict[bytes | None, Method] = {
             path: one for path, one in self._methods.items() if one.name in METHOD_NAMES and not services.trace
         }
@@ -114,6 +113,9 @@ class GrpcApi:
             caller.release()
         return False
 
+    async def _repeat(self, call: Call, caller: Caller) -> None:
+        await self._unary(call, self._methods[call.headers[b":path"]], caller, is_counted=True)
+
     def _admit(self, call: Call, method: Method) -> Caller:
         get = call.headers.get
         token = (get(b"token") or get(b"authorization", b"")).decode("latin-1")
@@ -145,7 +147,7 @@ class GrpcApi:
         finally:
             self._health_calls.release(host)
 
-    async def _serve(self, call: Call, is_counted: bool = False) -> None:
+    async def _serve(self, call: Call) -> None:
         method = self._methods.get(path := call.headers.get(b":path", b""))
         if method is None:
             raise EtcdError(errors.UNIMPLEMENTED, f"quorate: unknown method {shortened(path.decode('latin-1'))}")
@@ -155,14 +157,11 @@ class GrpcApi:
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         try:
             with caller:
-                if method.kind is Kind.UNARY:
-                    await self._unary(call, method, caller, is_counted)
-                else:
-                    await self._stream(call, method, caller)
+                await (self._unary if method.kind is Kind.UNARY else self._stream)(call, method, caller)
         finally:
             self._calls.release(client)
 
-    async def _unary(self, call: Call, method: Method, caller: Caller, is_counted: bool) -> None:
+    async def _unary(self, call: Call, method: Method, caller: Caller, is_counted: bool = False) -> None:
         codec = self._codecs[method]
         bytes_max = SHORT_BYTES_MAX if method.needs is Needs.NOTHING else limits.MESSAGE_BYTES_MAX
         request = await caller.decode(codec.decode, await _only_message(call, caller, bytes_max))

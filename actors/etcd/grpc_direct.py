@@ -17,7 +17,7 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import PREFIX_BYTES, Call
 from actors.etcd.sizes import result_bytes_max
-from actors.etcd.store_client import encoded, result_of
+from actors.etcd.store_client import answer_bytes, encoded, result_of
 from actors.gateway.budget import FREE_BYTES, Places
 from actors.gateway.lease_guard import limited
 from actors.gateway.pacing import UNPACED_BYTES_MAX
@@ -36,7 +36,7 @@ _FAILURE_BYTES_MAX: Final = result_bytes_max(TxnRequest(failure=[RequestOp(Range
 class DirectCalls:
     """Begins calls on the short way.  places: those of all calls.  repeat: serves a counted call on the usual way."""
 
-    def __init__(self, services: Services, places: Places, repeat: Callable[[Call], Awaitable[None]]) -> None:
+    def __init__(self, services: Services, places: Places, repeat: Callable[[Call, Caller], Awaitable[None]]) -> None:
         self.admission = services.admission
         self.backend = services.backend
         self.places = places
@@ -145,13 +145,12 @@ class DirectCall:
         if response.header.revision < self._revision_min or (self._lacks_failure and not response.succeeded):
             self._repeat()
             return
+        if self._is_read and (size := answer_bytes(response.kvs)) > FREE_BYTES and not self._caller.answer.take(size):
+            self._repeat(size)  # a thousand waiting calls must not keep a thousand copies
+            return
         self._calls.backend.sign(response.header)
         message = self._codec.encode(response)
-        if self._call.answer(message):
-            return
-        if self._is_read and not self._caller.answer.take(len(message)):
-            self._repeat()  # a thousand waiting calls must not keep a thousand copies
-        else:
+        if not self._call.answer(message):
             self._call.stream.unread.clear()
             self._call.start(partial(self._send, message)).add_done_callback(self._release)
 
@@ -160,9 +159,15 @@ class DirectCall:
         self._caller.keep_only_answer()
         await self._caller.send(call, call.send(message))
 
-    def _repeat(self) -> None:
-        self._release()
-        self._call.start(self._calls.repeat)
+    def _repeat(self, answer_size: int = 0) -> None:
+        """Go the usual way, once there is room for an answer of this size."""
+
+        async def repeat(call: Call) -> None:
+            await self._caller.answer.wait(answer_size)
+            await self._calls.repeat(call, self._caller)
+
+        self._caller.is_under_way = False
+        self._call.start(repeat).add_done_callback(self._release)
 
     def _release(self, _task: object = None) -> None:
         self._caller.release()

@@ -179,7 +179,7 @@ async def test_a_change_that_the_disk_refuses_is_not_made(tmp_path: Path, monkey
     async with House(tmp_path) as house:
         one = await house.start("one", cluster_id="c1")
         with monkeypatch.context() as full:
-            full.setattr(SerfDb, "write", refuse)
+            full.setattr(SerfDb, "prepare_write", refuse)
             answer = await change(one, {"role": "db"})
         await change(one, {"zone": "a"})
 

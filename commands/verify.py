@@ -22,4 +22,7 @@ def verify(remote: Remote) -> None:
     if report["differences"]:
         raise UnhealthyError("; ".join(report["differences"]))
     if unknown := [server["name"] for server in report["servers"] if server["result"] == "unknown"]:
-        raise QuorateError(f"{', '.join(unknown)} could not be compared: see `raft peers` and `health`, and try again")
+        raise QuorateError(
+            f"{', '.join(unknown)} could not be compared: see `raft peers` and `health`, and try again; "
+            "remove a server that is gone for good with `force-leave NAME`"
+        )

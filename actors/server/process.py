@@ -74,6 +74,8 @@ def _shared_options(config: NodeConfig) -> Iterator[str]:
         value = getattr(config, name)
         if value != getattr(defaults, name):
             yield f" --{name.replace('_', '-')} {quote(str(value))}"
+    if config.leave_on_stop:
+        yield " --leave-on-stop"
 
 
 def _protecting_options(config: NodeConfig, newer_key: str) -> Iterator[str]:

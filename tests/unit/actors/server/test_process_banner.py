@@ -79,12 +79,12 @@ def test_a_local_cluster_grows_by_another_command() -> None:
 def test_the_line_can_be_pasted(monkeypatch: pytest.MonkeyPatch) -> None:
     """A folder with a blank in its name is one word."""
     monkeypatch.setattr(banner_module, "second_port", lambda config, members: 7956)
-    config = NodeConfig(data_dir=Path("my data"), key_file=Path("my key"), app="shop:Carts")
+    config = NodeConfig(data_dir=Path("my data"), key_file=Path("my key"), app="shop:Carts", leave_on_stop=True)
     line = banner(config, Identity("f" * 32, "one", "127.0.0.1:7946", boot=1)).splitlines()[-1]
 
     assert line == (
         "one more  python cli.py start --bind 127.0.0.1:7956 --peer 127.0.0.1:7946 --data-dir 'my data-2' "
-        "--key 'my key' --app shop:Carts"
+        "--key 'my key' --app shop:Carts --leave-on-stop"
     )
 
 

@@ -16,6 +16,7 @@ from typing import TypeVar
 
 import msgspec
 
+from bench.harness.sample import Measured
 from bench.reports.compare import ETCD, QUORATE, Result, median_row, tables
 from bench.reports.disks import DisksResult
 from bench.reports.disks import table as disks_table
@@ -103,32 +104,30 @@ def read(path: Path, kind: type[T]) -> T:
 
 
 def headlines(folder: Path) -> str:
-    """The README's figures: five of them, each beside that of the system it is measured with."""
-    compared, failovers = read(folder / COMPARED, Result), read(folder / FAILOVERS, FailoverResult)
-    membership = read(folder / MEMBERSHIP, SerfResult)
+    """The README's figures, each beside that of the system it is measured with."""
+    native, api = read(folder / COMPARED, Result), read(folder / ETCD_API, EtcdApiResult)
+    failovers, membership = read(folder / FAILOVERS, FailoverResult), read(folder / MEMBERSHIP, SerfResult)
 
-    def rate(load: str, system: str) -> str:
-        return f"{median_row(system, compared.runs[load][system]).rate:,.0f}/s"
+    def rates(runs: Mapping[str, list[Measured]]) -> list[str]:
+        return [f"{median_row(system, runs[system]).rate:,.0f}/s" for system in (QUORATE, ETCD)]
 
-    def p50(load: str, system: str) -> str:
-        return f"{median_row(system, compared.runs[load][system]).p50_ms:.2f} ms"
+    def seconds(*runs: list[float]) -> list[str]:
+        return [f"{statistics.median(times):.2f} s" for times in runs]
 
-    def known(system: str) -> str:
-        return f"{statistics.median(membership.times[10][system]['kill']):.2f} s"
-
-    def silent(system: str) -> str:
-        return f"{statistics.median(failovers.seconds['kill'][system]):.2f} s"
-
+    lone = [f"{median_row(system, native.runs['put-1'][system]).p50_ms:.2f} ms" for system in (QUORATE, ETCD)]
+    silent = seconds(*(failovers.seconds["kill"][system] for system in (QUORATE, ETCD)))
+    known = seconds(*(membership.times[10][system]["kill"] for system in (QUORATE, SERF)))
     rows = [
-        ("durable puts, 512 in flight", rate("put-512", QUORATE), f"etcd {rate('put-512', ETCD)}", "make bench"),
-        ("linearizable gets, 512 in flight", rate("get-512", QUORATE), f"etcd {rate('get-512', ETCD)}", "make bench"),
-        ("a lone durable put", p50("put-1", QUORATE), f"etcd {p50('put-1', ETCD)}", "make bench"),
-        ("no writes after the leader is killed", silent(QUORATE), f"etcd {silent(ETCD)}", "make failover"),
-        ("10 servers know that one was killed", known(QUORATE), f"Serf {known(SERF)}", "make bench-serf"),
+        ("durable puts, 512 in flight", "`Client`", *rates(native.runs["put-512"])),
+        ("the same", "gRPC", *rates(api.runs["gRPC"]["put-512"])),
+        ("linearizable gets, 512 in flight", "`Client`", *rates(native.runs["get-512"])),
+        ("the same", "gRPC", *rates(api.runs["gRPC"]["get-512"])),
+        ("a lone durable put", "`Client`", *lone),
+        ("no writes after the leader is killed", "`Client`", *silent),
+        ("10 servers know that one was killed", "", known[0], f"Serf: {known[1]}"),
     ]
-    lines = ["| median | Quorate | compared with | command |", "|---|---|---|---|"]
-    lines += [f"| {what} | {ours} | {theirs} | `{command}` |" for what, ours, theirs, command in rows]
-    return "\n".join(lines)
+    lines = [f"| median | Quorate asked by | Quorate | etcd {native.etcd} |", "|---|---|---|---|"]
+    return "\n".join(lines + [f"| {' | '.join(row)} |" for row in rows])
 
 
 def of_loads(result: Result) -> str:

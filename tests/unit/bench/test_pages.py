@@ -32,7 +32,7 @@ def test_the_page_has_a_place_for_every_command(command: str) -> None:
 
 
 def test_the_readme_quotes_the_page() -> None:
-    """Five figures of the same results."""
+    """Its figures are of the same results."""
     text = (ROOT / "README.md").read_text("utf-8")
     assert with_figures(text, HEADLINES, headlines(KEPT)) == text
 
@@ -50,7 +50,7 @@ def test_a_new_result_changes_the_page_and_the_readme(tmp_path: Path) -> None:
 
     after = (tmp_path / "docs" / PAGE).read_text("utf-8")
     assert "| SIGKILL of the leader | 7.25 (7.25-7.25) |" in after
-    assert "| 7.25 s | etcd" in (tmp_path / "README.md").read_text("utf-8")
+    assert "| `Client` | 7.25 s |" in (tmp_path / "README.md").read_text("utf-8")
     assert with_figures(after, "make failover", FIGURES["make failover"]) == before
 
 

@@ -54,12 +54,12 @@ def test_a_server_with_tls(terminal):
 def test_a_backup_by_etcdctl_is_restored(terminal, cluster):
     """A later write is undone."""
     (server,) = form(cluster, count=1).servers
-    save, restore = commands("docs/operating.md", "Back up with etcdctl")
+    save, check, restore = commands("docs/operating.md", "Back up with etcdctl")
     server.put("stock", "3")
     terminal.type(save)
     server.put("stock", "0")
 
-    terminal.type(restore)
+    terminal.type(check, restore)
 
     assert server.get("stock") == b"3"
 

@@ -147,6 +147,8 @@ class Trial:
         self.store.start()
         self.restore(file)
         self.plane.start()
+        for name in ("kube-controller-manager", "kube-scheduler"):  # or the new processes wait for the old leases
+            self.apis[0].delete(f"/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/{name}")
         self.accept_lists(*self.apis)
 
 

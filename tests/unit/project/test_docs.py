@@ -66,8 +66,10 @@ def test_the_readme_is_short() -> None:
 
 
 @pytest.mark.parametrize(("page", "line"), LINES)
-def test_a_command_line_is_understood(page: str, line: str) -> None:
+def test_a_command_line_is_understood(page: str, line: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every command exists, and takes the options and arguments that the page gives it."""
+    monkeypatch.chdir(tmp_path)
+    Path("store.backup").touch()  # `check` wants its file to exist
     command: click.Command = root
     context = root.make_context("cli.py", shlex.split(line.replace("$lease", "7"), comments=True))
     while isinstance(command, click.Group):

@@ -123,11 +123,14 @@ class ClientThread(Generic[C]):
         """The answer to one call."""
         answer: Answer[Any] = Answer(self.loop)
         answer.call = self.client._make_call(op, body, timeout_s, answer)
+        has_begun = False
         try:
             self.loop.enter(self._begin, answer.call)
+            has_begun = True
             return answer.wait()
         except BaseException:
-            if not answer.done():
+            # An interrupted beginning needs mending even if the answer has come meanwhile.
+            if not (has_begun and answer.done()):
                 self.later(self._give_up, answer)
             raise
 

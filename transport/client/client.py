@@ -300,7 +300,7 @@ class Client:
             self._calls.session = None
             self._is_opening = self._pump_due = False
             for link in self._links.values():
-                link.look()
+                link.mend()
             if self._next_tick is not None:
                 self._next_tick.cancel()
             self._tick()

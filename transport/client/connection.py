@@ -149,6 +149,11 @@ class ClientLink:
         self._monitor.close(0)
         self._socket.close(0)
 
+    def mend(self) -> None:
+        """Resume reading after an exception has interrupted `send` at an unknown point."""
+        self._due = False
+        self.look()
+
     def _read_soon(self) -> None:
         if not self._due:
             self._due = True

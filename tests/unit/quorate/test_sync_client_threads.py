@@ -179,6 +179,34 @@ def test_a_signal_that_breaks_a_call_off_breaks_nothing_else() -> None:
     assert broken_off > 100
 
 
+def test_a_signal_as_an_early_answer_is_noticed_leaves_the_connection_working(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine each answer may be there before `send` returns, and then the socket wakes nobody."""
+    with FakeServer(Script()) as server, SyncClient(server.address, timeout_s=20) as client:
+        client.kv.put("a", "0")
+        loop, caller = client._thread().loop, threading.get_ident()
+        (link,) = client._thread().client._links.values()
+        send, call_soon = link._socket_send, loop.call_soon
+
+        def send_slowly(frame, flags):
+            send(frame, flags)
+            link._socket.poll()
+
+        def interrupted_once(callback, *arguments, **options):
+            if callback == link._read and threading.get_ident() == caller:
+                monkeypatch.setattr(loop, "call_soon", call_soon)
+                raise Interrupted
+            return call_soon(callback, *arguments, **options)
+
+        loop.enter(loop.remove_reader, link._fds[0])
+        loop.enter(monkeypatch.setattr, link, "_socket_send", send_slowly)
+        monkeypatch.setattr(loop, "call_soon", interrupted_once)
+        with pytest.raises(Interrupted):
+            list(map(client.kv.get, ["a"] * 1_000))
+
+        client.kv.put("a", "1")
+        assert client.kv.get("a").value == b"1"
+
+
 def test_a_call_from_a_finalizer_is_refused() -> None:
     """Python may run it in the midst of a call, whose end it would wait for."""
     with FakeServer(Script()) as server, SyncClient(server.address) as client:

@@ -82,7 +82,7 @@ class Faults:
         store, name = machine.inner, _pick(("apply", "apply", "advance"), strike.how)
 
         def fail(argument: object) -> object:
-            delattr(store, name)
+            vars(store).pop(name, None)  # a batch of commands calls this again
             if not self._simulation.is_stormy:  # the shortage ends with the storm, as all faults do
                 return getattr(store, name)(argument)
             if strike.span < 0.5:

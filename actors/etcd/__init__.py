@@ -3,7 +3,8 @@
 - methods.py, messages.py, errors.py: the table of methods, and what storage/kv/etcd_protocol.py does not define
 - services.py: a call's way to its handler; sizes.py: the memory that its result may need
 - keys.py, watch.py, locks.py: the services KV and Lease, Watch, Lock and Election
-- feed.py, news.py: the changes that all watchers share; pipeline.py: a stream's requests, carried out together
+- feed.py, encoded_events.py: the changes that all watchers share
+- pipeline.py: a stream's requests, carried out together
 - cluster.py, auth.py: Cluster and Maintenance, Auth and the rights of a caller
 - snapshot.py: a backup as the stream of Maintenance/Snapshot
 - store_client.py: requests about keys and leases, as commands and queries of the store

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 from attrs import define, field
 
 from actors.etcd import errors
+from actors.etcd.encoded_events import News
 from actors.etcd.errors import EtcdError
-from actors.etcd.news import News
 from actors.gateway.pending_watches import RawWatch, Spans
 from actors.gateway.watches import WATCH
 from storage.kv.etcd_protocol import Refusal, RevisionsRequest

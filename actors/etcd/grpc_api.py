@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from actors.etcd import errors, grpc_health
 from actors.etcd.auth import Caller
+from actors.etcd.encoded_events import Fanout
 from actors.etcd.errors import EtcdError
 from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import PREFIX_BYTES, Call, GrpcConnection
@@ -21,7 +22,6 @@ from actors.etcd.grpc_direct import METHOD_NAMES, DirectCalls
 from actors.etcd.json_api import LATE, PAIRS_PER_TURN, SHORT_BYTES_MAX, JsonApi, metadata, reply_to
 from actors.etcd.json_http2 import Http2Exchange
 from actors.etcd.methods import METHODS, Kind, Method, Needs
-from actors.etcd.news import Fanout
 from actors.etcd.services import WAITING, Services
 from actors.etcd.store_client import LongRange
 from actors.gateway.budget import FREE_BYTES, Places

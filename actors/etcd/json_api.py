@@ -22,12 +22,12 @@ from msgspec.structs import replace
 from actors.etcd import errors
 from actors.etcd.auth import Caller
 from actors.etcd.cluster import API_VERSION
+from actors.etcd.encoded_events import Fanout
 from actors.etcd.errors import EtcdError
 from actors.etcd.exchanges import HEADERS, STREAM_HEADERS, Exchange, Http1Exchange, Reply, Request
 from actors.etcd.json_codec import decode, dumps, plain
 from actors.etcd.messages import Empty
 from actors.etcd.methods import METHODS, Kind, Method, Needs
-from actors.etcd.news import Fanout
 from actors.etcd.store_client import LongRange
 from actors.gateway.budget import FREE_BYTES
 from actors.http.actor import ABOUT_THE_SERVER, Connections

@@ -19,10 +19,10 @@ from itertools import chain, count
 from typing import TYPE_CHECKING, Any, Final
 
 from actors.etcd import errors
+from actors.etcd.encoded_events import FRAGMENT_BYTES, Fanout, News, room_for
 from actors.etcd.errors import EtcdError
 from actors.etcd.feed import Feed, Options, Watcher
 from actors.etcd.messages import WatchCreateRequest, WatchRequest, WatchResponse
-from actors.etcd.news import FRAGMENT_BYTES, Fanout, News, room_for
 from actors.etcd.pipeline import Pipeline
 from actors.gateway.budget import FREE_BYTES, Places
 from actors.gateway.memory import Reservation

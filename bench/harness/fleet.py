@@ -1,4 +1,4 @@
-"""Server processes of a benchmark: started, signalled, and ended with whoever started them.
+"""Server processes of a benchmark: started, signalled, and ended with the benchmark.
 
 Quorate's own servers are run by commands/local_cluster.py, as its users run them, unless there is to be a probe inside.
 """

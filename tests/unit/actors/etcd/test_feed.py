@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.etcd import news
+from actors.etcd import encoded_events
 from storage.kv import etcd_protocol as etcd
 from tests.unit.actors.etcd.watched_store import WatchedStore
 
@@ -21,8 +21,8 @@ async def test_an_event_is_read_once_and_encoded_once(server, monkeypatch):
         for number in range(50):
             stream.create(b"k", b"l%d" % number)
     await server.settle()
-    encoded, plain = [], news.plain
-    monkeypatch.setattr(news, "plain", lambda response: encoded.append(response) or plain(response))
+    encoded, plain = [], encoded_events.plain
+    monkeypatch.setattr(encoded_events, "plain", lambda response: encoded.append(response) or plain(response))
     assert server.desk.watches.count == 1
 
     revision = server.put(b"k")

@@ -9,8 +9,8 @@ from msgspec.json import decode
 
 from actors.etcd import messages as m
 from actors.etcd.auth import Caller
+from actors.etcd.encoded_events import Fanout
 from actors.etcd.json_codec import dumps, plain
-from actors.etcd.news import Fanout
 from actors.etcd.store_client import result_of
 from actors.etcd.watch import Watches
 from actors.gateway.admission import Admission

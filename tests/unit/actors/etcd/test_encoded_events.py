@@ -4,12 +4,12 @@ import json
 
 import pytest
 
+from actors.etcd.encoded_events import Fanout, News
 from actors.etcd.grpc.schema import messages_of
 from actors.etcd.grpc_codec import Codec
 from actors.etcd.json_codec import dumps, plain
 from actors.etcd.messages import WatchResponse
 from actors.etcd.methods import METHODS
-from actors.etcd.news import Fanout, News
 from storage.kv.etcd_protocol import Event, EventType, KeyValue, ResponseHeader
 from storage.kv.history import KeyChange
 

@@ -90,8 +90,13 @@ class Policy:
 
 
 def is_heard(server: ServerView, within_s: float) -> bool:
-    """Whether the server has answered the leader in the last so many seconds."""
+    """Whether the server has answered the leader in the last so many seconds, or the leader is that new."""
     return server.heard_s_ago is not None and server.heard_s_ago <= within_s
+
+
+def has_answered(server: ServerView, within_s: float) -> bool:
+    """Whether it certainly has.  A new leader counts every server as heard, also a dead one that matches nothing."""
+    return bool(server.match_index) and is_heard(server, within_s)
 
 
 @define
@@ -259,7 +264,7 @@ class Cluster:
         return is_heard(server, self.policy.heard_s)
 
     def _has_answered(self, server: ServerView, since: float) -> bool:
-        return self.is_local(server) or (self.is_up(server) and is_heard(server, self.now - since))
+        return self.is_local(server) or (self.is_up(server) and has_answered(server, self.now - since))
 
     def _stable_s(self) -> float:
         is_fresh = self.now - self.history.leading_since < FRESH_LEADER_FACTOR * self.policy.stable_s

@@ -11,7 +11,7 @@ from math import inf
 from attrs import define
 
 from actors.raft.messages import RaftView
-from actors.reconciler.plan import ENOUGH_VOTERS, Policy, is_heard
+from actors.reconciler.plan import ENOUGH_VOTERS, Policy, has_answered
 
 
 @define
@@ -39,5 +39,5 @@ class Readiness:
             return f"this server has no vote yet ({reason})"
         # A voter that was killed just before this server started was heard a moment ago, too.
         within_s = min(self.policy.heard_s, now - self._first_look)
-        silent = [voter.name for voter in voters if voter.id != view.local and not is_heard(voter, within_s)]
+        silent = [voter.name for voter in voters if voter.id != view.local and not has_answered(voter, within_s)]
         return f"this server may have to take the vote of {silent[0]}, which does not answer" if silent else ""

@@ -18,7 +18,7 @@ from attrs import define, field, frozen
 from actors.gossip.member import Member, Status
 from actors.raft.messages import RaftView, ServerView
 from actors.reconciler.messages import StopNotice
-from actors.reconciler.plan import Policy, is_heard
+from actors.reconciler.plan import Policy, has_answered, is_heard
 
 NOTICE_S = 10.0
 """How long a notice holds: longer than a stop."""
@@ -112,7 +112,7 @@ class Handover:
             return False
         # A voter that ended just before this stop was heard a moment ago, too.
         within_s = min(self.policy.heard_s, now - self.began)
-        heard = [voter for voter in others if voter.id == view.local or is_heard(voter, within_s)]
+        heard = [voter for voter in others if voter.id == view.local or has_answered(voter, within_s)]
         return len(heard) < len(others) and sum(voter in staying for voter in heard) * 2 <= len(voters)
 
     def _may_lose_vote(self, view: RaftView, staying: Iterable[ServerView]) -> bool:

@@ -57,7 +57,7 @@ def a_standby_is_ready_without_its_vote() -> Patch:
 @MUTATIONS.row(15, scenario="platform")
 def a_standby_is_ready_beside_a_dead_voter() -> Patch:
     """a standby beyond --max-voters is ready whether the voters answer or not"""
-    return patch.object(readiness, "is_heard", return_value=True)
+    return patch.object(readiness, "has_answered", return_value=True)
 
 
 @MUTATIONS.row(15, scenario="platform")

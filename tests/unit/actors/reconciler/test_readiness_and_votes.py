@@ -70,6 +70,16 @@ def test_no_fourth_vote_is_given_beside_a_silent_voter(status: str) -> None:
     assert later(stage) == ["demote c", "promote d"]
 
 
+def test_a_voter_that_never_answered_a_new_leader_is_in_doubt() -> None:
+    """The leader counts it as heard. A newcomer neither gets a fourth vote beside it, nor is ready without one."""
+    raft = view(server("a"), server("b"), server("c", match=0), server("d", voter=False))
+    assert Planner(policy()).plan(NOW, map(member, "abcd"), raft).change is None
+
+    readiness = Readiness("d", policy(voters_max=3))
+    readiness.look(NOW, raft, Planner(readiness.policy).plan(NOW, map(member, "abcd"), raft).reasons)
+    assert "n-c, which does not answer" in readiness.why_wait
+
+
 def test_an_answer_from_before_a_newcomer_came_proves_nothing() -> None:
     """A platform may have killed that voter just before it started the newcomer."""
     raft = view(server("a"), server("b"), server("c", heard=0.3), server("d", voter=False))

@@ -65,6 +65,14 @@ def test_a_voter_that_the_quorum_needs_outlasts_the_votes_of_the_dead(dead, stop
     assert step_of(stage, stopping) == "stop"
 
 
+@pytest.mark.parametrize(("match", "step"), [(0, "wait"), (1, "stop")])
+def test_a_stop_does_not_trust_a_new_leader_about_voters_that_never_answered(match: int, step: str) -> None:
+    """The stopping server has just handed over, and its successor counts two dead voters as heard."""
+    raft = view(server("a"), server("b"), server("c"), server("d", match=match), server("e", match=match))
+    handover = Handover("c", policy(), leaves=False, began=NOW - 0.1)
+    assert handover.next(NOW, map(member, "abcde"), "c", raft).kind == step
+
+
 def test_a_leader_that_takes_no_vote_does_not_hold_a_stop_up_for_long() -> None:
     """It may be of an older release."""
     assert step_of(Stage("abcd"), "d", after_s=VOTE_WAIT_S) == "stop"

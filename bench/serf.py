@@ -131,7 +131,10 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--idle-only", action="store_true", help="tell no stories, watch idle servers only")
     parser.add_argument("--seed", type=int, default=1, help="of who is killed and who is stopped")
     parser.add_argument("--out", type=Path, help="the folder for the result and its picture")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if 0 < options.idle_seconds < 20:
+        parser.error("--idle-seconds must be 0 or at least 20: Serf counts its bytes in intervals of 10 s")
+    return options
 
 
 def main() -> None:

@@ -491,6 +491,7 @@ The manifest for Kubernetes requests this sum, rounded up. Add to it for a large
 
 - ZeroMQ queues the requests that the server has not read yet, and limits only their number:
   {_count(LinkLimits().receive_hwm_frames)} for each connection, of up to 16 MiB each. They are not in the sum.
+  One thread decrypts all of them, so a flood of such frames from a client with a key file can cause an election.
   A client that keeps sending faster than the server reads can exhaust its memory, even with a read-only key file.
 - Unread answers at Quorate's own port are counted by connection. One key file with many connections can fill that row,
   and others' large reads are turned away until those connections are dropped.

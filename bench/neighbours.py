@@ -64,7 +64,7 @@ class Misbehaviour:
 
     call: Callable[[Any], Call]
     at_once: int
-    manner: Literal["repeated", "unread", "unfinished", "pinging"]
+    manner: Literal["repeated", "unread", "unfinished", "pinging", "flooding", "in parts"]
     is_refused: bool | None = False
     user: str = "reader"
     ports: tuple[str, ...] = tuple(PORTS)
@@ -74,6 +74,15 @@ MISBEHAVIOURS: Final = {
     "too-many-operations": Misbehaviour(lambda port: port.too_many_operations(), 32, "repeated", True, "writer"),
     "largest-transactions": Misbehaviour(lambda port: port.largest_txn("shop/none"), 200, "repeated", user="writer"),
     "too-large": Misbehaviour(lambda port: port.put("shop/body", LARGE * 15), 100, "repeated", None, "writer"),
+    # Only ZeroMQ reads on while the server does not.
+    "flood": Misbehaviour(lambda port: port.put("shop/body", LARGE), 16, "flooding", True, ports=("native",)),
+    "too-large-flood": Misbehaviour(
+        lambda port: port.put("shop/body", LARGE * 15), 4, "flooding", None, ports=("native",)
+    ),
+    "batch-flood": Misbehaviour(
+        lambda port: port.puts("shop/body", [LARGE] * 4), 4, "flooding", True, ports=("native",)
+    ),
+    "endless-parts": Misbehaviour(lambda port: port.put("shop/body", LARGE), 2, "in parts", True, ports=("native",)),
     "ranges": Misbehaviour(lambda port: port.range(SHOP), 200, "repeated"),
     "past-ranges": Misbehaviour(lambda port: port.range(SHOP, LARGE_KEYS), 200, "repeated"),
     "unread-ranges": Misbehaviour(lambda port: port.range(SHOP), 200, "unread"),
@@ -101,7 +110,7 @@ def misbehave(server: GuardedServer, port: str, name: str, pipe: Pipe) -> None:
         if bool(why := first.refusal()) != how.is_refused:
             fault = f"the call alone got {why or 'no refusal'}"
     pipe.send(fault)
-    each = 1 if how.manner == "pinging" else min(how.at_once, first.calls_max)
+    each = 1 if how.manner in ("pinging", "flooding", "in parts") else min(how.at_once, first.calls_max)
 
     def use_one_connection() -> None:
         while True:
@@ -112,6 +121,10 @@ def misbehave(server: GuardedServer, port: str, name: str, pipe: Pipe) -> None:
                 while how.manner == "repeated":
                     connection.refusal()
                     send(call)
+                while how.manner == "flooding":
+                    send(call)
+                while how.manner == "in parts":
+                    send(call, parts=1_000)
                 while how.manner == "pinging" and isinstance(connection, Grpc):
                     connection.ping()
                 Event().wait()

@@ -237,6 +237,18 @@ SECTIONS: Final = {
     "Requests to a server": (
         Limit("one request or answer", _size, "transport.limits PAYLOAD_BYTES_MAX", "refused"),
         Limit(
+            "one request with a limited key file",
+            _size,
+            "transport.limits LIMITED_BYTES_MAX",
+            "refused; in a flood of them, the client is dropped",
+        ),
+        Limit(
+            "a `Client`'s unanswered commands; and its unanswered queries",
+            _size,
+            "transport.client.requests BYTES_UNDER_WAY_MAX",
+            "further ones wait in the client",
+        ),
+        Limit(
             "time that a server spends on a request, whatever its `timeout`",
             _time,
             "actors.gateway.request_limits TIMEOUT_MAX_S",
@@ -439,7 +451,16 @@ def memory_rows() -> list[tuple[str, int, str]]:
         row("the most that transactions and ranges in progress may return", budget.results),
         row("answers and events of HTTP and etcd's API", budget.answers),
         ("events that wait for etcd's watchers, with their encoded forms", HELD_BYTES_MAX * 7 // 2, ""),
-        ("answers at Quorate's own port", links.all_unread_bytes_max, f"{_size(links.unread_bytes_max)} a connection"),
+        (
+            "answers at Quorate's own port",
+            links.all_unread_bytes_max,
+            f"{_size(links.all_unread_bytes_max // 2)}, and {_size(links.unread_bytes_max)} a connection",
+        ),
+        (
+            "requests at that port that are unfinished, or not read yet",
+            links.all_unread_request_bytes_max,
+            f"{_size(links.unread_request_bytes_max)} a connection",
+        ),
         ("large requests at that port that wait for their client's turn", with_spare(pending), _size(pending)),
         ("commands and queries in progress", with_spare(pending), _size(pending)),
         (
@@ -484,17 +505,17 @@ The manifest for Kubernetes requests this sum, rounded up. Add to it for a large
   to 2 GiB. If the server loses that revision meanwhile, the call fails and can be repeated.
 - A client that reads nothing of an answer for {_time(STALL_S)} is dropped, or after {_time(CROWDED_STALL_S)}
   while memory is short. The log names it: `dropped the client token:viewer at 10.0.0.7`. A slow reader is kept.
+- ZeroMQ cannot make one client wait. So when unread requests exceed their row, the connections with the most are
+  dropped, and the log names them. A `Client` connects again and repeats its calls. The server looks ten times a second,
+  less often with thousands of connections, and what arrives in between comes on top.
 - The limits on commands in progress, watches and calls at one server have a reserve of one eighth. It is for clients
   that hold at most a sixteenth of the limit, so one client cannot shut the others out.
 
 ### What is not limited per client
 
-- ZeroMQ queues the requests that the server has not read yet, and limits only their number:
-  {_count(LinkLimits().receive_hwm_frames)} for each connection, of up to 16 MiB each. They are not in the sum.
-  One thread decrypts all of them, so a flood of such frames from a client with a key file can cause an election.
-  A client that keeps sending faster than the server reads can exhaust its memory, even with a read-only key file.
-- Unread answers at Quorate's own port are counted by connection. One key file with many connections can fill that row,
-  and others' large reads are turned away until those connections are dropped.
+- ZeroMQ receives and decrypts a frame of up to 16 MiB before the server can refuse it, in one thread for all incoming
+  connections. A client that floods a server over dozens of connections can slow the others, and so can a flood of
+  handshakes, which needs no key.
 - A client with an unlimited key file, or of a server without keys, gets another share with each connection.
 
 So give a program that you do not trust a token for HTTP or etcd's API, and no key file."""

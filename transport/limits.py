@@ -15,6 +15,9 @@ OLD_COMMAND_BYTES_MAX: Final = 1024 * 1024
 FRAME_BYTES_MAX: Final = 16 * 1024 * 1024
 """The largest frame between servers and clients, as ZeroMQ counts it."""
 
+LIMITED_BYTES_MAX: Final = 4 * 1024 * 1024
+"""The largest frame from a client with a limited key file.  The batches of a `Client` have half of it at most."""
+
 CURVE_BYTES: Final = 33
 """What CURVE adds to a frame (RFC 26, MESSAGE): ZeroMQ compares the sum with a receiver's limit."""
 
@@ -80,6 +83,10 @@ class LinkLimits:
     unread_bytes_max: int = 16 * 1024 * 1024
     """Answers that wait in memory for one client that reads slowly; one answer more is always allowed."""
     all_unread_bytes_max: int = 128 * 1024 * 1024
+    """The same for all clients together."""
+    unread_request_bytes_max: int = 64 * 1024 * 1024
+    """Requests of one connection that wait in memory to be read.  The gateway would turn more away as well."""
+    all_unread_request_bytes_max: int = 128 * 1024 * 1024
     """The same for all clients together."""
     backlog: int = 1_024
     rotation_connections_max: int = 16_384

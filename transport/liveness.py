@@ -104,8 +104,17 @@ class Stall:
 
 def bytes_queued(fd: int) -> int:
     """How many bytes the kernel holds that the other end has not acknowledged; 0 if unknown."""
+    return _length_of(fd, termios.TIOCOUTQ)
+
+
+def bytes_read(fd: int) -> int:
+    """How many bytes this process has read from a connection; 0 if unknown."""
+    return max(0, bytes_moved(fd)[1] - _length_of(fd, termios.FIONREAD))
+
+
+def _length_of(fd: int, queue: int) -> int:
     try:
-        return int(struct.unpack("i", fcntl.ioctl(fd, termios.TIOCOUTQ, bytes(4)))[0])
+        return int(struct.unpack("i", fcntl.ioctl(fd, queue, bytes(4)))[0])
     except (OSError, ValueError):
         return 0
 

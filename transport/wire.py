@@ -30,6 +30,8 @@ PROTOCOL_VERSION = 3
 
 LENGTH_BYTES = 2
 _HEADER_BYTES_MAX = 2 ** (8 * LENGTH_BYTES) - 1
+HEAD_BYTES_MAX = LENGTH_BYTES + _HEADER_BYTES_MAX
+"""This much of a frame is enough for `unpack` to return its header."""
 
 T = TypeVar("T")
 

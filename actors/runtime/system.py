@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from actors.runtime.actor import TIMER_DUE, Actor, ActorDied, Asks, Context, Died, Ref, Sender, Timer, TimerDue
 from actors.runtime.frames import PREFIX_BYTES, Head, Route, origin_of, pack_prefix, read_head, read_prefix, route_of
 from actors.runtime.stalls import HandlerWatch, LoopLag
+from transport.links.sockets import IO_THREADS
 from transport.mailbox import Mailbox
 from transport.telemetry.logs import describe_error, logger
 from transport.util.clock import boot_time
@@ -724,7 +725,7 @@ class RemoteSender(Protocol):
     def reply(self, routing_id: bytes, letter: Letter) -> bool:
         """Send a letter to a client; False when it is certain that it will not arrive."""
 
-    def is_full(self, routing_id: bytes) -> bool:
+    def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
         """Whether a client has so much left to read that it should get short answers only."""
 
 
@@ -753,7 +754,7 @@ class System:
         self.clock = clock
         self.boot_clock = boot_clock
         self.rng = rng
-        self.zmq_context: zmq.SyncContext = zmq.Context()
+        self.zmq_context: zmq.SyncContext = zmq.Context(IO_THREADS)
         self.asks = Asks(self.loop, first=1 + rng.getrandbits(48), limit=self.limits.open_asks)
         self.scheduler = Scheduler(self.loop, clock, self.limits)
         self.handler_watch = HandlerWatch(clock, slow_s=self.limits.slow_handler_s, period_s=self.limits.watch_period_s)
@@ -875,7 +876,9 @@ class System:
 
     def is_full(self, sender: Sender) -> bool:
         """Whether the sender is a client with so much left to read that it should get short answers only."""
-        return sender.routing_id is not None and self._links is not None and self._links.is_full(sender.routing_id)
+        if sender.routing_id is None or self._links is None:
+            return False
+        return self._links.is_full(sender.routing_id, sender.key_file)
 
     def serves(self, name: str) -> bool:
         """Whether there is an actor of that name that may still handle mail, now or after a restart."""

@@ -54,9 +54,13 @@ class Native:
             self._socket.set(option, value)
         self._socket.connect(f"tcp://{server.address}")
 
-    def send(self, call: Call) -> None:
-        request = Request(next(self._ids), *call, TIMEOUT_S * 1000)
-        self._socket.send(encode_request(request, grant=self._key.grant))
+    def send(self, call: Call, parts: int = 1) -> None:
+        """parts: how often the frame stands in the message, which is a request only with one."""
+        frame = encode_request(Request(next(self._ids), *call, TIMEOUT_S * 1000), grant=self._key.grant)
+        if parts == 1:
+            self._socket.send(frame)
+        else:
+            self._socket.send_multipart([frame] * parts, copy=False)
 
     def refusal(self) -> str:
         """Read an answer; "" if it is a success."""
@@ -81,6 +85,9 @@ class Native:
 
     def put(self, key: str, value: bytes) -> Call:
         return "propose", kv.encode([kv.put(key, value)])
+
+    def puts(self, key: str, values: list[bytes]) -> Call:
+        return "propose", kv.encode([kv.put(key, value) for value in values])
 
     def get(self, key: str) -> Call:
         return self._read(kv.get(key))

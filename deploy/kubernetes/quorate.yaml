@@ -128,7 +128,7 @@ spec:
             failureThreshold: 3
           # The sum in docs/limits.md, with a million small keys. A limit on CPU would delay heartbeats.
           resources:
-            requests: {cpu: 250m, memory: 3072Mi}
+            requests: {cpu: 250m, memory: 3200Mi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

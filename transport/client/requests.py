@@ -43,7 +43,7 @@ from transport.client.errors import (
 )
 from transport.client.frames import IN_DOUBT, encode_request
 from transport.keys import Grant
-from transport.limits import COMMAND_BYTES_MAX, SLOW_BYTES_PER_S
+from transport.limits import COMMAND_BYTES_MAX, OLD_COMMAND_BYTES_MAX, SLOW_BYTES_PER_S
 from transport.operations import OPERATIONS
 from transport.protocol import (
     ATTESTED,
@@ -95,6 +95,11 @@ _REPEATED: Final = _HARMLESS | {SESSION_COMMANDS}
 """The call kinds that are safe to retry after an unknown outcome."""
 _IN_ATTEMPTS: Final = _READS | {SESSION_COMMANDS, SESSION_OPEN}
 
+_BATCH_BYTES_MAX: Final = OLD_COMMAND_BYTES_MAX - 64 * 1024
+"""Whatever `CallLimits` says: every server takes a session's batch of this size, with its framing, as one entry."""
+BYTES_UNDER_WAY_MAX: Final = 8 << 20
+"""With so many unanswered bytes of one kind, further calls wait here: a server drops a client that sends far more."""
+
 _NOT_DONE: Final = frozenset({Code.NO_LEADER, Code.DIVERGED, Code.OVERLOADED, NO_GATEWAY})
 
 # --- times ------------------------------------------------------------------------------------------------------------
@@ -135,7 +140,8 @@ _PACE_KEPT: Final = 0.8
 class CallLimits:
     """How a `Client` batches and retries its calls.
 
-    batch_commands_max, batch_bytes_max: the most commands or queries, and bytes, in one request.
+    batch_commands_max, batch_bytes_max: the most commands or queries, and bytes, in one request. Batches stay
+    below 1 MiB, whatever is given.
     under_way_max: the most calls that await an answer. Further ones queue in the client, and form larger batches.
     attempt_s: how long one server gets, plus the round trip, before a call is sent to another. With more, a server that
     is cut off would use up the call's time. A call that must not be sent twice stays with its first server.
@@ -383,6 +389,8 @@ class Calls:
     _sizes: Counter[str] = field(factory=Counter, init=False)
     """The unanswered bytes, by server."""
     _under_way: int = field(default=0, init=False)
+    _bytes_under_way: dict[str, int] = field(factory=lambda: dict.fromkeys(_BATCHED, 0), init=False)
+    """By kind, so that reads go past large writes."""
     _last_id: int = field(default=0, init=False)
     _last_size: int = field(default=0, init=False)
     """How many calls the latest request had."""
@@ -501,24 +509,27 @@ class Calls:
         self._last_size = len(calls)
         if calls[0].op in _BATCHED:
             self._under_way += len(calls)
+            self._bytes_under_way[calls[0].op] += len(payload)
         return True
 
     def _room(self, queue: deque[Call]) -> int:
         """How many calls of a queue may leave in one request now."""
         if queue is self._questions:
             return 1  # however many are under way: a watch waits long
+        if self._bytes_under_way[queue[0].op] >= BYTES_UNDER_WAY_MAX:
+            return 0
         return min(self.limits.batch_commands_max, self.limits.under_way_max - self._under_way)
 
     def _next_batch(self, queue: deque[Call]) -> list[Call]:
         """Take the calls of the next request; none when nothing of this queue can go now."""
         batch: list[Call] = []
         size = 0
-        room = self._room(queue)
+        room, size_max = self._room(queue), min(self.limits.batch_bytes_max, _BATCH_BYTES_MAX)
         while queue and len(batch) < room:
             call = queue[0]
             if not call.promise.done():
                 if batch:
-                    if size + len(call.body) > self.limits.batch_bytes_max or not _can_follow(batch[-1], call):
+                    if size + len(call.body) > size_max or not _can_follow(batch[-1], call):
                         break
                 elif call.op == SESSION_COMMANDS and call.session is None:
                     # The new commands that follow it get their numbers from the same session.
@@ -581,6 +592,7 @@ class Calls:
         if sent is not None:
             if sent.calls[0].op in _BATCHED:
                 self._under_way -= len(sent.calls)
+                self._bytes_under_way[sent.calls[0].op] -= sent.size
             self._sizes[sent.address] -= sent.size
         return sent
 

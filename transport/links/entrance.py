@@ -302,10 +302,10 @@ class Entrance:
             return False
         return listener.reply(routing_id, letter)
 
-    def is_full(self, routing_id: bytes) -> bool:
+    def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
         """Whether a client has to read before it gets another large answer."""
         listener = self._by_mark.get(routing_id[-1:])
-        return listener is not None and listener.is_full(routing_id)
+        return listener is not None and listener.is_full(routing_id, key_file)
 
     def client_host(self, routing_id: bytes) -> str:
         """The host of a client, also behind the demultiplexer; "" if it has gone."""

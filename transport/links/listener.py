@@ -2,8 +2,8 @@
 
 Everything that comes in is hostile until proven otherwise. What cannot be a frame of a server or a client is counted
 and dropped, and nothing that a peer sends can raise an exception past `Listener`. What ZeroMQ itself turns away (a
-handshake that fails, a frame announced larger than the limit) is counted from the socket's monitor. libzmq has no limit
-for the number of parts of one message; with keys, only their holders can send any.
+handshake that fails, a frame announced larger than the limit) is counted from the socket's monitor. The memory in
+ZeroMQ's queues is bounded in unread.py.
 
 Which address a listener accepts on, and whether it is the only one, is decided in entrance.py.
 """
@@ -14,28 +14,29 @@ import asyncio
 import logging
 import os
 import socket as net
+import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
 
 import zmq
-from attrs import define, field
 from msgspec import Struct
 from zmq import zmq_poll
 from zmq.utils.monitor import parse_monitor_message
 
 from transport.address import Address, parse_address
 from transport.keys import ClusterKey
-from transport.limits import LinkLimits
+from transport.limits import LIMITED_BYTES_MAX, LinkLimits
 from transport.links.context import Cuts, Drops
 from transport.links.link import ACK_KIND, WHO_KIND
 from transport.links.port import bound_address
 from transport.links.sockets import CLIENT_USER, LIMITED_USER, SERVER_USER, make_router
-from transport.liveness import STALL_CHECK_S, Stall, bytes_moved
+from transport.links.unread import FRAMING_BYTES, Connection, UnreadAnswers, UnreadRequests, peer_of, port_of
+from transport.liveness import STALL_CHECK_S
 from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST, Code, Response
 from transport.telemetry.logs import logger
 from transport.util.text import shortened
 from transport.wire import (
+    HEAD_BYTES_MAX,
     OTHER_CLUSTER_ERROR,
     PROTOCOL_VERSION,
     ErrorReply,
@@ -137,153 +138,6 @@ def _is_same_session(before: Origin, now: Origin) -> bool:
     return (before.session, before.sender, before.incarnation) == (now.session, now.sender, now.incarnation)
 
 
-MEASURE_BYTES: Final = 64 << 10
-"""After so many bytes to a client, the kernel is asked how many it has taken."""
-_OTHERS_MEASURED: Final = 4
-"""How many other connections are measured again when the budget seems full: they may have read meanwhile."""
-
-
-@define
-class _Reader:
-    """A connection, and the bytes that were sent on it.
-
-    inode: of its socket, as another connection may have its descriptor later; 0 if unknown.
-    sent: what the kernel will have counted when everything is read.
-    unseen: what was sent since the last measurement.
-    waiting: what was not taken at the last measurement.
-    """
-
-    fd: int
-    inode: int
-    sent: int
-    unseen: int = 0
-    waiting: int = 0
-    stall: Stall = field(factory=Stall)
-
-
-class UnreadAnswers:
-    """Counts the bytes that the clients of one listener have not taken yet: they wait in memory.
-
-    ZeroMQ keeps up to a thousand frames for a peer that does not read, and a frame may have 16 MiB. It does not say how
-    many bytes wait. But it says on which connection a frame came, and the kernel counts what the other end of that has
-    acknowledged.
-
-    Half of the room is for clients that have next to nothing waiting, so that a crowd of slow readers leaves some.
-    """
-
-    def __init__(self, limits: LinkLimits, taken: Callable[[int], int] = lambda fd: bytes_moved(fd)[0]) -> None:
-        self._one_max = limits.unread_bytes_max
-        self._all_max = limits.all_unread_bytes_max
-        self._taken = taken
-        self.readers: dict[bytes, _Reader] = {}
-        self.behind: dict[bytes, None] = {}
-        """Connections that had not taken everything, the last measured one at the end."""
-        self._bytes = 0
-
-    def add(self, connection: bytes, fd: int) -> None:
-        """A connection has sent its first frame."""
-        # ZeroMQ does not say when a connection ends. So each new one has two old ones measured, and removed if gone.
-        for old in [old for old, _ in zip(self.readers, range(2), strict=False)]:
-            reader = self.readers.pop(old)
-            self.readers[old] = reader
-            self._measure(old)
-        inode = _inode(fd)
-        self.readers[connection] = _Reader(fd, inode, self._taken(fd) if inode else 0)
-
-    def note(self, connection: bytes, size: int) -> None:
-        """Count bytes that were sent on a connection."""
-        reader = self.readers.get(connection)
-        if reader is not None:
-            reader.unseen += size
-            if reader.unseen >= MEASURE_BYTES:
-                # Answers to writes are never refused, so only this bounds them.
-                own = self._measure(connection)
-                if own > self._all_max or (own > self._one_max and self._bytes > self._all_max + self._one_max):
-                    self._drop(connection, f"it has left {own >> 20} MiB of answers unread")
-
-    def drop_stalled(self, now: float) -> None:
-        """Close the connections of clients that take nothing."""
-        is_crowded = self.total() >= self._all_max // 2
-        for connection in list(self.behind):
-            reader = self.readers[connection]
-            if reader.stall.is_over_limit(now, reader.sent - reader.waiting, is_crowded=is_crowded):
-                self._drop(connection, f"it has read nothing of an answer for {now - reader.stall.since:.0f} s")
-
-    def _drop(self, connection: bytes, why: str) -> None:
-        """ZeroMQ cannot close one connection, but it frees the frames of one that has ended."""
-        reader = self.readers.pop(connection)
-        del self.behind[connection]
-        self._bytes -= reader.waiting
-        with suppress(OSError), net.fromfd(reader.fd, net.AF_INET, net.SOCK_STREAM) as same:
-            if _inode(same.fileno()) == reader.inode:
-                _log.warning("dropped the client %s:%d: %s", *same.getpeername()[:2], why)
-                same.shutdown(net.SHUT_RDWR)
-
-    def is_full(self, connection: bytes) -> bool:
-        """Whether a client has to read before it gets another large answer."""
-        own = self._measure(connection)
-        if self._has_room(own):
-            return False
-        for other in [other for other, _ in zip(self.behind, range(_OTHERS_MEASURED), strict=False)]:
-            self._measure(other)
-        return not self._has_room(own)
-
-    def total(self) -> int:
-        """The bytes that wait for all clients now."""
-        for connection in list(self.behind):
-            self._measure(connection)
-        return self._bytes
-
-    def _has_room(self, own: int) -> bool:
-        if own < MEASURE_BYTES:
-            return self._bytes < self._all_max
-        return own <= min(self._one_max, self._all_max // 2 - self._bytes)
-
-    def _measure(self, connection: bytes) -> int:
-        """The bytes that wait for one client now."""
-        reader = self.readers.get(connection)
-        if reader is None:
-            return 0
-        waited = reader.waiting
-        self.behind.pop(connection, None)
-        if not reader.inode or _inode(reader.fd) != reader.inode:
-            del self.readers[connection]
-            self._bytes -= waited
-            return 0
-        sent = reader.sent + reader.unseen
-        taken = self._taken(reader.fd) or sent  # a kernel that does not tell
-        # The kernel counts heartbeats and framing too: with everything read, `taken` is more than was sent.
-        reader.sent = max(sent, taken)
-        reader.unseen = 0
-        reader.waiting = reader.sent - taken
-        self._bytes += reader.waiting - waited
-        if reader.waiting:
-            self.behind[connection] = None
-        return reader.waiting
-
-
-def _inode(fd: int) -> int:
-    try:
-        return os.fstat(fd).st_ino
-    except OSError:
-        return 0
-
-
-def _peer_of(fd: int) -> tuple[str, int]:
-    """The other end of a connection of ZeroMQ; its host is "" if it has ended."""
-    try:
-        connection = net.socket(net.AF_INET, net.SOCK_STREAM, 0, fileno=fd)
-    except OSError:
-        return "", 0
-    try:
-        host, port, *_ = connection.getpeername()
-        return host, port
-    except (OSError, ValueError):
-        return "", 0
-    finally:
-        connection.detach()
-
-
 _log = logger("quorate.links")
 
 Arrival = tuple[Header, Origin, bytes, bytes | None]
@@ -297,6 +151,9 @@ _SOURCE_FD = 2
 """ZMQ_SRCFD, for which pyzmq has no name: the connection that a frame came from."""
 _BATCH_BYTES = 4 << 20
 """A batch ends with the frame that exceeds this: each is copied several times before the loop goes on."""
+_REQUEST_CHECK_S = 0.1
+_PAUSE_FACTOR = 10
+"""Measuring thousands of connections takes milliseconds, so the pause after it is this many times as long."""
 _DRAINED_AFTER_MS = 20
 """The monitor counts as drained after this time without an event."""
 _EVENTS_MAX = 4_096
@@ -354,6 +211,8 @@ class Listener:
         self._unnamed = 0
         """How many failed handshakes in a row ended before their host was known."""
         self.unread = UnreadAnswers(limits)
+        self._requests = UnreadRequests(limits)
+        self._request_check: asyncio.TimerHandle | None = None
         self.frames_in = self.bytes_in = self.replies = 0
 
     @property
@@ -404,11 +263,14 @@ class Listener:
         # Binding and connecting may consume the first edge of the fds, as sending does: look once without being told.
         loop.call_soon(self._on_monitor)
         self._drain_soon()
+        self._check_requests()
 
     def close(self, linger_ms: int = 0) -> None:
         """Stop receiving and give the address back (a moment later: ZeroMQ closes in the background)."""
         if self._socket.closed:
             return
+        if self._request_check is not None:
+            self._request_check.cancel()
         self._loop.remove_reader(self._socket.fileno())
         self._loop.remove_reader(self._monitor.fileno())
         self._end_monitor()
@@ -454,14 +316,14 @@ class Listener:
         self.replies += sent
         return sent
 
-    def is_full(self, routing_id: bytes) -> bool:
+    def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
         """Whether a client has to read before it gets another large answer."""
-        return self.unread.is_full(routing_id[: -len(self.mark)])
+        return self.unread.is_full(routing_id[: -len(self.mark)], key_file)
 
     def peer(self, routing_id: bytes) -> tuple[str, int]:
         """The other end of a client's connection; its host is "" if it has ended."""
         reader = self.unread.readers.get(routing_id[: -len(self.mark)])
-        return _peer_of(reader.fd) if reader and _inode(reader.fd) == reader.inode else ("", 0)
+        return peer_of(reader.connection.fd) if reader and reader.connection.is_open() else ("", 0)
 
     def _send(self, routing_id: bytes, frame: bytes) -> bool:
         try:
@@ -490,6 +352,13 @@ class Listener:
             self.unread.drop_stalled(self._loop.time())
             self._check_readers_soon()
 
+    def _check_requests(self) -> None:
+        began = time.thread_time()
+        if self._requests.has_grown():
+            self._requests.drop_excess(self._loop.time())
+        pause_s = max(_REQUEST_CHECK_S, _PAUSE_FACTOR * (time.thread_time() - began))
+        self._request_check = self._loop.call_later(pause_s, self._check_requests)
+
     def _drain_soon(self) -> None:
         if not self._drain_due:
             self._drain_due = True
@@ -511,24 +380,29 @@ class Listener:
 
     def _read_batch(self) -> bool:
         """Read a batch; True when there is nothing more."""
-        recv = self._socket.recv
+        recv, readers = self._socket.recv, self.unread.readers
         room = _BATCH_BYTES
         try:
             for _ in range(self._limits.batch_frames):
                 routing_id = recv(_NOBLOCK)
                 part = recv(_NOBLOCK, copy=False)  # knows what follows, which costs a microsecond to ask for
-                if routing_id not in self.unread.readers:
-                    self.unread.add(routing_id, int(part.get(_SOURCE_FD)))
+                if routing_id not in readers:
+                    self.unread.add(routing_id, self._connection(int(part.get(_SOURCE_FD))))
+                connection, size = readers[routing_id].connection, len(part)
+                connection.taken += size + FRAMING_BYTES
                 if part.more:
-                    self._skip_parts()
-                else:
+                    self._skip_parts(connection)
+                elif not connection.is_dropped:
                     # Asked of every frame: a client that chooses its own routing id could inherit a remembered user.
                     user = str(part.get("User-Id")) if self._secured else None
-                    self._on_arrival(routing_id, part.bytes, user)
+                    if size > LIMITED_BYTES_MAX and user == LIMITED_USER:
+                        self._refuse_large(routing_id, connection, part.buffer)
+                    else:
+                        self._on_arrival(routing_id, connection, part.bytes, user)
                 # Cheaper than a read in vain, which makes an exception.
                 if not zmq_poll(self._readable, 0):
                     return True
-                room -= len(part)
+                room -= size
                 if room < 0:
                     break
         except zmq.Again:
@@ -538,12 +412,28 @@ class Listener:
             return True
         return False
 
-    def _skip_parts(self) -> None:
+    def _connection(self, fd: int) -> Connection:
+        """The connection of a frame or an event.  If it has ended, any other socket may have its descriptor by now."""
+        port = port_of(fd)
+        if self._outside.endswith(f":{port}") or (self._inside and self._inside.port == port):
+            return self._requests.connection(fd, self._loop.time())
+        return Connection(fd, 0)
+
+    def _skip_parts(self, connection: Connection) -> None:
         while self._socket.getsockopt(zmq.RCVMORE):
-            self._socket.recv(_NOBLOCK)
+            connection.taken += len(self._socket.recv(_NOBLOCK, copy=False)) + FRAMING_BYTES
         self._drops.count("bad frame", "a message of several parts")
 
-    def _on_arrival(self, routing_id: bytes, frame: bytes, user: str | None) -> None:
+    def _refuse_large(self, routing_id: bytes, connection: Connection, frame: memoryview) -> None:
+        """Answer without copying the frame: on its way to the gateway it would hold the loop for 100 ms."""
+        why = f"a request of {len(frame)} bytes; the limit of a key file with limited rights is {LIMITED_BYTES_MAX}"
+        self._drops.quietly("request too large")
+        with suppress(WireError):
+            header, _ = unpack(frame[:HEAD_BYTES_MAX])
+            self._answer(routing_id, header, Response(header.ask, Code.TOO_LARGE, b"", why))
+        self._requests.note_too_large(connection)
+
+    def _on_arrival(self, routing_id: bytes, connection: Connection, frame: bytes, user: str | None) -> None:
         try:
             header, body = unpack(frame)
         except OtherVersionError as error:
@@ -568,6 +458,7 @@ class Listener:
         if not origin.sender:
             self._arrived.append((header, origin, body, routing_id + self.mark))
             return
+        connection.is_server = True
         if self._sessions.received(routing_id, header.sequence, len(frame)):
             own = self._stamp.origin(origin.session)
             ack = Header(PROTOCOL_VERSION, header.actor, ACK_KIND, "", header.sequence, 0, own)
@@ -591,6 +482,9 @@ class Listener:
             answer = Response(header.ask, Code.REFUSED, b"", why)
         else:
             return
+        self._answer(routing_id, header, answer)
+
+    def _answer(self, routing_id: bytes, header: Header, answer: ErrorReply | Response) -> None:
         head = Header(PROTOCOL_VERSION, "", kind_of(answer), "", 0, -header.ask, None)
         self._send(routing_id, pack(head, encode_body(answer)))
 
@@ -623,8 +517,10 @@ class Listener:
 
     def _note(self, event: int, value: int) -> None:
         if event == zmq.EVENT_ACCEPTED:
-            self._callers[value] = _peer_of(value)[0]
+            self._callers[value] = peer_of(value)[0]
+            self._connection(value)
         elif event == zmq.EVENT_DISCONNECTED:
+            self._requests.ended(value)
             caller = self._callers.pop(value, "")
             fault, self._fault = self._fault, 0
             if fault:

@@ -7,6 +7,7 @@ Why each option is set (measured with libzmq 4.3.5):
 - MAXMSGSIZE: without it, one announced frame takes all memory.
 - HEARTBEAT_*: without them, a half-open link lives for hours.
 - ROUTER_MANDATORY: without it, an answer to a client that is gone vanishes uncounted.
+- AFFINITY: without it, a leader's heartbeats wait in the thread that decrypts its clients' frames.
 - ZAP_ENFORCE_DOMAIN: without it, a missing ZAP handler lets every key in.
 
 No socket chooses its own routing id, and HANDOVER stays off: two sockets of one id lose every message of one of them.
@@ -29,10 +30,14 @@ from transport.limits import LARGE_FRAME_MS, LinkLimits
 from transport.links.context import Drops
 from transport.liveness import CALLER_SILENCE_MS, notice_silence
 
+IO_THREADS = 2
+"""Of a server's ZeroMQ context: one for the connections that come in, one for those that go out."""
+
 
 def make_router(ctx: zmq.SyncContext, key: ClusterKey | None, limits: LinkLimits) -> zmq.SyncSocket:
     """The listening socket, not yet bound. A key must be one that can serve."""
     socket = ctx.socket(zmq.ROUTER)
+    socket.setsockopt(zmq.AFFINITY, 1)
     _set_common(socket, key, limits)
     notice_silence(socket, CALLER_SILENCE_MS)
     socket.setsockopt(zmq.HEARTBEAT_IVL, limits.caller_heartbeat_ms)
@@ -56,6 +61,7 @@ def make_router(ctx: zmq.SyncContext, key: ClusterKey | None, limits: LinkLimits
 def make_dealer(ctx: zmq.SyncContext, key: ClusterKey | None, limits: LinkLimits, *, urgent: bool) -> zmq.SyncSocket:
     """A socket that connects as a server when the key says so, as a client otherwise."""
     socket = ctx.socket(zmq.DEALER)
+    socket.setsockopt(zmq.AFFINITY, 1 << (ctx.get(zmq.IO_THREADS) - 1))
     _set_common(socket, key, limits)
     socket.setsockopt(zmq.IMMEDIATE, 1)
     # Above what the window lets out, even though ZeroMQ learns late what was read: a socket that cannot be written

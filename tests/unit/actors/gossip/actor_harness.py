@@ -147,7 +147,7 @@ class Cable(RemoteSender):
         """There are no clients here."""
         return False
 
-    def is_full(self, routing_id: bytes) -> bool:
+    def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
         """Nor anybody who reads slowly."""
         return False
 

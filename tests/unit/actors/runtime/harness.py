@@ -220,6 +220,6 @@ class Wires(RemoteSender):
         self.replies.append((routing_id, letter))
         return True
 
-    def is_full(self, routing_id: bytes) -> bool:
+    def is_full(self, routing_id: bytes, key_file: str = "") -> bool:
         """Every client reads at once."""
         return False

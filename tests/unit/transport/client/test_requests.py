@@ -51,6 +51,20 @@ def test_the_window_makes_larger_batches() -> None:
     assert bench.flush() == [[b"2", b"3"]]
 
 
+def test_large_commands_wait_in_the_client_and_queries_go_past_them() -> None:
+    """A server drops a client that sends far more than it has read.  No batch is larger than a server takes."""
+    bench = Bench(batch_bytes_max=1 << 30)
+    for _ in range(20):
+        bench.call(COMMANDS, bytes(1 << 20))
+    assert [len(batch) for batch in bench.flush()] == [1] * 8
+    bench.call(LINEARIZABLE, b"r")
+    assert bench.flush() == [[[b"r"], "linearizable"]]
+
+    bench.answer([b""], back=2)
+
+    assert len(bench.flush()) == 1
+
+
 def test_watches_take_no_room_from_commands() -> None:
     """Each waits at a server until something changes. All of them are asked, and who writes need not wait for that."""
     bench = Bench(under_way_max=2)

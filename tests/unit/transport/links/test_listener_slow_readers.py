@@ -10,7 +10,7 @@ import pytest
 
 from tests.unit.transport.links.harness import RawPeer, Server, request, until
 from transport.limits import LinkLimits
-from transport.links.listener import UnreadAnswers
+from transport.links.unread import Connection, UnreadAnswers, inode_of
 from transport.wire import Letter
 
 MIB = 1 << 20
@@ -28,10 +28,10 @@ async def introduced(server: Server, client: RawPeer) -> bytes:
     return routing_id
 
 
-async def fill(server: Server, routing_id: bytes, size: int, limit: int) -> int:
+async def fill(server: Server, routing_id: bytes, size: int, limit: int, key_file: str = "") -> int:
     """Send answers of this size until the client is full; returns how many that took."""
     for count in range((limit + SOCKETS_HOLD * MIB) // size):
-        if server.links.is_full(routing_id):
+        if server.links.is_full(routing_id, key_file):
             return count
         assert server.links.reply(routing_id, Letter("", "client.response", bytes(size)))
         await asyncio.sleep(0.001)
@@ -69,6 +69,24 @@ async def test_a_crowd_leaves_room_for_one_more() -> None:
             await until(lambda: not server.links.stats()["unread_bytes"], "nothing waits for those who are gone")
 
 
+async def test_the_connections_of_one_key_file_leave_room_for_another() -> None:
+    """Each new connection may have one large answer, so without a share they would fill all the room."""
+    limits = LinkLimits(all_unread_bytes_max=64 * MIB)
+    async with Server(limits=limits) as server:
+        with ExitStack() as crowd:
+            answers = []
+            for _ in range(16):
+                routing_id = await introduced(server, crowd.enter_context(RawPeer(server.address, takes_frames=1)))
+                answers.append(not server.links.is_full(routing_id, "greedy"))
+                for _ in range(12 * answers[-1]):
+                    server.links.reply(routing_id, Letter("", "client.response", bytes(MIB)))
+
+            assert answers[0]
+            assert not all(answers)
+            other = await introduced(server, crowd.enter_context(RawPeer(server.address)))
+            assert not server.links.is_full(other, "modest")
+
+
 @pytest.mark.parametrize(("room", "stall_s", "why"), [(128 * MIB, 0.1, "read nothing"), (8 * MIB, 600, "unread")])
 async def test_a_client_that_reads_nothing_is_dropped_and_named(monkeypatch, caplog, room, stall_s, why) -> None:
     """After a while, or at once if the answers to its writes exceed all the room."""
@@ -93,7 +111,7 @@ async def test_a_kernel_that_does_not_tell_keeps_nobody_from_their_answers() -> 
         with RawPeer(server.address) as client:
             routing_id = await introduced(server, client)
             unread = UnreadAnswers(LinkLimits(), taken=lambda _: 0)
-            unread.add(routing_id, client.socket.fileno())
+            unread.add(routing_id, Connection(client.socket.fileno(), inode_of(client.socket.fileno())))
             for _ in range(100):
                 unread.note(routing_id, MIB)
 
@@ -106,7 +124,8 @@ def test_connections_that_come_and_go_leave_nothing_behind() -> None:
     for number in range(1_000):
         connection = socket.socket()
         name = number.to_bytes(4, "big")
-        unread.add(name, connection.fileno() if number % 3 else -1)
+        fd = connection.fileno() if number % 3 else -1
+        unread.add(name, Connection(fd, inode_of(fd)))
         unread.note(name, MIB)
         connection.close()
 

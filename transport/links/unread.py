@@ -235,7 +235,7 @@ class UnreadRequests:
     """Counts what ZeroMQ has read from clients and not handed over, and drops the clients that have sent too much.
 
     That includes unfinished frames, messages of endless parts, and bytes sent in place of a handshake.  A `Client`
-    keeps far less under way (client/requests.py), and sends its calls again if it is dropped in a crowd.
+    keeps far less under way (transport/client/requests.py), and sends its calls again if it is dropped in a crowd.
     """
 
     def __init__(self, limits: LinkLimits) -> None:

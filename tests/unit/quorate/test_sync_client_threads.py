@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import gc
 import os
 import pickle
@@ -225,20 +224,31 @@ def test_a_client_is_passed_to_a_process_that_was_not_forked() -> None:
         assert count(server, "session.open") == 0
 
 
+FORKS_IN_C = """
+import ctypes, os, sys
+from quorate import SyncClient
+with SyncClient(sys.argv[1], timeout_s=20) as client:
+    client.kv.put("a", "parent")
+    child = ctypes.PyDLL(None).fork()
+    if not child:
+        try:
+            client.kv.put("a", "child")
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    print(client.kv.get("a").value.decode())
+"""
+
+
 def test_a_child_of_which_python_knows_nothing() -> None:
-    """A server in C may fork its workers without telling: the child's client connects anew all the same."""
-    with FakeServer(Script()) as server, SyncClient(server.address, timeout_s=20) as client:
-        client.kv.put("a", "parent")
-        child = ctypes.CDLL(None).fork()
-        if not child:
-            try:
-                client.kv.put("a", "child")
-            finally:
-                os._exit(0)
-        os.waitpid(child, 0)
-        found = client.kv.get("a")
-        assert found is not None
-        assert found.value == b"child"
+    """A server in C may fork its workers without telling: the child's client connects anew all the same.
+
+    It runs in a process of its own, since a thread of another test could hold Python's lock at the fork.
+    """
+    with FakeServer(Script()) as server:
+        command = [sys.executable, "-c", FORKS_IN_C, server.address]
+        run = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=60, check=False)
+    assert (run.returncode, run.stdout) == (0, "child\n"), run.stderr
 
 
 FORGETS = """

@@ -516,6 +516,9 @@ The manifest for Kubernetes requests this sum, rounded up. Add to it for a large
 - ZeroMQ receives and decrypts a frame of up to 16 MiB before the server can refuse it, in one thread for all incoming
   connections. A client that floods a server over dozens of connections can slow the others, and so can a flood of
   handshakes, which needs no key.
+- All writes share one log and one history. A client that writes large values as fast as the disks take them delays
+  others' writes, and fills the history within seconds. Give a server with less memory than the sum a smaller
+  `--history-size`, and such a client a `--rate-limit`.
 - A client with an unlimited key file, or of a server without keys, gets another share with each connection.
 
 So give a program that you do not trust a token for HTTP or etcd's API, and no key file."""

@@ -24,6 +24,11 @@ Proposal = tuple[int, bytes]
 GATHERED_MAX: Final = 256
 """How many proposals may wait for the write under way. More are appended, and so meet the limits of the log."""
 
+WRITE_BYTES: Final = 4 << 20
+"""A write takes about this much at most: it is copied several times in one turn, which sends no heartbeat."""
+_WAITING_BYTES_MAX: Final = 128 << 20
+"""More than the gateway lets in at a time.  So much gathers only at a stuck disk, and then meets the log's limits."""
+
 _NOT_LEADER: Final = "not_leader"
 
 
@@ -191,12 +196,16 @@ class Proposals:
             return
         journal = self._core.state.journal
         is_writing = journal.issued_sequence > journal.written_sequence and journal.durable_index < journal.last_index
-        if is_writing and len(self.waiting) < GATHERED_MAX:
+        if is_writing and (len(self.waiting) < GATHERED_MAX or WRITE_BYTES < _size(self.waiting) < _WAITING_BYTES_MAX):
             return  # they could not be committed sooner, and one entry costs all servers less than many
-        proposals, self.waiting = self.waiting, []
-        while proposals:
-            fresh, proposals = self._repeats.sift(proposals)
-            self._append(fresh)
+        # The end of the write brings the next turn.  So something has to be appended before the rest may wait.
+        last_index = journal.last_index
+        while self.waiting and journal.last_index == last_index:
+            count = _count_for_one_write(self.waiting) if len(self.waiting) > 1 else 1
+            proposals, self.waiting = self.waiting[:count], self.waiting[count:]
+            while proposals:
+                fresh, proposals = self._repeats.sift(proposals)
+                self._append(fresh)
 
     def _append(self, proposals: Sequence[Proposal]) -> None:
         if not self._log_clock.is_known:
@@ -215,3 +224,16 @@ class Proposals:
             else:
                 self._applier.expect(*appended, keys)
                 self._repeats.appended(appended[0], keys)
+
+
+def _size(proposals: Sequence[Proposal]) -> int:
+    return sum(len(command) for _, command in proposals)
+
+
+def _count_for_one_write(proposals: Sequence[Proposal]) -> int:
+    size = 0
+    for count, (_, command) in enumerate(proposals, 1):
+        size += len(command)
+        if size >= WRITE_BYTES:
+            return count
+    return len(proposals)

@@ -230,7 +230,8 @@ class RaftState:
     def cluster_level(self) -> int:
         """The highest level that this server knows its cluster to have; 0 before it has heard of one."""
         latest = self.configurations.latest
-        return max(self.leaders_level, latest.level if latest.servers or self.leader else 0)
+        is_higher = latest.level > self.leaders_level and (latest.servers or self.leader)
+        return latest.level if is_higher else self.leaders_level
 
     @property
     def is_fresh(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from actors.persistence import PersistenceActor
+from actors.raft.journal import Journal
 from actors.raft.messages import Propose
 from actors.raft.proposals import GATHERED_MAX, WRITE_BYTES
 from storage.kv.protocol import put
@@ -18,13 +18,14 @@ TOTAL_BYTES = 24 << 20
 @story
 async def test_a_burst_goes_to_the_disk_in_portions_and_in_order(tmp_path, monkeypatch, count):
     """One write of 64 MiB held a leader's loop for over half a second, and the others elected another."""
-    sizes, prepare_write = [], PersistenceActor._prepare_write
+    sizes, take_write = [], Journal.take_write
 
-    def measured(self, write):
-        sizes.append(sum(len(entry[0]) for entry in write.append))
-        return prepare_write(self, write)
+    def measured(self):
+        if write := take_write(self):
+            sizes.append(sum(len(data) for data, _, _ in write.append))
+        return write
 
-    monkeypatch.setattr(PersistenceActor, "_prepare_write", measured)
+    monkeypatch.setattr(Journal, "take_write", measured)
     value = bytes(TOTAL_BYTES // count)
     async with house(tmp_path) as built:
         built.stage.tell("raft", Propose([(key, put(f"k{key}", value)) for key in range(count)]))

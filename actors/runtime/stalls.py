@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 import threading
 import traceback
@@ -28,6 +29,21 @@ WARNS_S: Final = 300.0
 
 Running = tuple[str, str, float]
 """A handler at work: the actor's label, the message kind, and when it began."""
+
+
+def stack_of(thread: int) -> traceback.StackSummary:
+    """Where another thread is.
+
+    Python 3.11 may collect garbage while it makes the objects for that thread's frames.  A finalizer then lets the
+    thread go on, and the process hangs or crashes (CPython's issue 106883).  So the collector pauses meanwhile.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        return traceback.extract_stack(sys._current_frames().get(thread))
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class HandlerWatch:
@@ -79,9 +95,8 @@ class HandlerWatch:
         elapsed_s = self._clock() - began
         if elapsed_s < (HANGS_S if running is self.excused else self.slow_s):
             return
-        frame = sys._current_frames().get(self._watched_thread)
+        stack = "".join(stack_of(self._watched_thread).format())
         self._reported = running
-        stack = "".join(traceback.format_stack(frame))
         log.warning("%s has been handling %s for %.0f ms, it is at\n%s", actor, kind, elapsed_s * 1000, stack)
 
     def look_at_loop(self) -> None:
@@ -93,7 +108,7 @@ class HandlerWatch:
             return
         where = self._block[2]
         if blocked_s - self._period_s < BLOCKED_S:
-            stack = traceback.extract_stack(sys._current_frames().get(self._watched_thread))
+            stack = stack_of(self._watched_thread)
             where = stack[-1].name
             if why := self.explain():
                 log.error("%s. It is at\n%s", why, "".join(stack.format()))

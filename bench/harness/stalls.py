@@ -13,14 +13,14 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
-import sys
 import threading
 import time
-import traceback
 from math import inf
 from pathlib import Path
 
 import msgspec
+
+from actors.runtime.stalls import stack_of
 
 TICK_S = 0.002
 NOTED_FROM_S = 0.015
@@ -105,7 +105,7 @@ class StallProbe:
     def _look_on(self) -> None:
         while not self._closed.wait(_LOOK_PERIOD_S):
             if not self._where and time.monotonic() - self._last[0] > TICK_S + NOTED_FROM_S:
-                frames = traceback.extract_stack(sys._current_frames().get(self._thread))
+                frames = stack_of(self._thread)
                 self._where = " < ".join(
                     f"{Path(frame.filename).name}:{frame.lineno} {frame.name}"
                     for frame in reversed(frames[-_FRAMES_SHOWN:])

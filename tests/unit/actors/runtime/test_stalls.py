@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import logging
+import subprocess
+import sys
 import threading
 
 import pytest
 
 from actors.runtime.actor import Sender, handles
 from actors.runtime.stalls import HANGS_S, HandlerWatch
+from tests.support.command import environment
 from tests.unit.actors.runtime.harness import Note, Player, Stage
 from tests.unit.actors.runtime.virtual_time import story
 
@@ -150,3 +153,37 @@ def test_a_handler_that_reports_itself_is_reported_only_if_it_hangs(caplog: pyte
     now[0] = HANGS_S
     watch.look()
     assert "disk@1 has been handling write for 10000 ms, it is at\n" in caplog.text
+
+
+LOOKS_DURING_COLLECTIONS = """
+import gc, random, threading, time
+from actors.runtime.stalls import stack_of
+
+def narrow(depth):
+    return narrow(depth - 1) if depth else time.sleep(0)
+
+def wide(depth, a=1, b=2, c=3, d=4):
+    return wide(depth - 1) if depth else time.sleep(0)
+
+def work(chance=random.Random(1)):
+    while True:
+        chance.choice([narrow, wide])(chance.randrange(300))
+
+worker = threading.Thread(target=work, daemon=True)
+worker.start()
+gc.callbacks.append(lambda *_: threading.current_thread() is worker or time.sleep(0))
+gc.set_threshold(20)
+seen = set()
+for _ in range(500):
+    seen |= {frame.name for frame in stack_of(worker.ident)}
+    time.sleep(0)
+print(gc.isenabled(), {"narrow", "wide"} <= seen)
+"""
+
+
+def test_a_look_at_another_thread_survives_the_collector() -> None:
+    """A program's finalizers let other threads run, as this callback does.  Python 3.11 then crashed or hung."""
+    command = [sys.executable, "-c", LOOKS_DURING_COLLECTIONS]
+    run = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=30, check=False)
+
+    assert (run.returncode, run.stdout) == (0, "True True\n"), run.stderr

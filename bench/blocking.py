@@ -38,7 +38,7 @@ def main() -> None:
             CheckoutSide("`Client`", ROOT, folder / "tasks", ports),
             EtcdSide(folder / "etcd", ports),
         ]
-        loads = [Load(kind, callers) for kind in Kind for callers in CALLERS]
+        loads = [Load(kind, callers) for kind in (Kind.PUT, Kind.GET) for callers in CALLERS]
         result = compare(sides, loads, options.rounds, options.seconds)
     print(table(result))
     if options.out:

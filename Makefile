@@ -123,7 +123,7 @@ kubernetes: $(READY) ## Kubernetes' control plane on Quorate through kills, rest
 	@$(RUN) -m tests.kubernetes.needs
 	@QUORATE_KUBERNETES_SIZE=$(SIZE) $(RUN) -m pytest tests/kubernetes -m kubernetes --quiet --capture=no
 
-operating: $(READY) ## Quorate beside the software of operators (root; Debian: prometheus, etcd-client, iproute2, nftables)
+operating: $(READY) ## Quorate beside the software of operators (root; Debian: prometheus, etcd-server, etcd-client, nghttp2-client, iproute2, nftables)
 	@$(RUN) -m pytest tests/operating -m "operating and not long" -n 2 --dist loadfile
 
 package: $(PACKAGE_READY) ## Try the package with pip, uv, pipx, each Python and the lowest versions (micromamba), then build dist/

@@ -12,6 +12,7 @@ from tests.kubernetes.needs import PROGRAMS
 from tests.kubernetes.store import Store
 from tests.ports import PortBlock
 from tests.support.certificates import issue
+from tests.support.pages import blocks
 from tests.support.server import HOST
 from tests.support.waiting import pass_time, wait_until
 
@@ -113,10 +114,7 @@ class ControlPlane:
             self._folder,
             f"apiserver-{index}",
             "kube-apiserver",
-            f"--etcd-servers={','.join(store.urls)}",
-            f"--etcd-cafile={store.ca}",
-            f"--etcd-certfile={store.cert}",
-            f"--etcd-keyfile={store.key}",
+            *_options_of_the_page(store),
             f"--etcd-compaction-interval={compaction_s}s",
             "--etcd-healthcheck-timeout=30s",
             "--etcd-readycheck-timeout=30s",
@@ -151,3 +149,12 @@ class ControlPlane:
         path = self._folder / f"{apiserver.name}.kubeconfig"
         path.write_text(json.dumps(config))
         return path
+
+
+def _options_of_the_page(store: Store) -> list[str]:
+    """An apiserver's options in docs/kubernetes.md, with this store's addresses and files."""
+    _, *options, _ = blocks("docs/kubernetes.md", "Setting it up")[1].text.replace("\\\n", "").split()
+    ours = {f"https://10.0.0.{number}:2379": url for number, url in enumerate(store.urls, 1)}
+    ours |= {"ca.crt": str(store.ca), "client.crt": str(store.cert), "client.key": str(store.key)}
+    pairs = (option.split("=") for option in options)
+    return [f"{name}={','.join(ours[value] for value in values.split(','))}" for name, values in pairs]

@@ -134,3 +134,15 @@ def test_systemd_understands_the_units(terminal):
     backup_unit(terminal.folder)
 
     assert terminal.type("systemd-analyze verify ./report.service ./report.timer ./quorate-backup.service 2>&1") == ""
+
+
+def test_a_change_is_compared_with_the_last_commit(terminal):
+    """With fewer repeats than the benchmarks make by default."""
+    compare, count = commands("docs/performance.md", "Performance")
+
+    table = terminal.type(f"cd {ROOT} && {compare} --rounds 1 --seconds 0.1")
+    assert "| load | after | before | etcd |" in table
+    assert len(re.findall(r"^\| (?:put|get), \d+ in flight \| [\d,]+/s ", table, re.MULTILINE)) == 3
+
+    counted = terminal.type(f"cd {ROOT} && {count} --calls 20")
+    assert re.search(r"a lone put: client \d+, leader \d+, follower \d+ Python calls", counted)

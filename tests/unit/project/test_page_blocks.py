@@ -97,7 +97,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/kubernetes.md": {
         "Setting it up": [
             KUBERNETES,
-            NotRun("It is a fragment. make kubernetes starts apiservers with these options and many others."),
+            "kubernetes/test_kubernetes.py::test_the_control_plane_loses_nothing",
         ],
         "Backup and restore": [KUBERNETES],
     },
@@ -127,7 +127,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             "patroni/test_patroni.py::test_kills_leave_one_primary_and_every_row",
         ]
     },
-    "docs/performance.md": {"Performance": [NotRun("These are benchmarks, which take minutes on an idle machine.")]},
+    "docs/performance.md": {"Performance": [TOOLS + "test_a_change_is_compared_with_the_last_commit"]},
     "docs/programs.md": {
         "FastAPI": [
             *[RECIPES + "test_a_price_survives_the_program_that_took_it"] * 2,

@@ -469,7 +469,11 @@ def memory_rows() -> list[tuple[str, int, str]]:
             "",
         ),
         ("all open calls and watches (estimate)", with_spare(CALLS_MAX) * _CALL_BYTES, ""),
-        ("a million small keys, [while a snapshot arrives](storage.md#memory-and-disk-use)", _SERVER_BYTES, ""),
+        (
+            "a million small keys, [while a snapshot arrives](storage.md#memory-and-disk-use) (estimate)",
+            _SERVER_BYTES,
+            "",
+        ),
         (
             "a full [history](storage.md#what-does-history-cost) at that moment, and its log",
             HISTORY_SIZE_DEFAULT * 5 // 2,

@@ -140,8 +140,8 @@ _PACE_KEPT: Final = 0.8
 class CallLimits:
     """How a `Client` batches and retries its calls.
 
-    batch_commands_max, batch_bytes_max: the most commands or queries, and bytes, in one request. Batches stay
-    below 1 MiB, whatever is given.
+    batch_commands_max, batch_bytes_max: the most commands or queries, and bytes, in one request. A request with
+    several stays below 1 MiB, whatever is given.
     under_way_max: the most calls that await an answer. Further ones queue in the client, and form larger batches.
     attempt_s: how long one server gets, plus the round trip, before a call is sent to another. With more, a server that
     is cut off would use up the call's time. A call that must not be sent twice stays with its first server.

@@ -354,8 +354,10 @@ class Listener:
 
     def _check_requests(self) -> None:
         began = time.thread_time()
-        if self._requests.has_grown():
-            self._requests.drop_excess(self._loop.time())
+        # The checks have to outlive a shortage of memory.
+        with suppress(MemoryError):
+            if self._requests.has_grown():
+                self._requests.drop_excess(self._loop.time())
         pause_s = max(_REQUEST_CHECK_S, _PAUSE_FACTOR * (time.thread_time() - began))
         self._request_check = self._loop.call_later(pause_s, self._check_requests)
 

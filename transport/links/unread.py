@@ -49,9 +49,9 @@ class Connection:
 
     def drop(self, why: str, *, is_logged: bool = True) -> None:
         """End the connection, and name its client in the log.  ZeroMQ then frees its unsent and unfinished frames."""
-        self.is_dropped = True
         with suppress(OSError), net.fromfd(self.fd, net.AF_INET, net.SOCK_STREAM) as same:
             if inode_of(same.fileno()) == self.inode:
+                self.is_dropped = True
                 if is_logged:
                     _log.warning("dropped the client %s:%d: %s", *same.getpeername()[:2], why)
                 same.shutdown(net.SHUT_RDWR)
@@ -267,7 +267,7 @@ class UnreadRequests:
     def has_grown(self) -> bool:
         """Whether the process has grown enough for a measurement since the last time that this was true."""
         resident = _resident_bytes()
-        has_grown = resident >= self._least_resident + _GROWTH_BYTES
+        has_grown = not resident or resident >= self._least_resident + _GROWTH_BYTES
         self._least_resident = resident if has_grown else min(resident, self._least_resident)
         return has_grown
 
@@ -296,6 +296,7 @@ class UnreadRequests:
 
 
 def _resident_bytes() -> int:
+    """The size of this process; 0 if unknown."""
     try:
         return int(Path("/proc/self/statm").read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
     except OSError:

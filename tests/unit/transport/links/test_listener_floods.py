@@ -154,6 +154,19 @@ async def test_a_socket_that_inherits_a_descriptor_is_not_taken_for_a_client():
             assert not listener._requests.connections
 
 
+async def test_the_checks_go_on_after_a_shortage_of_memory(monkeypatch):
+    """That is when they are needed."""
+    looks = []
+
+    def has_grown(_):
+        looks.append(None)
+        raise MemoryError
+
+    monkeypatch.setattr(UnreadRequests, "has_grown", has_grown)
+    async with Server():
+        await until(lambda: len(looks) > 2, "it looks again")
+
+
 async def test_a_limited_client_is_told_of_its_limit_and_dropped_in_a_flood(caplog):
     """A client with full rights keeps the limit of 16 MiB."""
     key, large = new_key(), request(bytes(LIMITED_BYTES_MAX), kind=LIMITED_REQUEST, ask=7)

@@ -240,7 +240,7 @@ SECTIONS: Final = {
             "one request with a limited key file",
             _size,
             "transport.limits LIMITED_BYTES_MAX",
-            "refused; in a flood of them, the client is dropped",
+            "refused; after four such requests to a server, more than one in 5 s ends the sender's connection",
         ),
         Limit(
             "a `Client`'s unanswered commands; and its unanswered queries",
@@ -500,6 +500,10 @@ all its connections, or else one connection. Key files with the same role and pr
 
 The manifest for Kubernetes requests this sum, rounded up. Add to it for a larger store or `--history-size`.
 
+The sum needs clients that fill every row at once. A server with 1 GiB and a small store withstands any one misbehaving
+client of [`make neighbours`](testing.md). Give it `--history-size 32MiB`, since large writes fill the history within
+seconds, and a `--quota` that bounds its store.
+
 - Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits for room in its client's share. HTTP
   turns it away after {_time(TIMEOUT_MAX_S)}, and gRPC when the room for unread calls is full.
 - A gRPC stream that sends ahead beyond its client's share of that room ends with `RESOURCE_EXHAUSTED`.
@@ -509,9 +513,9 @@ The manifest for Kubernetes requests this sum, rounded up. Add to it for a large
   to 2 GiB. If the server loses that revision meanwhile, the call fails and can be repeated.
 - A client that reads nothing of an answer for {_time(STALL_S)} is dropped, or after {_time(CROWDED_STALL_S)}
   while memory is short. The log names it: `dropped the client token:viewer at 10.0.0.7`. A slow reader is kept.
-- ZeroMQ cannot make one client wait. So when unread requests exceed their row, the connections with the most are
-  dropped, and the log names them. A `Client` connects again and repeats its calls. The server looks ten times a second,
-  less often with thousands of connections, and what arrives in between comes on top.
+- ZeroMQ cannot make one client wait. So when unread requests at Quorate's own port exceed their limit, the connections
+  with the most are dropped, and the log names them. A `Client` connects again and repeats its calls. The server looks
+  ten times a second, less often with thousands of connections, and what arrives in between comes on top.
 - The limits on commands in progress, watches and calls at one server have a reserve of one eighth. It is for clients
   that hold at most a sixteenth of the limit, so one client cannot shut the others out.
 
@@ -520,9 +524,8 @@ The manifest for Kubernetes requests this sum, rounded up. Add to it for a large
 - ZeroMQ receives and decrypts a frame of up to 16 MiB before the server can refuse it, in one thread for all incoming
   connections. A client that floods a server over dozens of connections can slow the others, and so can a flood of
   handshakes, which needs no key.
-- All writes share one log and one history. A client that writes large values as fast as the disks take them delays
-  others' writes, and fills the history within seconds. Give a server with less memory than the sum a smaller
-  `--history-size`, and such a client a `--rate-limit`.
+- All writes share one log. A client that writes large values as fast as the disks take them delays
+  others' writes. `--rate-limit` bounds the requests of every client, but not their bytes.
 - A client with an unlimited key file, or of a server without keys, gets another share with each connection.
 
 So give a program that you do not trust a token for HTTP or etcd's API, and no key file."""

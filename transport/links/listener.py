@@ -197,6 +197,7 @@ class Listener:
         self._frame_bytes_max = limits.sent_bytes_max(is_secured=self._secured)
         self._drain_due = False
         self._check_due = False
+        self._cannot_accept = False
         self._outside = ""
         self._inside: Address | None = None
         self._socket = make_router(ctx, key, limits)
@@ -278,8 +279,8 @@ class Listener:
 
     def _end_monitor(self) -> None:
         """End the monitor without a deadlock: ZeroMQ's thread holds a lock while it waits for room for an event."""
-        if not self._has_calmed_down():
-            # Events come faster than they are read: each accept fails. Only to stop accepting ends that.
+        if not self._has_calmed_down() or self._cannot_accept:
+            # While each accept fails, events can fill the queue at any moment. Only to stop accepting ends that.
             self.unbind()
             if self._inside is not None:
                 self._socket.unbind(f"tcp://127.0.0.1:{self._inside.port}")
@@ -291,7 +292,8 @@ class Listener:
     def _has_calmed_down(self) -> bool:
         try:
             for _ in range(_EVENTS_MAX):
-                self._monitor.recv_multipart(_NOBLOCK)
+                news = parse_monitor_message(self._monitor.recv_multipart(_NOBLOCK))
+                self._cannot_accept |= news["event"] == zmq.EVENT_ACCEPT_FAILED
         except zmq.Again:
             return True
         return False
@@ -519,6 +521,7 @@ class Listener:
 
     def _note(self, event: int, value: int) -> None:
         if event == zmq.EVENT_ACCEPTED:
+            self._cannot_accept = False
             self._callers[value] = peer_of(value)[0]
             self._connection(value)
         elif event == zmq.EVENT_DISCONNECTED:
@@ -528,6 +531,7 @@ class Listener:
             if fault:
                 self._note_failure(fault, caller)
         elif event == zmq.EVENT_ACCEPT_FAILED:
+            self._cannot_accept = True
             self._drops.count("connection not accepted", "out of file descriptors? raise `ulimit -n`")
         elif self.expects_failures:
             return

@@ -245,7 +245,7 @@ SECTIONS: Final = {
         Limit(
             "a `Client`'s unanswered commands; and its unanswered queries",
             _size,
-            "transport.client.requests BYTES_UNDER_WAY_MAX",
+            "transport.limits BYTES_UNDER_WAY_MAX",
             "further ones wait in the client",
         ),
         Limit(

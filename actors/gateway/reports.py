@@ -8,7 +8,6 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from attrs import asdict
@@ -17,6 +16,7 @@ from actors.gateway.histogram import BOUNDS_S
 from actors.gossip.member import Status
 from quorate.version import __version__
 from storage.levels import LEVEL, NEW_AT
+from transport.util.memory import resident_bytes
 
 if TYPE_CHECKING:
     from actors.gateway.requests import GatewayCore
@@ -150,7 +150,6 @@ def _scalars(report: Mapping[str, Any]) -> Json:
 
 def _process() -> Json:
     """This process and its machine; Linux alone has /proc."""
-    pages = int(Path("/proc/self/statm").read_text("ascii").split()[1])
     return {
         "os": platform.system().lower(),
         "arch": platform.machine(),
@@ -158,7 +157,7 @@ def _process() -> Json:
         "pid": os.getpid(),
         "cpu_count": os.cpu_count(),
         "cpu_s": round(time.process_time(), 3),
-        "memory_bytes": pages * os.sysconf("SC_PAGE_SIZE"),
+        "memory_bytes": resident_bytes(),
         "threads": threading.active_count(),
         "open_files": len(os.listdir("/proc/self/fd")),
     }

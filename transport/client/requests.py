@@ -43,7 +43,7 @@ from transport.client.errors import (
 )
 from transport.client.frames import IN_DOUBT, encode_request
 from transport.keys import Grant
-from transport.limits import COMMAND_BYTES_MAX, OLD_COMMAND_BYTES_MAX, SLOW_BYTES_PER_S
+from transport.limits import BYTES_UNDER_WAY_MAX, COMMAND_BYTES_MAX, OLD_COMMAND_BYTES_MAX, SLOW_BYTES_PER_S
 from transport.operations import OPERATIONS
 from transport.protocol import (
     ATTESTED,
@@ -97,8 +97,6 @@ _IN_ATTEMPTS: Final = _READS | {SESSION_COMMANDS, SESSION_OPEN}
 
 _BATCH_BYTES_MAX: Final = OLD_COMMAND_BYTES_MAX - 64 * 1024
 """Whatever `CallLimits` says: every server takes a session's batch of this size, with its framing, as one entry."""
-BYTES_UNDER_WAY_MAX: Final = 8 << 20
-"""With so many unanswered bytes of one kind, further calls wait here: a server drops a client that sends far more."""
 
 _NOT_DONE: Final = frozenset({Code.NO_LEADER, Code.DIVERGED, Code.OVERLOADED, NO_GATEWAY})
 

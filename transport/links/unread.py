@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from operator import itemgetter
-from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
@@ -22,6 +21,7 @@ from attrs import define, field
 from transport.limits import CURVE_BYTES, LinkLimits
 from transport.liveness import Stall, bytes_moved, bytes_read
 from transport.telemetry.logs import Rate, logger
+from transport.util.memory import resident_bytes
 
 _log = logger("quorate.links")
 
@@ -244,7 +244,7 @@ class UnreadRequests:
         self._rate = Rate(monotonic, _BURST, _PERIOD_S)
         self.connections: dict[int, Connection] = {}
         """By descriptor."""
-        self._least_resident = _resident_bytes()
+        self._least_resident = resident_bytes()
 
     def connection(self, fd: int, now: float) -> Connection:
         """The connection that has this descriptor now."""
@@ -266,7 +266,7 @@ class UnreadRequests:
 
     def has_grown(self) -> bool:
         """Whether the process has grown enough for a measurement since the last time that this was true."""
-        resident = _resident_bytes()
+        resident = resident_bytes()
         has_grown = not resident or resident >= self._least_resident + _GROWTH_BYTES
         self._least_resident = resident if has_grown else min(resident, self._least_resident)
         return has_grown
@@ -293,11 +293,3 @@ class UnreadRequests:
         heartbeats = int((now - connection.measured_at) * _HEARTBEAT_BYTES_PER_S)
         connection.taken, connection.measured_at = min(read, connection.taken + heartbeats), now
         return read - connection.taken
-
-
-def _resident_bytes() -> int:
-    """The size of this process; 0 if unknown."""
-    try:
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:
-        return 0

@@ -2,6 +2,7 @@
 
 - text.py, paths.py, decoding.py: text, paths and MessagePack from outside
 - clock.py: a clock that runs on while the machine sleeps
+- memory.py: how much memory this process takes
 - forks.py, forked_loop.py, greenlets.py: working in programs that fork or use gevent
 - public.py: public classes show as `quorate.NAME`
 - program_name.py: the name of this program in lines that a user can paste

@@ -323,7 +323,7 @@ SECTIONS: Final = {
         ),
         Limit("arguments of an operator's request", _size, "actors.gateway.screening ARGUMENT_BYTES_MAX", "refused"),
         Limit(
-            "percent of a server's time spent decoding one client's large requests",
+            "percent of a server's time spent on one client's nested transactions and on decoding its large requests",
             _count,
             "actors.gateway.pacing SHARE_PERCENT",
             "its next large request waits",

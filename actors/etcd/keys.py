@@ -10,6 +10,7 @@ import asyncio
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from actors.gateway.budget import FREE_BYTES
 from actors.gateway.permissions import EVERY_KEY
 from storage.kv import etcd_protocol as kv
 from storage.kv.lease_rights import RANDOM_BITS, mark_of
+from storage.kv.protocol import TXN_OPS_MAX
 
 if TYPE_CHECKING:
     from actors.etcd.auth import Caller
@@ -30,6 +32,11 @@ if TYPE_CHECKING:
 
 RENEWALS_MAX: Final = 8_192
 """Renewals in progress, beside the first of each stream."""
+
+_FLAT_PARTS_MAX: Final = 3 * TXN_OPS_MAX
+"""The most comparisons and operations of a transaction without nested ones."""
+_PART_S: Final = 30e-6
+"""What each further one costs its client's pace.  Decoding, which is measured, is only a tenth of the work for it."""
 
 
 class Keys:
@@ -67,6 +74,8 @@ class Keys:
         """With a put or a delete in any branch it needs `write`."""
         if caller.grant() is not None:
             caller.check("read" if kv.is_read_only(request) else "write", request)
+        if nested := sum(1 for _ in islice(kv.parts_of(request), _FLAT_PARTS_MAX, kv.NESTED_OPS_MAX)):
+            caller.admission.pace.charge(caller.client, nested * _PART_S)
         return await self._store.call(request, caller.lease_rights())
 
     async def _read_own_copy(self, request: kv.RangeRequest, reserving: Reserving | None = None) -> Any:

@@ -196,6 +196,21 @@ async def too_many_operations_are_refused_in_the_clients_share_of_the_time(serve
     paced.assert_called_once()
 
 
+@rule(Json, JsonHttp2, Grpc)
+async def nested_transactions_are_charged_for_more_than_their_decoding(server, connect):
+    """Carrying one out takes far longer.  A flat one is ordinary, and costs nothing more."""
+    shop = await connect("shop")
+    reads = [{"request_range": {"key": "c2hvcC9h"}}] * 63  # shop/a
+
+    async def charged_s(success):
+        with patch.object(Pace, "run", lambda _, __, work: work()), patch.object(Pace, "charge") as charge:
+            await shop.call("kv/txn", success=success)
+        return max((call.args[1] for call in charge.call_args_list if call.args[0] == "token:shop"), default=0)
+
+    assert await charged_s(reads * 2) == 0
+    assert await charged_s([{"request_txn": {"success": reads}}] * 16) > 0.01
+
+
 # --- for how long ---
 
 

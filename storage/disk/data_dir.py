@@ -233,6 +233,7 @@ class DataDir:
 
     def open_raft(self) -> RaftDb:
         """raft.db, freshly opened: what it says was read from the disk."""
+        self.thread.wait()  # closing a file during its commit crashes the process
         raft, self._raft = self._raft, None
         close_db(raft)
         self._raft = RaftDb(self.path / RAFT_DB)
@@ -240,6 +241,7 @@ class DataDir:
 
     def open_serf(self) -> SerfDb:
         """serf.db, freshly opened."""
+        self.thread.wait()
         serf, self._serf = self._serf, None
         close_db(serf)
         self._serf = SerfDb(self.path / SERF_DB)

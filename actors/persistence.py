@@ -233,22 +233,27 @@ class PersistenceActor(Actor):
         self._took("raft.db", began, self.context.now(), is_of_log=True)
 
     @handles(SnapshotStage)
-    def stage_chunk(self, msg: SnapshotStage, sender: Sender) -> None:
-        """Store a chunk of a snapshot that is being made."""
-        self._jobs.add(self._stage_chunk(msg, sender))
+    def stage_chunks(self, msg: SnapshotStage, sender: Sender) -> None:
+        """Store chunks of a snapshot that is being made."""
+        self._jobs.add(self._stage_chunks(msg, sender))
 
-    def _stage_chunk(self, msg: SnapshotStage, sender: Sender) -> Job:
+    def _stage_chunks(self, msg: SnapshotStage, sender: Sender) -> Job:
         if msg.incarnation != self._raft_incarnation:
             self.context.reply(sender, SnapshotStaged(f"raft@{self._raft_incarnation} has loaded since"))
             return
         try:
-            yield from self._commit("raft.db", partial(self._raft.prepare_stage, msg.number, msg.chunk))
+            yield from self._commit("raft.db", partial(self._prepare_stage, msg))
         except WriteError as error:
             self.context.reply(sender, SnapshotStaged(str(error)))
             return
         self.context.reply(sender, SnapshotStaged())
         if self._raft.has_long_log():
             yield from self._fold_log()
+
+    def _prepare_stage(self, msg: SnapshotStage) -> Commit:
+        if sum(map(len, msg.chunks)) > LARGE_WRITE_BYTES:
+            return partial(self._raft.stage, msg.number, *msg.chunks)
+        return self._raft.prepare_stage(msg.number, *msg.chunks)
 
     @handles(SnapshotRead)
     def read_chunk(self, msg: SnapshotRead, sender: Sender) -> None:

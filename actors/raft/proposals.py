@@ -26,6 +26,8 @@ GATHERED_MAX: Final = 256
 
 WRITE_BYTES: Final = 4 << 20
 """A write takes about this much at most: it is copied several times in one turn, which sends no heartbeat."""
+PASSING_BYTES: Final = 256 << 10
+"""A full write also takes so much of the smallest proposals, so that a bulk load does not hold up other clients."""
 _WAITING_BYTES_MAX: Final = 128 << 20
 """More than the gateway lets in at a time.  So much gathers only at a stuck disk, and then meets the log's limits."""
 
@@ -201,8 +203,7 @@ class Proposals:
         # The end of the write brings the next turn.  So something has to be appended before the rest may wait.
         last_index = journal.last_index
         while self.waiting and journal.last_index == last_index:
-            count = _count_for_one_write(self.waiting) if len(self.waiting) > 1 else 1
-            proposals, self.waiting = self.waiting[:count], self.waiting[count:]
+            proposals, self.waiting = _one_write(self.waiting) if len(self.waiting) > 1 else (self.waiting, [])
             while proposals:
                 fresh, proposals = self._repeats.sift(proposals)
                 self._append(fresh)
@@ -230,10 +231,29 @@ def _size(proposals: Sequence[Proposal]) -> int:
     return sum(len(command) for _, command in proposals)
 
 
-def _count_for_one_write(proposals: Sequence[Proposal]) -> int:
+def _one_write(waiting: list[Proposal]) -> tuple[list[Proposal], list[Proposal]]:
+    """The proposals of the next write, and those that wait on."""
     size = 0
-    for count, (_, command) in enumerate(proposals, 1):
+    for count, (_, command) in enumerate(waiting, 1):
         size += len(command)
         if size >= WRITE_BYTES:
-            return count
-    return len(proposals)
+            rest = waiting[count:]
+            passing = _passing(rest)
+            taken = waiting[:count] + [one for one in rest if one[0] in passing]
+            return taken, [one for one in rest if one[0] not in passing]
+    return waiting, []
+
+
+def _passing(waiting: Sequence[Proposal]) -> set[int]:
+    """The keys of the smallest proposals, within PASSING_BYTES.  None passes an earlier one of its own session."""
+    firsts: dict[bytes | int, Proposal] = {}
+    for key, command in waiting:
+        numbers = _numbers(command)
+        firsts.setdefault(numbers.session if numbers else key, (key, command))
+    keys, room = set(), PASSING_BYTES
+    for key, command in sorted(firsts.values(), key=lambda one: len(one[1])):
+        room -= len(command)
+        if room < 0:
+            break
+        keys.add(key)
+    return keys

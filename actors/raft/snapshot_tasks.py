@@ -37,6 +37,10 @@ CHUNK_TIMEOUT_S = 10.0
 
 TAIL_BYTES_MAX = 16 * 1024 * 1024
 """The byte limit of the log tail that is kept after a snapshot."""
+SPEED_FACTOR = 2
+"""A snapshot is written at least so many times as fast as the log grows: only its end frees the log's memory."""
+STEP_CHUNKS_MAX = 64
+"""The most chunks in one write."""
 DAY_S = 24 * 3600.0
 """How old the last snapshot may get."""
 PAUSE_AFTER_FAILURE_S = 30.0
@@ -302,16 +306,16 @@ class SnapshotMaker:
         persistence = self._context.ref("persistence")
         count = size = 0
         while True:
-            chunk, error = _next_chunk(view)
-            if chunk is None:
+            chunks, error = await self._next_step(view, size)
+            if error or not chunks:
                 break
-            stage = SnapshotStage(self._context.incarnation, count, chunk)
+            stage = SnapshotStage(self._context.incarnation, count, chunks)
             staged: SnapshotStaged = await persistence.ask(stage, timeout_s=STAGE_TIMEOUT_S)
             error = staged.error
             if error:
                 break
-            count += 1
-            size += len(chunk)
+            count += len(chunks)
+            size += sum(map(len, chunks))
         self._is_under_way = False
         newer = self._core.state.snapshot
         if error or term is None or (newer is not None and newer.index >= index):
@@ -320,6 +324,19 @@ class SnapshotMaker:
             return
         self._saved_bytes = store_bytes
         self._save(SnapshotSave(index, term, configuration, [], 0, 0, discard_log=False, staged=count, size=size))
+
+    async def _next_step(self, view: Iterator[bytes], size: int) -> tuple[list[bytes], str]:
+        """The chunks of the next write, and an error, if any. It is one chunk, or more to keep ahead of the log."""
+        chunks: list[bytes] = []
+        while True:
+            chunk, error = _next_chunk(view)
+            if chunk is None:
+                return chunks, error
+            chunks.append(chunk)
+            size += len(chunk)
+            if size >= SPEED_FACTOR * self._applier.bytes_since_snapshot or len(chunks) == STEP_CHUNKS_MAX:
+                return chunks, ""
+            await asyncio.sleep(0)
 
     def _save(self, made: SnapshotSave) -> None:
         journal = self._core.state.journal

@@ -261,20 +261,21 @@ class RaftDb:
             size=row.size,
         )
 
-    def stage(self, number: int, chunk: bytes) -> None:
-        """Keep a chunk of a snapshot that this server makes.
+    def stage(self, first: int, *chunks: bytes) -> None:
+        """Keep chunks of a snapshot that this server makes, numbered from `first` on.
 
-        Raises WriteError when it cannot be kept, or does not follow the chunk before it; the staging is off then.
+        Raises WriteError when they cannot be kept, or do not follow the chunk before them; the staging is off then.
         """
-        self.prepare_stage(number, chunk)()
+        self.prepare_stage(first, *chunks)()
 
-    def prepare_stage(self, number: int, chunk: bytes) -> Commit:
+    def prepare_stage(self, first: int, *chunks: bytes) -> Commit:
         """`stage` up to its commit."""
         snapshots = self._snapshots.present
         self._snapshots.adopt(replace(snapshots, made=Staging()), has_garbage=True)
         with self._file.preparation():
-            snapshots = replace(snapshots, made=self._snapshots.stage(snapshots.made, number, chunk))
-            has_garbage = self._snapshots.collect_garbage(snapshots)
+            for number, chunk in enumerate(chunks, first):
+                snapshots = replace(snapshots, made=self._snapshots.stage(snapshots.made, number, chunk))
+                has_garbage = self._snapshots.collect_garbage(snapshots)
         return partial(self._commit, self._state, self._first_row, snapshots, has_garbage)
 
     def write(self, write: RaftWrite) -> None:

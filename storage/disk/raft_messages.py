@@ -60,23 +60,23 @@ class SnapshotSave(Struct, frozen=True):
 
 @message("raft.stage", retry=False)
 class SnapshotStage(Struct, frozen=True):
-    """One chunk of a snapshot that this server makes (an ask, answered by `SnapshotStaged`).
+    """Chunks of a snapshot that this server makes (an ask, answered by `SnapshotStaged`).
 
-    Staged chunks are without effect until a `RaftWrite` names the snapshot with their number in `staged`. Staging chunk
-    by chunk keeps a large snapshot from blocking the loop in one transaction. Number 0 drops an unfinished staging. A
+    Staged chunks are without effect until a `RaftWrite` names the snapshot with their number in `staged`. Staging in
+    steps keeps a large snapshot from blocking the loop in one transaction. Number 0 drops an unfinished staging. A
     snapshot that is put in force, of this server or a leader, ends it.
     """
 
     incarnation: int
     """The raft actor's incarnation, as in `RaftWrite`."""
     number: int
-    """Position of the chunk, from 0 without gaps."""
-    chunk: bytes
+    """Position of the first chunk, from 0 without gaps."""
+    chunks: list[bytes]
 
 
 @message("raft.staged")
 class SnapshotStaged(Struct, frozen=True):
-    """The chunk is kept, or the staging is off for the reason in `error`."""
+    """The chunks are kept, or the staging is off for the reason in `error`."""
 
     error: str = ""
 

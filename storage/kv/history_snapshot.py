@@ -7,6 +7,7 @@ in memory once after loading.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from struct import Struct
 from typing import Annotated, Final
@@ -42,10 +43,11 @@ _decode_head: Decode[_Head] = decoder(_Head)
 
 
 class FrozenHistory:
-    """A history as of now, to be written while the store goes on."""
+    """A history as of now, to be written once, while the store goes on."""
 
     def __init__(self, past: History, store_bytes: int) -> None:
-        self._left_out, self._blocks = past.frozen(store_bytes)
+        self._left_out, kept = past.frozen(store_bytes)
+        self._blocks = deque(kept)
         self._grown = past.grown
         self.floor = self._left_out[-1].revisions[-1] if self._left_out else past.floor
         self.tombstones = past.tombstones
@@ -63,7 +65,9 @@ class FrozenHistory:
             if len(removals) >= history.REMOVALS_PER_STEP or block is self._left_out[-1]:
                 self.tombstones, removals = self.tombstones.plus(removals), []
                 yield END_CHUNK  # so that the server can work between two steps
-        for block in self._blocks:
+        # A block is let go once it is written: a busy history has dropped it by then.
+        while self._blocks:
+            block = self._blocks.popleft()
             sizes = [len(record) if record else 0 for record in block.before]
             head = _Head([*block.revisions], [*block.keys], sizes, block.time_ms, block.grown - self._grown)
             encoded = msgspec.msgpack.encode(head)

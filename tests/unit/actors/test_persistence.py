@@ -128,7 +128,7 @@ async def test_only_the_incarnation_that_loaded_last_writes(tmp_path: Path) -> N
         built.stage.system.kill("raft", 1)
         await built.settle()
         built.write(2, incarnation=1, append=entries(5, 6))
-        assert await built.ask(SnapshotStage(1, 0, b"x")) == SnapshotStaged("raft@2 has loaded since")
+        assert await built.ask(SnapshotStage(1, 0, [b"x"])) == SnapshotStaged("raft@2 has loaded since")
         built.write(1, incarnation=2, append=entries(5, 5))
 
         assert await built.settle() == [(2, 1, "")]
@@ -158,7 +158,7 @@ async def test_a_full_disk_is_told_and_nothing_overtakes_the_refused_write(tmp_p
         assert await built.settle() == [(1, 1, "")]
         disk.refuse(FULL)
         built.write(2, append=entries(2, 4))
-        assert await built.ask(SnapshotStage(1, 0, b"x")) != SnapshotStaged()
+        assert await built.ask(SnapshotStage(1, 0, [b"x"])) != SnapshotStaged()
         disk.refuse(None)
         built.write(3, append=entries(5, 6))
         built.write(4, commit=3)
@@ -249,13 +249,29 @@ async def test_a_broken_promise_of_the_raft_actor_ends_everybody(tmp_path: Path)
         assert built.loaded[-1].entries == entries(2, 4)
 
 
+@pytest.mark.parametrize("size", [1, 256 << 10])
+@story
+async def test_several_chunks_are_staged_by_one_ask(tmp_path: Path, size: int) -> None:
+    """Large ones are written in the thread, small ones on the loop."""
+    chunks = [bytes([number]) * size for number in range(9)]
+    async with house(tmp_path) as built:
+        built.write(1, hard_state=HardState(1, None), append=entries(2, 9))
+        assert await built.ask(SnapshotStage(1, 0, chunks[:8])) == SnapshotStaged()
+        assert await built.ask(SnapshotStage(1, 8, chunks[8:])) == SnapshotStaged()
+        built.write(2, snapshot=SnapshotSave(8, 1, b"v", [], 8, 1, False, staged=9))
+        assert await built.settle() == [(1, 1, ""), (1, 2, "")]
+
+    async with house(tmp_path) as built:
+        assert [(await built.ask(SnapshotRead(8, number))).data for number in range(9)] == chunks
+
+
 @story
 async def test_a_snapshot_is_staged_by_asks(tmp_path: Path) -> None:
     """Chunk by chunk, so that other messages are handled in between."""
     async with house(tmp_path) as built:
         built.write(1, hard_state=HardState(1, None), append=entries(2, 9))
         for number in range(3):
-            assert await built.ask(SnapshotStage(1, number, b"%d" % number)) == SnapshotStaged()
+            assert await built.ask(SnapshotStage(1, number, [b"%d" % number])) == SnapshotStaged()
         built.write(2, snapshot=SnapshotSave(8, 1, b"v", [], 8, 1, False, staged=3))
         assert await built.settle() == [(1, 1, ""), (1, 2, "")]
 
@@ -271,12 +287,12 @@ async def test_a_leaders_snapshot_is_staged_with_the_writes_of_the_turns(tmp_pat
     """Beside one that this server makes: the two never mix, and the leader's ends the other."""
     async with house(tmp_path) as built:
         built.write(1, hard_state=HardState(1, None), append=entries(2, 9), stage=[(0, b"a"), (1, b"b")])
-        assert await built.ask(SnapshotStage(1, 0, b"own")) == SnapshotStaged()
+        assert await built.ask(SnapshotStage(1, 0, [b"own"])) == SnapshotStaged()
         built.write(2, stage=[(2, b"c")])
-        assert await built.ask(SnapshotStage(1, 1, b"own")) == SnapshotStaged()
+        assert await built.ask(SnapshotStage(1, 1, [b"own"])) == SnapshotStaged()
         built.write(3, snapshot=SnapshotSave(20, 1, b"v", [], 20, 1, True, staged=3, received=True))
         assert await built.settle() == [(1, 1, ""), (1, 2, ""), (1, 3, "")]
-        assert await built.ask(SnapshotStage(1, 2, b"own")) != SnapshotStaged()
+        assert await built.ask(SnapshotStage(1, 2, [b"own"])) != SnapshotStaged()
 
         assert [await built.ask(SnapshotRead(20, number)) for number in range(3)] == [
             SnapshotPiece(b"a"), SnapshotPiece(b"b"), SnapshotPiece(b"c")

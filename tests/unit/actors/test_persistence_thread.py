@@ -176,7 +176,7 @@ async def test_all_else_leaves_the_loop_on_a_fast_disk_too(tmp_path: Path) -> No
     """serf.db, the keyring, chunks, checkpoints and shrinking."""
     async with house(tmp_path) as built:
         await stream(built, 10, 0.0)
-        for msg in (SerfWrite(clock=1), KeyringWrite(b"ring"), SnapshotStage(1, 0, b"x"), SnapshotRead(1, 0)):
+        for msg in (SerfWrite(clock=1), KeyringWrite(b"ring"), SnapshotStage(1, 0, [b"x"]), SnapshotRead(1, 0)):
             before = built.thread.calls
             await built.ask(msg)
             assert built.thread.calls == before + 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 import zlib
 
 import pytest
@@ -39,6 +40,26 @@ def test_chunks_are_bounded_and_full() -> None:
 
     assert all(size == SNAPSHOT_CHUNK_BYTES_MAX for size in sizes[:-1])
     assert 0 < sizes[-1] <= SNAPSHOT_CHUNK_BYTES_MAX
+
+
+def test_a_snapshot_lets_go_of_the_history_that_it_has_written() -> None:
+    """Under large writes the history turns over meanwhile, and would be in memory twice."""
+    store, value = KeyValueStore(), bytes(1 << 20)
+    store.at_cluster_level(3)
+    tracemalloc.start()
+    try:
+        for _ in range(40):
+            store.apply(put("k", value))
+        full, _ = tracemalloc.get_traced_memory()
+        chunks = iter(store.snapshot())
+        for _ in range(24):
+            for _ in range(len(value) // SNAPSHOT_CHUNK_BYTES_MAX):
+                next(chunks)
+            store.apply(put("k", value))
+
+        assert tracemalloc.get_traced_memory()[0] < full + 12 * len(value)
+    finally:
+        tracemalloc.stop()
 
 
 def test_an_end_that_fills_its_chunk_is_still_bounded() -> None:

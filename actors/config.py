@@ -21,6 +21,7 @@ from actors.gossip.member import NAME_CHARS_MAX
 from actors.gossip.tags import fault_of_tags
 from transport.address import PORT_MAX, Address, parse_address
 from transport.errors import QuorateError
+from transport.util.memory import memory_limit
 from transport.util.paths import expand_home, lacks_home
 from transport.util.public import public
 from transport.util.text import escaped, is_utf8, shortened
@@ -40,6 +41,8 @@ DEAD_SERVER_TIMEOUT_DEFAULT_S = 72 * 3600.0
 HISTORY_AGE_DEFAULT_S = 15 * 60.0
 """Kubernetes relies on ten minutes: every five it compacts to the revision of five minutes before."""
 HISTORY_SIZE_DEFAULT = 256 << 20
+MEMORY_PER_HISTORY = 12
+"""The default is at most a twelfth of a memory limit.  A history takes up to 2.5 times its size (docs/storage.md)."""
 HISTORY_SIZE_MIN = 8 << 20
 """With less, a few large values would end watches that are up to date."""
 
@@ -117,6 +120,7 @@ _SETTING_TYPES: Mapping[Any, tuple[str, tuple[type, ...]]] = {
     str: ("text", (str,)),
     bool: ("True or False", (bool,)),
     int: ("a whole number", (int,)),
+    int | None: ("a whole number", (int, NoneType)),
     float: ("a number", (float, int)),
     Path: ("a path", (Path,)),
     Path | None: ("a path", (Path, NoneType)),
@@ -161,7 +165,8 @@ class NodeConfig:
     quota: the store takes no puts from so many bytes on.  0 is off, as for the next two.
     rate_limit: reads and writes a second for each client.
     compact_after: history that is so many seconds old is compacted.
-    history_age, history_size: changes are kept for so many seconds, as far as they fit into so many bytes.
+    history_age, history_size: changes are kept for so many seconds, as far as they fit into so many bytes.  None is
+        256 MiB, or a twelfth of the process's memory limit if that is less.
     snapshot_count: entries of the log after which a snapshot is due; 0 for the default.
     fault_hooks: cut links and crash actors on request, for local clusters and tests.
     """
@@ -204,7 +209,7 @@ class NodeConfig:
     leave_on_stop: bool = False
     tls_client_names: bool = False
     history_age: float = HISTORY_AGE_DEFAULT_S
-    history_size: int = HISTORY_SIZE_DEFAULT
+    history_size: int | None = None
 
     @property
     def advertised(self) -> str:
@@ -217,6 +222,16 @@ class NodeConfig:
         if self.profile:
             return self.profile
         return "local" if parse_address(self.bind).is_loopback else "lan"
+
+    @property
+    def history_bytes(self) -> int:
+        """`history_size`, or the default that fits this process's memory limit."""
+        if self.history_size is not None:
+            return self.history_size
+        limit = memory_limit()
+        if limit is None:
+            return HISTORY_SIZE_DEFAULT
+        return max(HISTORY_SIZE_MIN, min(HISTORY_SIZE_DEFAULT, limit // MEMORY_PER_HISTORY))
 
     @property
     def handlers(self) -> tuple[Handler, ...]:
@@ -387,7 +402,7 @@ class NodeConfig:
             value = getattr(self, name)
             if value != 0 and not 1 <= value < 1 << 63:
                 yield f"--{name.replace('_', '-')} must be 0, or from 1 to 2**63 - 1"
-        if self.history_size < HISTORY_SIZE_MIN:
+        if self.history_size is not None and self.history_size < HISTORY_SIZE_MIN:
             yield f"--history-size must be at least {HISTORY_SIZE_MIN >> 20}MiB, or watches could not keep up"
 
     def _faults_of_voters(self) -> Iterator[str]:

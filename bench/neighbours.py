@@ -43,6 +43,7 @@ from bench.harness.ports import Ports
 from bench.harness.usage import cpu_s, forget_peak_rss, peak_rss_mb
 
 MEMORY_BYTES: Final = 1 << 30
+CAPPED: Final = ("sh", "-c", f'ulimit -d {MEMORY_BYTES >> 10} && exec "$@"', "sh", sys.executable, "cli.py")
 PUT_MAX_S: Final = 0.5
 WATCH_MAX_S: Final = 1.0
 LARGE_KEYS: Final = 30
@@ -60,7 +61,10 @@ class Put:
 
 @frozen
 class Misbehaviour:
-    """A call that a client makes many times at once.  is_refused: the answer to it alone; None if unchecked."""
+    """A call that a client makes many times at once.
+
+    is_refused: the answer to it alone; None if unchecked.  turns: its row takes so many times --seconds.
+    """
 
     call: Callable[[Any], Call]
     at_once: int
@@ -68,6 +72,8 @@ class Misbehaviour:
     is_refused: bool | None = False
     user: str = "reader"
     ports: tuple[str, ...] = tuple(PORTS)
+    turns: int = 1
+    put_max_s: float = PUT_MAX_S
 
 
 MISBEHAVIOURS: Final = {
@@ -97,6 +103,10 @@ MISBEHAVIOURS: Final = {
     "pings": Misbehaviour(lambda port: port.get("shop/none"), 8, "pinging", ports=("grpc",)),
     "leases": Misbehaviour(lambda port: port.grant(), 64, "repeated", user="writer"),
     "forbidden-calls": Misbehaviour(lambda port: port.forbidden(), 64, "repeated", True),
+    # It is last, since it leaves the history full.  Servers that share one disk saturate it, so puts get more time.
+    "large-writes": Misbehaviour(
+        lambda port: port.put("shop/body", LARGE), 16, "repeated", user="writer", turns=5, put_max_s=2.0
+    ),
 }
 
 
@@ -187,10 +197,12 @@ def cluster() -> Iterator[list[GuardedServer]]:
     with TemporaryDirectory(prefix="quorate-neighbours-") as name, ExitStack() as stack:
         folder, ports = Path(name), Ports()
         write_users(folder)
-        first = stack.enter_context(guarded_server(folder, ports))
-        others = [stack.enter_context(guarded_server(folder, ports, "--peer", first.address)) for _ in range(2)]
+        first = stack.enter_context(guarded_server(folder, ports, program=CAPPED))
+        others = [
+            stack.enter_context(guarded_server(folder, ports, "--peer", first.address, program=CAPPED))
+            for _ in range(2)
+        ]
         for server in (first, *others):
-            resource.prlimit(server.pid, resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
             wait_until_ready(server, voters=3, timeout_s=90)
         with closing(Http(first, "admin")) as admin:
             for number in range(LARGE_KEYS):
@@ -208,12 +220,12 @@ def run_row(servers: list[GuardedServer], row: str, seconds: float) -> bool:
     puts: list[Put] = []
     try:
         with misbehaving(leader, port, name):
-            work_steadily(leader, port, f"till/{row}/", seconds, puts)
+            work_steadily(leader, port, f"till/{row}/", seconds * MISBEHAVIOURS[name].turns, puts)
         if [report(server, "/v1/status")["term"] for server in servers] != [status["term"] for status in before]:
             misses.append("an election")
     except BROKEN as error:
         misses.append(str(error)[:160])
-    if (slowest_s := max((put.took_s for put in puts), default=0)) > PUT_MAX_S:
+    if (slowest_s := max((put.took_s for put in puts), default=0)) > MISBEHAVIOURS[name].put_max_s:
         misses.append("a slow put")
     if b"MemoryError" in leader.log.read_bytes()[logged:]:
         misses.append("out of memory")

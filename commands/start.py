@@ -16,6 +16,7 @@ from actors.config import (
     DEFAULT_PORT,
     HISTORY_AGE_DEFAULT_S,
     HISTORY_SIZE_DEFAULT,
+    MEMORY_PER_HISTORY,
     PROFILES,
     ConfigError,
     NodeConfig,
@@ -230,7 +231,7 @@ def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Com
     "--history-size",
     type=Size(),
     help="The most memory for past changes, which are also in each snapshot.  It allows one change for each 2 KiB.  "
-    f"[default: {HISTORY_SIZE_DEFAULT >> 20}MiB]",
+    f"[default: {HISTORY_SIZE_DEFAULT >> 20}MiB, or 1/{MEMORY_PER_HISTORY} of the memory limit if that is less]",
 )
 @_option(
     "--snapshot-count",

@@ -501,8 +501,9 @@ all its connections, or else one connection. Key files with the same role and pr
 The manifest for Kubernetes requests this sum, rounded up. Add to it for a larger store or `--history-size`.
 
 The sum needs clients that fill every row at once. A server with 1 GiB and a small store withstands any one misbehaving
-client of [`make neighbours`](testing.md). Give it `--history-size 32MiB`, since large writes fill the history within
-seconds, and a `--quota` that bounds its store.
+client of [`make neighbours`](testing.md). Give it a `--quota` that bounds its store. Its
+[history](storage.md#how-much-history-is-kept) adapts to a limit of its process or container. On a machine with
+1 GiB and no such limit, give it `--history-size 64MiB`.
 
 - Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits for room in its client's share. HTTP
   turns it away after {_time(TIMEOUT_MAX_S)}, and gRPC when the room for unread calls is full.
@@ -524,8 +525,9 @@ seconds, and a `--quota` that bounds its store.
 - ZeroMQ receives and decrypts a frame of up to 16 MiB before the server can refuse it, in one thread for all incoming
   connections. A client that floods a server over dozens of connections can slow the others, and so can a flood of
   handshakes, which needs no key.
-- All writes share one log. A client that writes large values as fast as the disks take them delays
-  others' writes. `--rate-limit` bounds the requests of every client, but not their bytes.
+- All writes share one log. A client that writes large values as fast as the disks take them delays others' writes,
+  by about a second in `make neighbours`, although small ones go first. `--rate-limit` bounds the requests of every
+  client, but not their bytes.
 - A client with an unlimited key file, or of a server without keys, gets another share with each connection.
 
 So give a program that you do not trust a token for HTTP or etcd's API, and no key file."""

@@ -147,7 +147,7 @@ class RaftActor(Actor):
         self._is_pausing = False
         """Whether the core is halted until an entry that keeps failing is tried again."""
         self._quota = Quota(config.quota)
-        self._retention = Retention(round(config.history_age * 1000), config.history_size)
+        self._retention = Retention(round(config.history_age * 1000), config.history_bytes)
         self._set_retention()
         self._views = Views()
         self._preloader = Preloader(context, self._go_on)

@@ -13,7 +13,7 @@ from itertools import chain
 from logging import INFO
 from shlex import quote
 
-from actors.config import CONSOLE_PORTS, HTTP_PORT_OFFSET, NodeConfig
+from actors.config import CONSOLE_PORTS, HISTORY_SIZE_DEFAULT, HTTP_PORT_OFFSET, NodeConfig
 from actors.exposure import unprotected
 from actors.gateway.log_tap import json_line
 from actors.identity import Identity
@@ -47,6 +47,8 @@ def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] =
         *([f"etcd      {config.etcd_advertised}"] if config.etcd else []),
         f"data      {config.data_dir.absolute()}",
     ]
+    if config.history_size is None and (size := config.history_bytes) < HISTORY_SIZE_DEFAULT:
+        lines.append(f"history   {size >> 20} MiB, to fit this process's memory limit; --history-size sets it")
     if config.monitor_port:
         lines.append(f"console   127.0.0.1:{config.monitor_port}")
     if config.fault_hooks:

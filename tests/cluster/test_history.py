@@ -41,3 +41,17 @@ def test_a_restarted_and_a_refilled_server_serve_the_past(cluster):
     with SyncClient(refilled.address, timeout_s=DEADLINE_S) as client:
         update = next(iter(client.kv.watch("busy", after=revisions[0])))
     assert update.changes[0].value == bytes([1]) * VALUE_BYTES
+
+
+@pytest.mark.parametrize(("options", "oldest"), [((), "compacted"), (("--history-size", "256MiB"), 0)])
+def test_the_default_history_fits_a_memory_limit(cluster, options, oldest):
+    """A writer of large values filled the default history, and killed a leader that had 1 GiB."""
+    server = cluster.add(*options)
+    server.program = ["sh", "-c", f'ulimit -d {600 << 10} && exec "$@"', "sh", *server.program]
+    server.start()
+    cluster.agree()
+    revisions = [server.put("busy", bytes([number]) * VALUE_BYTES) for number in range(65)]
+
+    assert [value_at(server, revisions[number]) for number in (0, 15)] == [oldest, 15]
+    server.wait_log("data      ")
+    assert ("history   50 MiB" in server.log_text()) == (not options)

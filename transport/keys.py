@@ -147,6 +147,7 @@ def to_text(key: ClusterKey) -> str:
     who = "a server of the cluster" if key.server else "a client of the cluster, and cannot be a server"
     if key.grant is not None:
         who = "a client of the cluster with the rights below"
+    # The words must stay: `install-service` compares this text with the file that an earlier release wrote.
     lines = [f"# Quorate key {key.fingerprint}. Keep it secret: whoever holds this file is {who}.", "", f"[{_SERVER}]"]
     lines += _pair_lines(key.server_public, key.server)
     lines += ["", f"[{_CLIENT}]", *_pair_lines(key.client.public, key.client), ""]

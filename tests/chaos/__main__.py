@@ -93,6 +93,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    # Whoever ends it so means its servers too, which are in sessions of their own.
+    # A signal to it is meant for its servers too, which are in sessions of their own.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     sys.exit(main())

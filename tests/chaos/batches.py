@@ -3,8 +3,8 @@
 What lives here: the two operations, what is recorded of them, and the look at a list. What does not: who calls them and
 when (registers.py).
 
-Every key of the batch is a register, so the checker judges each by itself. That they change together is seen by whoever
-lists them: nobody writes one alone, so at any moment all of them have one value, made at one revision.
+Every key of the batch is a register, so the checker judges each by itself. A list shows that they change
+together: nobody writes one alone, so at any moment all of them have one value, made at one revision.
 """
 
 from __future__ import annotations

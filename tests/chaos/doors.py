@@ -94,7 +94,7 @@ class LibraryDoor(Door):
 
 
 class HttpDoor(Door):
-    """One server's HTTP, whoever leads. Nothing is ever sent twice, as aiohttp's client would with a PUT."""
+    """One server's HTTP, leader or not. Nothing is ever sent twice, as aiohttp's client would with a PUT."""
 
     def __init__(self, address: str, threads: Executor, consistency: Consistency) -> None:
         self._connection = HTTPConnection(address, timeout=SILENCE_TIMEOUT_S)

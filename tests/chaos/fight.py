@@ -97,7 +97,7 @@ class Fight:
         self._stack.callback(fighter.kill)
 
     def stop_the_holder(self) -> Fighter:
-        """Stop whoever makes the next increment."""
+        """Stop the client that makes the next increment."""
         self.bystander.more(1)
         holder = next(one for one in self._fighters if one.wrote(self.bystander.seen[-1]))
         holder.stop()

@@ -40,7 +40,7 @@ ONCE = "once/"
 SESSION_CLIENTS, PLAIN_CLIENTS = 2, 1
 WORKERS_PER_CLIENT = 4
 HTTP_WORKERS, HTTP_READERS = 2, 2
-"""For each server. A server that is cut off holds up whoever writes through it; somebody has to go on reading there."""
+"""For each server. A server that is cut off holds up its writers; somebody has to go on reading there."""
 
 CAS_SHARE, ONCE_SHARE = 0.5, 0.1
 """Of what changes something."""

@@ -51,7 +51,7 @@ class Rolling:
         self._settled()
 
     def lead(self, server: Server) -> None:
-        """Have this one lead, whoever did."""
+        """Make this server the leader."""
 
         def leads() -> bool:
             if server.status()["role"] != "leader":

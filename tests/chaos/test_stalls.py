@@ -45,7 +45,7 @@ def stall(story: Story, stopped: Sequence[Server], what: str) -> None:
     took_s = cluster.agree()
     print(f"{what} stopped for {STALL_S:g} s: whole again after {took_s:.2f} s")
     assert took_s < WHOLE_MAX_S
-    # Whoever stood still together saw nobody fail: it was nobody else's silence.
+    # Servers that stood still together saw nobody fail: it was nobody else's silence.
     blamed = _failed(cluster) - failed_before
     assert set(blamed) == ({server.name for server in stopped} if others else set())
     for server in cluster.servers:

@@ -34,7 +34,7 @@ def test_watchers_across_leader_kills(cluster: Cluster, seed: int, tmp_path: Pat
 
 @pytest.mark.long
 def test_watchers_across_pauses(cluster: Cluster, seed: int, tmp_path: Path) -> None:
-    """SIGSTOP of any server, the leader more often than not: whoever listened there is told by another, or later."""
+    """SIGSTOP of any server, the leader more often than not: a watcher there is told by another, or later."""
     cluster.form(3)
     with Audience(cluster.servers, seed) as audience:
         story = Story(cluster, audience, random.Random(seed))

@@ -75,7 +75,7 @@ async def test_a_node_that_is_stopped_while_it_starts(
 
 
 async def test_a_node_that_is_stopped_before_it_has_an_address(tmp_path: Path) -> None:
-    """Nobody has cancelled whoever waits for its start, so that is not what it is told."""
+    """Nobody has cancelled the task that waits for its start, so that is not what it is told."""
     node = Node(NodeConfig(tmp_path / "data", bind=f"127.0.0.1:{free_ports(1)}", http="off"))
     starting = asyncio.ensure_future(node.start())
     await asyncio.sleep(0.0)

@@ -24,7 +24,7 @@ def limited(path: Path, cluster: Cluster, role: str, *prefixes: str) -> Path:
 
 
 def test_a_key_file_allows_what_it_says(cluster: Cluster, tmp_path: Path) -> None:
-    """Reading, writing and operating, for some keys or for all; whoever changes the file gains nothing."""
+    """Reading, writing and operating, for some keys or for all; changing the file gains nothing."""
     cluster.key = generate(tmp_path / "cluster.key")
     cluster.form(1)
     (server,) = cluster.servers
@@ -86,7 +86,7 @@ async def test_a_refusal_is_of_one_request_alone(cluster: Cluster, tmp_path: Pat
 
 
 def test_servers_of_two_releases(cluster: Cluster, old: tuple[str, str], tmp_path: Path) -> None:
-    """One that knows no limits lets nobody in who has them; the others serve, whoever leads, and old files are good.
+    """One that knows no limits lets nobody in who has them; the others serve under any leader, and old files are good.
 
     A program that knows none is told so.
     """

@@ -1,4 +1,4 @@
-"""Leases and locks on real servers: one holder at a time, first come first served, whoever dies."""
+"""Leases and locks on real servers: one holder at a time, first come first served, through any death."""
 
 from __future__ import annotations
 

@@ -87,7 +87,7 @@ def test_a_users_commands(shared: Cluster) -> None:
 
 
 def test_a_users_transaction(shared: Cluster) -> None:
-    """Whoever finds the key missing takes it; the other one is told what is there, and the exit code says who lost."""
+    """The first client takes the key; the other one is told what is there, and the exit code says who lost."""
     server, other = shared.followers()
     take = {
         "when": [{"key": "txn/lock", "revision": 0}],
@@ -154,7 +154,7 @@ async def test_many_keys_at_once_through_any_server(shared: Cluster) -> None:
 
 
 async def test_the_client_library_finds_the_leader(shared: Cluster) -> None:
-    """A client that knows one follower writes, reads and lists through whoever leads."""
+    """A client that knows one follower writes, reads and lists through the leader."""
     follower = shared.followers()[0]
     async with Client(follower.address) as client:
         assert await client.kv.put("library/a", "1") > 0

@@ -125,7 +125,7 @@ class Interrupted(Exception):  # noqa: N818 - raised by a signal, as Celery's So
     """By the handler of a signal."""
 
 
-def test_whoever_is_interrupted_while_it_waits_leaves_the_queue(client: SyncClient) -> None:
+def test_a_thread_that_is_interrupted_while_it_waits_leaves_the_queue(client: SyncClient) -> None:
     """The next in line does not wait for it."""
 
     def interrupt(number: int, frame: object) -> None:
@@ -143,7 +143,7 @@ def test_whoever_is_interrupted_while_it_waits_leaves_the_queue(client: SyncClie
 
 
 @pytest.mark.parametrize("leaves", [False, True], ids=["enter", "leave"])
-def test_whoever_is_interrupted_at_any_step_holds_no_lock(client: SyncClient, leaves: bool) -> None:
+def test_a_thread_that_is_interrupted_at_any_step_holds_no_lock(client: SyncClient, leaves: bool) -> None:
     """Python runs the handlers of signals where a call begins, or returns from C: each such step is tried."""
     lock = client.lock("steps", ttl_s=3600)
     begin = partial(lock.__exit__, None, None, None) if leaves else lock.__enter__

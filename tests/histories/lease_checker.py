@@ -3,8 +3,8 @@
 What lives here: the promises of leases, and of the locks that hang on them, held against a history. What does not: what
 the operations mean (lock_history.py), and who may do what under a lock (lock_checker.py).
 
-A renewal begins the lease anew at some moment after its invocation, so whoever sees the lease ended before its time has
-passed since then has seen too much, by whichever clock it is counted.
+A renewal begins the lease anew at some moment after its invocation, so a client that sees the lease ended before its
+time has passed since then has seen too much, by whichever clock it is counted.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ What lives here: the operations' meaning, and what makes one malformed. What doe
     acquire   key: the lock; result: the token
     release   key: the lock; arguments: token
     lost      key: the lock; arguments: token, of a holder that was told that it is one no more
-    holder    key: the lock; result: the token of whoever holds it, None for nobody
+    holder    key: the lock; result: the token of its holder, None for nobody
     guarded   key: the resource; arguments: lock, token, the value that was read before, the value that is written;
               result: its place in the resource's order, None when the token was refused
     seen      key: the resource; arguments: place, token, value, as the resource itself says

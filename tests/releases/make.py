@@ -67,7 +67,7 @@ KEYS = (
     "-",
 )
 TAGGED = ("--tag", "zone=a")
-"""How the first server is started, now and by whoever opens its data."""
+"""How the first server is started, now and by the test that opens its data."""
 LEASE_MS = 3_600_000
 TOKENS = (("--name", "reader"), ("--name", "shop", "--role", "write", "--prefix", "shop/"))
 

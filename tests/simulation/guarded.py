@@ -394,7 +394,7 @@ class GuardedProcess(Process):
     def from_gateway(self, message: Propose | Read) -> None:
         """The gateway hands on what clients ask."""
         if self.server.running is None:
-            return  # whoever waits for the answer hears that Raft has died
+            return  # the caller that waits for the answer hears that Raft has died
         if isinstance(message, Propose):
             self.server.proposing.waiting.extend(message.batch)
         else:

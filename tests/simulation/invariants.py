@@ -33,7 +33,7 @@ class Invariant(StrEnum):
     """Nobody stands without a majority's encouragement, and nobody encourages it who hears a leader."""
     CHECK_QUORUM = "a leader hears a majority"
     TRANSFER = "leadership is handed over"
-    """Without new proposals meanwhile, and whoever is asked to stand is voted for."""
+    """Without new proposals meanwhile, and the server that is asked to stand is voted for."""
     NO_WRITE_LOST = "no acknowledged write lost"
     EXACTLY_ONCE = "exactly once"
     """No command is applied twice, and none whose client was told that it is not applied."""

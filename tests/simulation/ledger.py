@@ -93,7 +93,7 @@ class Ledger:
         elif known != effects:
             violated(
                 Invariant.STATE_MACHINE_SAFETY,
-                f"entry {index} did {effects} on {server_id}, and {known} on whoever was first",
+                f"entry {index} did {effects} on {server_id}, and {known} on the first server",
             )
 
     def _note_revision(self, command: bytes, result: bytes) -> None:

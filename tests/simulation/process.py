@@ -100,7 +100,7 @@ class Process(ABC):
 
     @abstractmethod
     def glance(self, sender: Sender) -> None:
-        """Somebody reads here, linearizably, whoever leads."""
+        """Somebody reads here, linearizably, under any leader."""
 
     @abstractmethod
     def probe(self, sender: Sender) -> None:

@@ -1,4 +1,4 @@
-"""More servers than a configuration holds: those that are in it get their votes, whoever has to stay out."""
+"""More servers than a configuration holds: those that are in it get their votes, although others stay out."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ def _keys_stay(leases: Leases, lease: Lease, most: int, **_: bool) -> list[bytes
 
 
 def _own_clock(clock: LogClock, now: float) -> int:
-    """Of whoever leads, if it is later than the log."""
+    """Of the leader, if it is later than the log."""
     return max(_now_ms(clock, now), int(now * 1000))
 
 
@@ -53,7 +53,7 @@ def _ahead(clock: LogClock, now: float) -> int:
 
 BROKEN: dict[str, tuple[type, str, Any, Invariant]] = {
     "tokens are given twice": (KeyValueStore, "_end", _count_goes_back, Invariant.STATE_MACHINE_SAFETY),
-    "whoever comes has the lock": (SimHolder, "_is_turn", lambda *_: True, Invariant.LOCKS),
+    "any comer has the lock": (SimHolder, "_is_turn", lambda *_: True, Invariant.LOCKS),
     "any token is good": (KeyValueStore, "_holds", lambda *_: True, Invariant.LOCKS),
     "a renewal is nothing": (Leases, "renew", lambda *_: None, Invariant.LEASES),
     "a lease ends before its time": (KeyValueStore, "advance", _ends_too_soon, Invariant.LEASES),

@@ -23,7 +23,7 @@ SEED = 51
 def _takes_somebody_out(
     _: Planner, now: float, members: Iterable[Member], view: RaftView, stopping: object
 ) -> Decision:
-    """Whoever is listed last, though it lives."""
+    """The server that is listed last, though it lives."""
     others = [server for server in view.servers if server.id != view.local]
     change = None
     if others and view.is_settled:

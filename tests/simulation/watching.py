@@ -149,7 +149,7 @@ class SimWatches:
         return True
 
     def _check(self) -> None:
-        """Whoever waits is told what this server knows, also when it was just started or something was lost."""
+        """Each watcher is told what this server knows, also when it was just started or something was lost."""
         server = self._process.server
         if server.running is None:
             self._due = set()

@@ -371,7 +371,7 @@ class Crowd:
             self._lateness.pay(lock)
 
     def _is_free(self, lock: str, token: int, kind: Kind, since: float) -> None:
-        """From then on, as whoever had it with this token knows."""
+        """From then on, as the holder of this token knows."""
         if self._tokens[lock] != token:
             self._lateness.note(kind, 0.0, lock)  # the next one was told first
         else:

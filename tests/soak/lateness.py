@@ -4,8 +4,8 @@ What lives here: what each watcher is owed, how late everything was, and the fir
 What does not: who writes, watches and waits (crowd.py), and whether what is told is right (tests/histories).
 
 A change is certain when its writer has its revision; a lease has ended when its time has passed since its holder last
-heard that it was renewed; a lock is free when its holder was told that it is released, or its lease has ended. Whoever
-comes later is owed what there is from then on.
+heard that it was renewed; a lock is free when its holder was told that it is released, or its lease has ended. A client
+that comes later is owed what there is from then on.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ def a_failing_command_stops_the_server() -> Patch:
 
 @MUTATIONS.row(19, seed=132)
 def answers_are_keyed_by_index_alone() -> Patch:
-    """whoever proposed an entry takes the answer of another term's at its index"""
+    """the proposer of an entry takes the answer of another term's at its index"""
     original = Applier._claim
 
     def claim(self: Applier, index: int, term: int) -> Sequence[int]:
@@ -110,7 +110,7 @@ def a_new_leader_attests_at_once() -> Patch:
 
 @MUTATIONS.row(20, seed=10)
 def a_minority_confirms_a_read() -> Patch:
-    """one answer confirms a read, whoever gave it"""
+    """one answer confirms a read, from any server"""
     original = Reads._finish_round
 
     def finish(self: Reads) -> None:

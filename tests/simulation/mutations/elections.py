@@ -32,7 +32,7 @@ def votes_of_anybody_count() -> Patch:
 
 @MUTATIONS.row(7)
 def a_server_votes_twice_a_term() -> Patch:
-    """a vote is given to whoever asks, however often in a term"""
+    """a vote is given to any candidate, however often in a term"""
     original = Election._vote
 
     def vote(self: Election, sender: str, request: VoteRequest) -> bool:
@@ -113,7 +113,7 @@ def transfer_is_never_given_up() -> Patch:
 
 @MUTATIONS.row(11, story="actors/raft/test_guard_elections.py::test_row_11_timeout_now_counts_only_from_the_leader")
 def anybody_may_ask_to_stand() -> Patch:
-    """a TimeoutNow counts whoever sends it (in a run only leaders do, and their term is checked)"""
+    """a TimeoutNow counts from any sender (in a run only leaders do, and their term is checked)"""
     original = RaftCore._on_timeout_now
 
     def on_timeout_now(self: RaftCore, sender: str, request: TimeoutNow) -> None:

@@ -12,7 +12,7 @@ from transport.client import one_server
 
 @pytest.fixture
 def play(monkeypatch: pytest.MonkeyPatch) -> Play:
-    """Commands talk to a played server, and see no settings of whoever runs the tests."""
+    """Commands talk to a played server, and see no settings of the user who runs the tests."""
     played = Play()
 
     def connect(address: str, *, key: object = None, timeout_s: float = 5.0) -> PlayedClient:

@@ -69,7 +69,7 @@ def test_all_spellings_of_an_address(ip: IPv6Address, port: int) -> None:
 
 
 def test_a_server_knows_itself_by_any_spelling() -> None:
-    """Whoever names this server alone as a peer has named nobody."""
+    """A list of peers with this server alone names nobody."""
     for bind, peer in (
         ("[::1]:79", "[0:0:0:0:0:0:0:1]:79"),
         ("[::1]:79", "[::0001]:079"),

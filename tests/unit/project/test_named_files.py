@@ -1,4 +1,4 @@
-"""Names of files: whoever follows one, in a comment, a docstring or a page, finds it, and no folder's map lacks one."""
+"""Names of files: each one in a comment, a docstring or a page exists, and no folder's map lacks one."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ from tests.unit.project.sources import ROOT
     ],
 )
 def test_the_reference_is_up_to_date(file: str, made: Callable[[], str]) -> None:
-    """Whoever changes a command, a route or a metric makes it anew."""
+    """A change to a command, a route or a metric has to make it anew."""
     written = (ROOT / "docs" / f"{file}.md").read_text("utf-8")
 
     assert written == made(), "run: make reference"

@@ -217,7 +217,7 @@ async def test_times_that_no_lease_can_last(ttl_s: float) -> None:
 
 
 async def test_a_request_that_fits_into_no_frame() -> None:
-    """It is refused before it costs the connection, and whoever shares it: the largest one passes."""
+    """It is refused before it costs the connection, and the calls that share it: the largest one passes."""
     with FakeServer(lambda request: ok(request, len(request.payload))) as server:
         async with Client(server.address) as client:
             largest = PAYLOAD_BYTES_MAX - 5  # MessagePack says in five bytes how long it is

@@ -129,7 +129,7 @@ async def test_a_lock_that_is_held_is_not_entered_by_another_task() -> None:
 
 
 async def test_a_lock_that_is_waited_for_is_not_entered_either() -> None:
-    """Before it has its lease, too; and whoever gives up leaves it free to enter."""
+    """Before it has its lease, too; and a caller that gives up leaves it free to enter."""
     store = Leases()
     store.gate.clear()
     lock = lock_of(store)

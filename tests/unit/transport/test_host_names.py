@@ -1,4 +1,4 @@
-"""A name stands for all its addresses: whoever connects to it ends at one that answers."""
+"""A name stands for all its addresses: a client that connects to it ends at one that answers."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ ALL = [*ORDER, CAME_WITH_NEW]
 
 @pytest.mark.parametrize(("one", "other"), list(product(ORDER, ORDER)))
 def test_the_further_of_two_rings(one: Ring, other: Ring) -> None:
-    """Whoever missed stages catches up with one message, and nothing ever goes back."""
+    """A server that missed stages catches up with one message, and nothing ever goes back."""
     assert one.joined(other) == max(one, other, key=ORDER.index)
 
 

@@ -118,7 +118,7 @@ def test_a_header_that_does_not_fit_is_refused_by_the_sender() -> None:
 
 @pytest.mark.parametrize("ask", [2**63, 2**64 - 1, -(2**63)])
 def test_an_ask_that_no_answer_can_name_is_refused(ask: int) -> None:
-    """An answer carries the negative number: where that does not fit, whoever answers would crash over it."""
+    """An answer carries the negative number: where that does not fit, the answering server would crash over it."""
     with pytest.raises(WireError, match="does not decode"):
         unpack(pack(msgspec.structs.replace(HEADER, ask=ask), b""))
 

@@ -196,7 +196,7 @@ async def test_offers_at_the_same_time_do_not_overtake_each_other() -> None:
 
 @story
 async def test_a_member_that_comes_back_is_given_what_it_missed() -> None:
-    """By whoever sees it come back, as soon as it answers."""
+    """By any server that sees it come back, as soon as it answers."""
     async with Play(a=USING, b=USING) as play:
         play.off.add("c")
         play.connect()
@@ -240,7 +240,7 @@ async def test_the_list_says_who_does_not_say() -> None:
 
 @story
 async def test_a_dead_member_that_had_the_address_of_this_server_is_not_asked() -> None:
-    """It counts as alive for a while: whoever was started at its address has no answer for it, and asks not itself."""
+    """It counts as alive for a while: a new server at its address has no answer for it, and asks not itself."""
     async with Play(a=USING, b=USING) as play:
         play.moved["c"] = "a"
         server = play.servers["a"]

@@ -109,7 +109,7 @@ class World:
         self.off.discard(name)
 
     def check(self) -> None:
-        """Whoever dials is let in, with the key it tries first or, where one was off, the other."""
+        """A server that dials is let in, with the key it tries first or, where one was off, the other."""
         live = [self.rings[name] for name in self.rings.keys() - self.off]
         for dialer in live:
             for other in live:

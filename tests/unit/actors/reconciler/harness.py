@@ -78,7 +78,7 @@ class Stage:
         self.planner = Planner(self.policy)
 
     def wait(self, seconds: float) -> None:
-        """Time passes, and whoever has failed has failed for longer."""
+        """Time passes, and each failed server has failed for longer."""
         self.now += seconds
         for id_, one in self.members.items():
             if one.status != "alive":

@@ -169,7 +169,7 @@ FULL = f"refused: a configuration holds at most {SERVERS_MAX} servers"
 
 
 def test_e3_a_change_that_raft_refuses_holds_up_no_other() -> None:
-    """E3: whoever finds no room in the configuration is told so, and a lost voter is replaced all the same."""
+    """E3: a server that finds no room in the configuration is told so, and a lost voter is replaced all the same."""
     stage = full_cluster()
 
     assert stage.step() == "refused: add_standby Z"

@@ -86,7 +86,7 @@ def test_f5_a_leftover_that_gossip_never_knew_is_removed() -> None:
 
 
 def test_f5_a_server_that_raft_hears_is_no_leftover() -> None:
-    """F5: gossip may be late; whoever answers the leader lives."""
+    """F5: gossip may be late; a server that answers the leader lives."""
     stage = stage_of("abcd")
     del stage.members["d"]
     stage.plan()
@@ -119,7 +119,7 @@ def test_f7_no_removal_without_a_majority_that_is_up() -> None:
 
 
 def test_f7_a_pass_removes_less_than_half() -> None:
-    """F7: of two voters one is half, whoever thinks it is dead."""
+    """F7: of two voters one is half, even if it is thought dead."""
     decision = Planner(policy(dead_s=DEAD_S, voters_min=1)).plan(
         NOW, [member("a"), member("b", "failed", age_s=DEAD_S)], view(server("a"), server("b"))
     )
@@ -200,7 +200,7 @@ def test_f9_who_lost_its_vote_comes_back_as_a_standby() -> None:
 
 
 def test_f9_too_many_voters_are_demoted_one_by_one() -> None:
-    """F9: with --max-voters lowered, whoever is not up goes first, the leader never (demote-any)."""
+    """F9: with --max-voters lowered, a server that is not up goes first, the leader never (demote-any)."""
     stage = stage_of("abcde", voters_max=3)
     stage.become("failed", "b")
 

@@ -19,7 +19,7 @@ from tests.unit.actors.reconciler.harness import (
 )
 
 
-def test_j1_whoever_joined_before_there_was_a_leader_is_picked_up() -> None:
+def test_j1_a_server_that_joined_before_there_was_a_leader_is_picked_up() -> None:
     """J1: the first pass of a leader compares everything, whatever news it has missed."""
     stage = Stage("a")
     stage.members |= {"b": member("b"), "c": member("c")}
@@ -196,7 +196,7 @@ def test_j13_a_pass_needs_no_events() -> None:
     ],
 )
 def test_j2_an_unhealthy_standby_is_not_promoted(standby: ServerView, reason: str) -> None:
-    """J2: whoever has not answered or has not the log does not vote."""
+    """J2: a server that has not answered or has not the log does not vote."""
     decision = Planner(policy()).plan(NOW, [member("a"), member("b")], view(server("a"), standby))
 
     assert decision.change is None

@@ -8,7 +8,7 @@ from tests.unit.actors.reconciler.harness import Stage, change_of, member, polic
 
 
 @pytest.mark.parametrize("status", ["left", "leaving"])
-def test_l1_l3_whoever_left_is_removed(status: str) -> None:
+def test_l1_l3_a_server_that_left_is_removed(status: str) -> None:
     """L1, L3: a server that leaves, or is declared left, is out at once: two are left."""
     stage = Stage("abc")
     stage.become("left" if status == "left" else "alive", "c")

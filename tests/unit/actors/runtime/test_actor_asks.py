@@ -108,7 +108,7 @@ async def test_no_answer_in_time() -> None:
 
 @story
 async def test_the_death_of_the_actor_ends_the_asks_in_progress() -> None:
-    """Whoever was handed over learns of it at once; what still waits in the mailbox is answered by the next one."""
+    """An ask that was handed over learns of it at once; what still waits in the mailbox is answered by the next one."""
     async with Stage() as stage:
         await stage.play(("a", stage.cast(Slow)), limits=UNLIMITED)
         begun = asyncio.ensure_future(stage.ask("a", "never", timeout_s=50))
@@ -271,5 +271,5 @@ async def test_handlers_at_work_are_bounded() -> None:
 
 
 def test_the_four_ways_have_one_root() -> None:
-    """Whoever does not care why catches AskError."""
+    """A caller that does not care why catches AskError."""
     assert all(issubclass(error, AskError) for error in (Timeout, MailboxFull, ActorDied, RemoteError))

@@ -108,7 +108,7 @@ async def test_a_second_start_that_fails_while_a_crash_is_mended() -> None:
 
 @story
 async def test_a_second_start_in_the_moment_a_crash_is_mended() -> None:
-    """Whoever comes between the end of the restarts and what follows from it is not forgotten."""
+    """A start that comes between the end of the restarts and what follows from it is not forgotten."""
     async with Stage() as stage:
         later: list[asyncio.Task[None]] = []
 
@@ -343,7 +343,7 @@ async def test_stopping_during_a_back_off() -> None:
 
 @story
 async def test_stopping_while_a_child_stops_for_a_restart() -> None:
-    """`on_stop` runs once per incarnation, whoever wants it to end."""
+    """`on_stop` runs once per incarnation, however it ends."""
     async with Stage() as stage:
 
         class Saving(Player):

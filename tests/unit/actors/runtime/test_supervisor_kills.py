@@ -177,7 +177,7 @@ async def test_what_no_restart_mends_escalates_at_once(caplog: pytest.LogCapture
 
 @story
 async def test_a_death_is_told_to_those_who_watch() -> None:
-    """A crash and an orderly stop alike; and at once to whoever starts to watch the dead."""
+    """A crash and an orderly stop alike; and at once to an actor that starts to watch the dead."""
     async with Stage() as stage:
         heard: list[tuple[str, int, str]] = []
 

@@ -177,7 +177,7 @@ async def test_a_full_mailbox_refuses_at_once() -> None:
 
 @story
 async def test_a_full_mailbox_takes_what_is_owed() -> None:
-    """Whoever waits for an answer is not silenced by a flood of questions, and hears it in its order."""
+    """An actor that waits for an answer is not silenced by a flood of questions, and hears it in its order."""
     async with Stage(limits=SystemLimits(mailbox_frames=2)) as stage:
         await stage.play(("a", stage.cast(Player)))
 

@@ -38,7 +38,7 @@ def test_waiting_for_a_processor_is_not_the_servers_own() -> None:
 
 
 def test_a_line_that_is_not_whole_is_left_out(tmp_path: Path) -> None:
-    """Whoever wrote it may have been killed."""
+    """Its writer may have been killed."""
     (tmp_path / "stalls").write_bytes(
         b'{"at":1.0,"wall_ms":20.0,"cpu_ms":1.0,"queued_ms":0.0,"gc_ms":0.0,"where":""}\n{"at":2.0,"wall'
     )

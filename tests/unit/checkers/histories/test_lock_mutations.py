@@ -151,7 +151,7 @@ MUTATIONS: dict[Mutation, Callable[[Operation], bool]] = {
 
 @given(kept_histories())
 def test_what_a_sound_lock_does_is_accepted(events: list[Operation]) -> None:
-    """Whether holders give it back or not, and whoever comes late."""
+    """Whether holders give it back or not, and also if one comes late."""
     assert list(map(str, check_locks(tell(*events)))) == []
 
 

@@ -27,7 +27,7 @@ Log = dict[int, dict[str, Value]]
 def kept_histories(draw: st.DrawFn) -> list[Operation]:
     """A few writes of every outcome, watchers of everything and of parts that break and go on, and reads of the past.
 
-    Whoever breaks off hears up to where nothing is missing first.
+    A watcher that breaks off hears up to where nothing is missing first.
     """
     events, log = draw(_writes())
     last = len(log)

@@ -115,7 +115,7 @@ class TestThePast:
         assert read(store, list_keys(revision=3)) == Page([Found("a", b"", 3)], "", 3)
 
     def test_a_snapshot_holds_the_last_changes(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """So that whoever was a little behind on one server finds the thread on another one."""
+        """So that a watcher that was a little behind on one server finds the thread on another one."""
         monkeypatch.setattr(history, "TAIL_CHANGES_MAX", 3)
         store, other = KeyValueStore(), KeyValueStore()
         for number in range(3):

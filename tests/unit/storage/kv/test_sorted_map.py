@@ -90,7 +90,7 @@ TestMapLife = MapLife.TestCase
 
 
 def test_a_change_says_what_was_there() -> None:
-    """So that whoever keeps the past need not look first; what is not there is not counted."""
+    """So that the history need not look first; what is not there is not counted."""
     records = SortedMap()
 
     assert records.delete(b"a") is None

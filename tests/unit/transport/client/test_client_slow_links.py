@@ -56,7 +56,7 @@ def test_a_leader_that_is_gone_costs_no_time_of_the_next() -> None:
     assert [request.timeout_ms for _, request in bench.sent] == pytest.approx([2_000] * 3, abs=2)
 
 
-def test_the_first_answer_counts_whoever_was_asked_since() -> None:
+def test_the_first_answer_counts_though_others_were_asked_since() -> None:
     """It was slow, not lost; the second one is an answer to nobody."""
     bench = Bench()
     bench.open()

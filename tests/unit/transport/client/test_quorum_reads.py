@@ -32,7 +32,7 @@ class AttestedBench(Bench):
 
 @pytest.mark.parametrize("back", [(1, 2), (2, 1)])
 def test_the_leader_and_a_follower_of_its_term_confirm_a_read(back: tuple[int, int]) -> None:
-    """Two of three voters, whoever is heard first."""
+    """Two of three voters, whichever answer first."""
     bench = AttestedBench()
     promise = bench.read(B)
     assert [(address, request.op) for address, request in bench.sent] == [(A, "read"), (B, "read")]
@@ -58,7 +58,7 @@ def test_the_leader_and_a_follower_of_its_term_confirm_a_read(back: tuple[int, i
     ],
 )
 def test_without_a_majority_of_one_term_a_read_goes_the_common_way(words: tuple[bytes, bytes]) -> None:
-    """And so do those of a while: whoever leads now has to be found first."""
+    """And so do those of a while: the new leader has to be found first."""
     bench = AttestedBench()
     promise = bench.read(B)
     bench.answer([words[0], 5, 0], back=2)
@@ -86,7 +86,7 @@ def test_of_five_two_followers_are_needed() -> None:
 
 
 def test_a_server_that_stands_still_is_not_waited_for_long() -> None:
-    """The common way asks whoever answers."""
+    """The common way asks any server that answers."""
     bench = AttestedBench()
     promise = bench.read(B)
     bench.answer([LEADER, 5, 0], back=2)

@@ -185,7 +185,7 @@ async def test_a_way_that_loses_large_packets_is_named(monkeypatch: pytest.Monke
 
 
 async def test_a_name_that_is_not_known_is_reported_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever waits for an answer from there can say so, and nobody is thought dead."""
+    """An actor that waits for an answer from there can say so, and nobody is thought dead."""
 
     Resolver(monkeypatch).names["no-such-host.invalid"] = []
     address = "no-such-host.invalid:1"

@@ -1,4 +1,4 @@
-"""A port where another program listens first, or a server with another key: whoever dials it gets through later.
+"""A port where another program listens first, or a server with another key: a dialer gets through later.
 
 ZeroMQ itself never connects again after some of the handshakes that fail, and says nothing.
 """
@@ -56,7 +56,7 @@ async def test_a_server_that_ran_without_its_key_for_once_is_reached(key: Cluste
             await until(lambda: one.tell(address, b"hello") and two.frames, "the link comes up")
 
 
-async def test_whoever_knows_neither_key_is_not_dialled_in_a_storm(key: ClusterKey) -> None:
+async def test_a_server_that_knows_neither_key_is_not_dialled_in_a_storm(key: ClusterKey) -> None:
     """During a rotation the other key is tried at once, and then both are tried ever more seldom."""
     address = f"127.0.0.1:{free_ports(1)}"
     new = keys.parse(keys.generate().encode(), "generated")

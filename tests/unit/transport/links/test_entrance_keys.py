@@ -111,7 +111,7 @@ async def test_a_peer_without_a_key_is_refused(key: ClusterKey) -> None:
     async with Server(key=key) as server:
         with RawPeer(server.address) as peer:
             peer.offer(request(b"let me in"))
-            # Both ends see that their mechanisms differ; whoever hangs up first decides what this end calls it.
+            # Both ends see that their mechanisms differ; the end that hangs up first decides what this end calls it.
             reasons = ("handshake failed", "handshake not finished")
             await until(lambda: any(map(server.dropped, reasons)), "the handshake fails")
         assert not server.frames

@@ -219,7 +219,7 @@ async def test_connections_have_a_limit(old: ClusterKey, new: ClusterKey) -> Non
 
 
 async def test_large_frames_pass_a_slow_reader(old: ClusterKey, new: ClusterKey) -> None:
-    """What is carried is held back by whoever reads slowly, and arrives whole."""
+    """What is carried is held back by a slow reader, and arrives whole."""
     async with Server(ring=Ring(old, new, Stage.USING)) as server:
         with client(server, old) as peer:
             body = b"x" * (4 << 20)
@@ -252,7 +252,7 @@ async def test_links_are_made_anew_in_a_rotation(old: ClusterKey, new: ClusterKe
 
 
 async def test_too_few_file_descriptors_to_watch_a_handshake(old: ClusterKey, new: ClusterKey) -> None:
-    """Whoever sends is told that the frame is not sent, as with any link that cannot be made."""
+    """The sender is told that the frame is not sent, as with any link that cannot be made."""
     ring = Ring(old, new, Stage.INSTALLED)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     held: list[int] = []

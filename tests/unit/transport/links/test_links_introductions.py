@@ -117,7 +117,7 @@ async def test_the_receivers_cluster_may_change_too() -> None:
 
 
 async def test_a_frame_of_nobody_is_asked_about_and_dropped() -> None:
-    """Whoever has not said who it is reaches no actor, neither as a server nor as a client."""
+    """A peer that has not said who it is reaches no actor, neither as a server nor as a client."""
     async with Server() as server:
         with RawPeer(server.address) as peer:
             peer.send(pack(header(origin=None), b"of nobody"))

@@ -55,7 +55,7 @@ async def test_who_does_not_read_is_full_until_it_does(size: int) -> None:
 
 
 async def test_a_crowd_leaves_room_for_one_more() -> None:
-    """Half is kept for those who have nothing waiting, and whoever goes gives back what was kept for it."""
+    """Half is kept for those who have nothing waiting, and a client that goes gives back what was kept for it."""
     limits = LinkLimits(all_unread_bytes_max=32 * MIB)
     async with Server(limits=limits) as server:
         with RawPeer(server.address) as newcomer:

@@ -215,12 +215,14 @@ def force_leave_report(member: Mapping[str, Any], raft: Raft | None) -> Json:
 def health_report(server: Server, raft: Raft | None, view: MembersView | None, why_wait: str | None) -> Json:
     """The answer to `health`: all checks and their results.
 
-    healthy: this server works, and its cluster has a leader and a quorum.  ready: it is also a member, is in the Raft
-    configuration, has applied nearly all committed entries, and waits for no vote.  `why_wait` is from its `Readiness`
-    (actors/reconciler/readiness.py).  An argument is None where its actor does not answer.
+    healthy: this server works, and its cluster has a leader and a quorum.  ready: it also listens at all its ports, is
+    a member, is in the Raft configuration, has applied nearly all committed entries, and waits for no vote.  `why_wait`
+    is from its `Readiness` (actors/reconciler/readiness.py).  An argument is None where its actor does not answer.
     """
     healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft)]
     ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
+    if server.is_starting:
+        ready.append(_check("started", ok=False, detail="this server does not listen at all its ports yet"))
     of_raft = [*raft.get("warnings", ()), *_tolerance_warnings(raft, view)] if raft else []
     return {
         "node": server.identity.name,

@@ -14,7 +14,7 @@ from quorate import KeyValue, Node, NodeConfig, OutcomeUnknown, Unreachable
 from storage.kv.protocol import put
 from tests.ports import free_ports
 from tests.support.command import run
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, PERIOD_S
 from transport.address import parse_address
 from transport.errors import QuorateError
 from transport.links.port import why_not_free
@@ -72,6 +72,40 @@ async def test_a_node_that_is_stopped_while_it_starts(
     assert why_not_free(parse_address(address)) is None
     async with node:
         await node.propose(put("a", b"1"))
+
+
+async def test_a_node_is_not_ready_before_all_its_ports_listen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may lead long before that, and a script that has waited for `health --ready` goes on to HTTP or etcd's API."""
+    bind, http, etcd = (f"127.0.0.1:{free_ports(1)}" for _ in range(3))
+    node = Node(NodeConfig(tmp_path / "data", bind=bind, http=http, etcd=etcd))
+    under_way, go_on = threading.Event(), threading.Event()
+    imports = node_module.import_etcd
+
+    def slowly() -> object:
+        under_way.set()
+        go_on.wait(DEADLINE_S)
+        return imports()
+
+    async def failed_checks() -> list[str]:
+        return [check["name"] for check in (await node.health())["checks"] if not check["ok"]]
+
+    monkeypatch.setattr(node_module, "import_etcd", slowly)
+    starting = asyncio.ensure_future(node.start())
+    try:
+        await asyncio.to_thread(under_way.wait, DEADLINE_S)
+        async with asyncio.timeout(DEADLINE_S):
+            while set(await failed_checks()) - {"started"}:  # noqa: ASYNC110
+                await asyncio.sleep(PERIOD_S)
+        waiting = await node.health()
+        go_on.set()
+        await starting
+
+        assert (waiting["healthy"], waiting["ready"]) == (True, False)
+        assert "started" not in await failed_checks()
+    finally:
+        go_on.set()
+        await asyncio.wait([starting])
+        await node.stop()
 
 
 async def test_a_node_that_is_stopped_before_it_has_an_address(tmp_path: Path) -> None:

@@ -52,7 +52,7 @@ class Lifecycle:
         if not process.is_up:
             return "it does not answer"
         identity = SimpleNamespace(id=process.id, name=process.id, cluster_id=CLUSTER_ID)
-        server: Any = SimpleNamespace(identity=identity, system=_SOUND_RUNTIME)
+        server: Any = SimpleNamespace(identity=identity, system=_SOUND_RUNTIME, is_starting=False)
         members = MembersView(self._gossip.seen_by(process.id), process.id)
         report = health_report(server, process.status(), members, self._readiness.why_wait)
         return "" if report["ready"] else "; ".join(check["detail"] for check in report["checks"] if not check["ok"])

@@ -83,8 +83,11 @@ class Terminal:
         return printed
 
     def succeeds(self, line: str) -> str:
-        """Type a line until it succeeds: what it asks may still be starting."""
-        return wait_until(line, lambda: self.type(f"if {line}; then echo; else :; fi")).removesuffix("\n")
+        """Type a line until it succeeds: what it asks may still be starting. Returns what it printed that time."""
+        kept = self.folder / "printed"
+        return wait_until(line, lambda: self.type(f"if {{ {line}; }} >{kept}; then cat {kept}; echo; fi")).removesuffix(
+            "\n"
+        )
 
     @contextmanager
     def running(self, line: str) -> Iterator[subprocess.Popen[bytes]]:

@@ -18,9 +18,8 @@ from transport.wire import is_owed, is_urgent
 _PREFIX: Final = struct.Struct(">QI")
 
 PREFIX_BYTES: Final = _PREFIX.size
-pack_prefix: Final = _PREFIX.pack
-"""The first bytes of a frame, from the number of the ask (0 for a tell) and the size of the packed head."""
 read_prefix: Final = _PREFIX.unpack_from
+"""The number of the ask (0 for a tell) and the size of the packed head, from the first bytes of a frame."""
 
 
 class Head(Struct, array_like=True, frozen=True, gc=False):
@@ -43,15 +42,22 @@ class Route(Struct, frozen=True, gc=False):
     head: Head
     packed: bytes
     """The head as it is in a frame."""
+    told: bytes
+    """All that comes before the body in the frame of a tell."""
     urgent: bool
     owed: bool
+
+    def asked(self, ask: int) -> bytes:
+        """All that comes before the body in the frame of this ask."""
+        return _PREFIX.pack(ask, len(self.packed)) + self.packed
 
 
 def route_of(head: Head) -> Route:
     """The route of messages with this head.  Only an actor of this server can be owed one."""
     kind = head.kind
     is_local = not head.address and head.routing_id is None
-    return Route(head, msgspec.msgpack.encode(head), is_urgent(kind), is_local and is_owed(kind))
+    packed = msgspec.msgpack.encode(head)
+    return Route(head, packed, _PREFIX.pack(0, len(packed)) + packed, is_urgent(kind), is_local and is_owed(kind))
 
 
 read_head: Final = msgspec.msgpack.Decoder(Head).decode

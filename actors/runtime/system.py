@@ -23,7 +23,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from actors.runtime.actor import TIMER_DUE, Actor, ActorDied, Asks, Context, Died, Ref, Sender, Timer, TimerDue
-from actors.runtime.frames import PREFIX_BYTES, Head, Route, origin_of, pack_prefix, read_head, read_prefix, route_of
+from actors.runtime.frames import PREFIX_BYTES, Head, Route, origin_of, read_head, read_prefix, route_of
 from actors.runtime.stalls import HandlerWatch, LoopLag
 from transport.links.sockets import IO_THREADS
 from transport.mailbox import Mailbox
@@ -345,6 +345,7 @@ class Cell:
         self._system = system
         self._clock = system.clock
         self._watch = system.handler_watch
+        self._coroutines_max = system.limits.coroutines_per_actor
         self._factory = factory
         self._on_crash = on_crash
         self._life: Life | None = None
@@ -478,11 +479,10 @@ class Cell:
         life = self._life
         if life is None:
             return False
-        limits = self._system.limits
         mailbox, taken = self.inbox.mailbox, self.inbox.taken
         handled = 0
-        while handled < max_messages and self.is_running and life.coroutines < limits.coroutines_per_actor:
-            if not taken and not mailbox.depth:
+        while mailbox.depth or taken:
+            if handled == max_messages or not self.is_running or life.coroutines >= self._coroutines_max:
                 break
             self._handle(life, taken.popleft() if taken else mailbox.take())
             handled += 1
@@ -825,7 +825,7 @@ class System:
         """Put a message into an actor's mailbox.  False, and a dead letter, when it is refused."""
         cell = self._cells.get(name)
         if cell is not None and cell.accepts:
-            frame = pack_prefix(ask, len(route.packed)) + route.packed + body
+            frame = route.asked(ask) + body if ask else route.told + body
             if cell.inbox.mailbox.put(frame, route.urgent, route.owed):
                 if cell.is_running:
                     self.scheduler.add(cell)
@@ -839,8 +839,7 @@ class System:
         cell = self._cells.get(name)
         if cell is None or not cell.accepts:
             return False
-        head = self.route(TIMER_DUE, name).packed
-        frame = pack_prefix(0, len(head)) + head + encode_body(TimerDue(number))
+        frame = self.route(TIMER_DUE, name).told + encode_body(TimerDue(number))
         taken = cell.inbox.mailbox.put(frame, urgent=False)
         if taken and cell.is_running:
             self.scheduler.is_awake = True

@@ -41,6 +41,8 @@ SPEED_FACTOR = 2
 """A snapshot is written at least so many times as fast as the log grows: only its end frees the log's memory."""
 STEP_CHUNKS_MAX = 64
 """The most chunks in one write."""
+CHUNKING_S = 0.005
+"""How long chunks are made without a pause. The log grows in each pause, and the write has to grow with it."""
 DAY_S = 24 * 3600.0
 """How old the last snapshot may get."""
 PAUSE_AFTER_FAILURE_S = 30.0
@@ -328,6 +330,7 @@ class SnapshotMaker:
     async def _next_step(self, view: Iterator[bytes], size: int) -> tuple[list[bytes], str]:
         """The chunks of the next write, and an error, if any. It is one chunk, or more to keep ahead of the log."""
         chunks: list[bytes] = []
+        pause_at = self._context.now() + CHUNKING_S
         while True:
             chunk, error = _next_chunk(view)
             if chunk is None:
@@ -336,7 +339,9 @@ class SnapshotMaker:
             size += len(chunk)
             if size >= SPEED_FACTOR * self._applier.bytes_since_snapshot or len(chunks) == STEP_CHUNKS_MAX:
                 return chunks, ""
-            await asyncio.sleep(0)
+            if self._context.now() >= pause_at:
+                await asyncio.sleep(0)
+                pause_at = self._context.now() + CHUNKING_S
 
     def _save(self, made: SnapshotSave) -> None:
         journal = self._core.state.journal

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from actors.raft.journal import Journal
 from actors.raft.messages import Propose
 from actors.raft.proposals import GATHERED_MAX, PASSING_BYTES, WRITE_BYTES
+from actors.raft.snapshot_tasks import STEP_CHUNKS_MAX
+from storage.disk.raft_db import RaftDb
 from storage.envelope import RAW, SESSION
 from storage.kv.protocol import put
 from tests.unit.actors.raft.actor_harness import house
@@ -73,3 +77,26 @@ async def test_a_snapshot_keeps_ahead_of_a_bulk_load(tmp_path):
         # Each entry has one new key, so the snapshot has as many MiB as it covers entries.
         began = status["snapshot_index"]
         assert status["applied_index"] - began <= began // 2 + (WRITE_BYTES >> 20)
+
+
+@story
+async def test_a_snapshot_stays_in_small_writes_while_every_turn_brings_more(tmp_path, monkeypatch):
+    """It made one chunk in a turn and fell behind, until it held up the log with a write of 16 MiB."""
+    counts, prepare_stage = [], RaftDb.prepare_stage
+
+    def counted(self, first, *chunks):
+        counts.append(len(chunks))
+        return prepare_stage(self, first, *chunks)
+
+    monkeypatch.setattr(RaftDb, "prepare_stage", counted)
+    async with house(tmp_path) as built:
+        built.stage.tell("raft", Propose([(key, put(f"k{key}", LARGE)) for key in range(32)]))
+        await built.pass_time(1.0)
+        for key in range(100, 1_000):
+            built.stage.tell("raft", Propose([(key, put("busy", bytes(200_000)))]))
+            await asyncio.sleep(0)
+            if sum(counts) >= 2 * STEP_CHUNKS_MAX:
+                break
+
+    assert sum(counts) >= 2 * STEP_CHUNKS_MAX
+    assert max(counts) <= STEP_CHUNKS_MAX // 2

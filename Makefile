@@ -92,7 +92,7 @@ bookings: $(READY) ## The example on three hosts takes 10,000 bookings through k
 	@$(INSTALL) --editable '.[bookings-tests]'
 	@$(RUN) -m tests.bookings
 
-neighbours: $(READY) ## Misbehaving clients at each port must not harm a steady one (4 minutes); ROWS="grpc json/ranges" runs some
+neighbours: $(READY) ## Misbehaving clients at each port must not harm a steady one (5 minutes); ROWS="grpc json/ranges" runs some
 	@$(RUN) -m bench.neighbours $(ROWS)
 
 soak: $(READY)  ## Everything at once for MINUTES=30 on busy processors: all are told within LATE=1 s, and nothing grows

@@ -73,7 +73,6 @@ class Misbehaviour:
     user: str = "reader"
     ports: tuple[str, ...] = tuple(PORTS)
     turns: int = 1
-    put_max_s: float = PUT_MAX_S
 
 
 MISBEHAVIOURS: Final = {
@@ -103,10 +102,11 @@ MISBEHAVIOURS: Final = {
     "pings": Misbehaviour(lambda port: port.get("shop/none"), 8, "pinging", ports=("grpc",)),
     "leases": Misbehaviour(lambda port: port.grant(), 64, "repeated", user="writer"),
     "forbidden-calls": Misbehaviour(lambda port: port.forbidden(), 64, "repeated", True),
-    # It is last, since it leaves the history full.  Servers that share one disk saturate it, so puts get more time.
-    "large-writes": Misbehaviour(
-        lambda port: port.put("shop/body", LARGE), 16, "repeated", user="writer", turns=5, put_max_s=2.0
+    # These are last, since they leave the history full.  They take long enough for several snapshots.
+    "medium-writes": Misbehaviour(
+        lambda port: port.put("shop/body", LARGE[:200_000]), 64, "repeated", user="writer", turns=3
     ),
+    "large-writes": Misbehaviour(lambda port: port.put("shop/body", LARGE), 16, "repeated", user="writer", turns=5),
 }
 
 
@@ -225,7 +225,7 @@ def run_row(servers: list[GuardedServer], row: str, seconds: float) -> bool:
             misses.append("an election")
     except BROKEN as error:
         misses.append(str(error)[:160])
-    if (slowest_s := max((put.took_s for put in puts), default=0)) > MISBEHAVIOURS[name].put_max_s:
+    if (slowest_s := max((put.took_s for put in puts), default=0)) > PUT_MAX_S:
         misses.append("a slow put")
     if b"MemoryError" in leader.log.read_bytes()[logged:]:
         misses.append("out of memory")

@@ -268,6 +268,18 @@ SECTIONS: Final = {
             "turned away",
         ),
         Limit(
+            "writes that a server sends on at once, unless an earlier one of their connection waits",
+            _size,
+            "actors.gateway.write_window SMALL_WRITE_BYTES",
+            "the write counts as large",
+        ),
+        Limit(
+            "large writes that a server has on their way to a majority",
+            _size,
+            "actors.gateway.request_limits GatewayLimits.write_window_bytes",
+            "further ones wait, and clients take turns; a write without an answer counts for half a second",
+        ),
+        Limit(
             "pages of lists that a server reads at the same time",
             _count,
             "actors.gateway.request_limits GatewayLimits.long_reads_max",
@@ -525,9 +537,9 @@ client of [`make neighbours`](testing.md). Give it a `--quota` that bounds its s
 - ZeroMQ receives and decrypts a frame of up to 16 MiB before the server can refuse it, in one thread for all incoming
   connections. A client that floods a server over dozens of connections can slow the others, and so can a flood of
   handshakes, which needs no key.
-- All writes share one log. A client that writes large values as fast as the disks take them delays others' writes,
-  by about a second in `make neighbours`, although small ones go first. `--rate-limit` bounds the requests of every
-  client, but not their bytes.
+- All writes share one log. A client that writes large values as fast as the disks take them delays others' writes, by
+  0.1 to 0.5 s in `make neighbours`. Each server that it writes to adds to that. Over HTTP and etcd's API, large writes
+  of a similar size wait in one line, also those of different tokens. `--rate-limit` counts requests, not bytes.
 - A client with an unlimited key file, or of a server without keys, gets another share with each connection.
 
 So give a program that you do not trust a token for HTTP or etcd's API, and no key file."""

@@ -45,3 +45,7 @@ class GatewayLimits:
     """The size of the answers to watches in one turn."""
     long_reads_max: int = 4
     """Lists that run at a time.  Others wait, and gets and writes go past them."""
+    write_window_bytes: int = 1536 * 1024
+    """Large writes wait while so many bytes of them are on their way (write_window.py)."""
+    write_hold_s: float = 0.5
+    """How long a write without an answer counts as on its way."""

@@ -10,7 +10,8 @@
    with an unknown outcome is sent again only if it belongs to a session, which applies it once (storage/sessions.py).
    Otherwise the client is told "outcome_unknown".
 4. Few long reads run at a time.  A client with many unread answers gets no large one: it is told to read them first.
-5. Each attempt has new keys for its commands.  So an answer to an earlier attempt finds no request, and is dropped.
+5. Few large writes are on their way at a time (write_window.py).  A write keeps its room when it is sent again.
+6. Each attempt has new keys for its commands.  So an answer to an earlier attempt finds no request, and is dropped.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from msgspec.structs import replace
 from actors.gateway.budget import fits_spare
 from actors.gateway.histogram import Histogram
 from actors.gateway.messages import Forward, Forwarded
+from actors.gateway.write_window import SMALL_WRITE_BYTES, WriteWindow
 from actors.raft.messages import LeaderChanged, Propose, Read, Results
 from storage.backup.staging import decode_step
 from storage.envelope import (
@@ -150,7 +152,7 @@ class Phase(Enum):
     """Who has a client's request."""
 
     WAITING = auto()
-    """This gateway, until a leader is known or a pause is over."""
+    """This gateway, until a leader is known, a pause is over or its turn has come."""
     LOCAL = auto()
     """This server's Raft."""
     FORWARDED = auto()
@@ -190,6 +192,8 @@ class ClientCall:
     is_retry = False
     """Whether an attempt has failed.  A query then goes to the leader's gateway."""
     phase = Phase.WAITING
+    is_in_window = False
+    """Whether it is a write that takes its turn in the WriteWindow."""
     leader = ""
     """Id of the leader when the present attempt began."""
     target = ""
@@ -479,6 +483,7 @@ class GatewayCore:
         self._limits = limits
         self._is_full = is_full
         self._long_reads = LongReads(limits.long_reads_max)
+        self._window = WriteWindow(limits.write_window_bytes, limits.write_hold_s)
         self._epoch = epoch
         self._next_key = first_key
         self._by_key: dict[int, ClientCall | PeerCall] = {}
@@ -528,10 +533,15 @@ class GatewayCore:
         elif self.rate and sender.routing_id and call.kind is not Kind.OPEN and not call.apply_rate_limit(self.rate):
             # Only clients of the links: HTTP and etcd's API count their own.
             self._effects.append(Answer(sender, Response(request.id, Code.OVERLOADED, OVER_RATE, self.rate.why)))
-        elif self._admit(call):
-            self._ready.append(call)
-        else:
+        elif not self._admit(call):
             self._refuse(sender, request.id, Code.OVERLOADED)
+        elif not call.reads and (
+            call.size > SMALL_WRITE_BYTES or (self._window.lines and self._window.is_behind(call))
+        ):
+            call.is_in_window = True
+            self._window.add(call)
+        else:
+            self._ready.append(call)
 
     def forward(self, now: float, sender: Sender, msg: Forward) -> None:
         """Another gateway takes this server for the leader.  If it is not, Raft answers `not_leader`."""
@@ -629,6 +639,8 @@ class GatewayCore:
 
     def flush(self, now: float) -> list[Effect]:
         """The effects of all events since the last flush."""
+        if self._window.lines:
+            self._ready.extend(self._window.take(now))
         if self._ready:
             self._dispatch(now)
         effects, self._effects = self._effects, []
@@ -752,7 +764,8 @@ class GatewayCore:
     def _expire(self, now: float, call: ClientCall) -> None:
         if call.phase is Phase.WAITING:
             self._waiting.pop(call, None)
-            call.abandon(Code.OVERLOADED if self._long_reads.is_waiting(call) else Code.NO_LEADER)
+            is_in_line = self._long_reads.is_waiting(call) or (self.leader.leader and self._window.is_waiting(call))
+            call.abandon(Code.OVERLOADED if is_in_line else Code.NO_LEADER)
         else:
             self._drop_keys(call)
             call.abandon(Code.OUTCOME_UNKNOWN)
@@ -771,6 +784,8 @@ class GatewayCore:
         elif response.code == Code.OUTCOME_UNKNOWN:
             self.stats.unknown_outcomes += 1
         self._effects.append(Answer(call.sender, response))
+        if call.is_in_window:
+            self._window.end(call)
         self._close(call)
 
     def _results_for(self, call: PeerCall) -> list[_Result]:

@@ -868,8 +868,8 @@ class System:
             letter = Letter(sender.actor, kind, encode_body(msg), actor, -sender.ask)
             answered = self._links.send(sender.address, letter, urgent=is_urgent(kind))
         if not answered:
-            # Clients go when they like; one that follows a log always goes with a question open.
-            level = logging.INFO if sender.routing_id is not None else logging.WARNING
+            # Clients go when they like, also those of this server's HTTP: one that watches always has a question open.
+            level = logging.WARNING if sender.address else logging.INFO
             to = _label(sender.actor, sender.server)
             self._note_dead(DeadLetter(kind, to, actor, "nobody waits for this answer"), level)
 

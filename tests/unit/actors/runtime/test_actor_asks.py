@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import Any
 
 import pytest
@@ -104,6 +105,20 @@ async def test_no_answer_in_time() -> None:
         await stage.settle()
 
         assert stage.letters() == [("play.answer", "s1", "nobody waits for this answer")]
+
+
+@story
+async def test_an_answer_to_a_cancelled_ask_is_no_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """Each watch over HTTP ends that way."""
+    async with Stage() as stage:
+        await stage.play(("a", stage.cast(Slow)))
+        asking = asyncio.ensure_future(stage.ask("a", "0.5"))
+        await asyncio.sleep(0.1)
+        asking.cancel()
+        await stage.settle()
+
+        assert stage.letters() == [("play.answer", "s1", "nobody waits for this answer")]
+        assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 @story

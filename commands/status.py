@@ -30,7 +30,9 @@ def status(remote: Remote) -> None:
 
 
 @click.command()
-@click.option("--ready", is_flag=True, help="Also fail until the server has joined and caught up, as /ready does.")
+@click.option(
+    "--ready", is_flag=True, help="Also fail until the server has started, joined and caught up, as /ready does."
+)
 @remote_command()
 def health(remote: Remote, ready: bool) -> None:
     """Check a server and its cluster.  The exit code is 5 if a check fails."""

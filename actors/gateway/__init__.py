@@ -2,6 +2,7 @@
 
 - actor.py, messages.py, request_limits.py: the actor, messages between gateways, and its limits
 - requests.py: requests about data: who gets them, and when they are sent again; traced.py: their spans
+- write_window.py: large writes take turns, so that a bulk load holds up no other client
 - watches.py, pending_watches.py: watches that wait for a change
 - local_client.py: requests from within the server, or from the program that embeds it
 - admission.py: who calls, with which rights, how often and for how long, at every port

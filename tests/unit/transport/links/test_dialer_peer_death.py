@@ -95,17 +95,17 @@ async def test_a_stopped_process_is_not_reported_dead() -> None:
 
 async def test_a_large_frame_may_take_longer_than_a_silence() -> None:
     """On a slow link a megabyte is on its way for seconds: cut off in the middle, it would never arrive."""
-    limits = LinkLimits(heartbeat_ms=200, heartbeat_timeout_ms=1_000)
+    # No probe: its thread may connect at any time, and would count as a new link.
+    limits = LinkLimits(heartbeat_ms=200, heartbeat_timeout_ms=1_000, dial_probe_s=3_600)
     async with Server("s1", limits=limits) as one, Server("s2") as two, slow_way(two.address) as way:
         await until(lambda: one.tell(way.address) and two.frames, "the link is up")
-        connections = way.connections  # with those that looked into why the link was not up yet
         way.pause_s = 0.04
         large = bytes(60 * PART_BYTES)
         assert one.tell(way.address, large)
 
         await until(lambda: two.bodies[-1] == large, "it arrives")
 
-        assert way.connections == connections
+        assert way.connections == 1
 
 
 async def test_a_peer_that_comes_back_is_dialled_when_it_is_heard() -> None:

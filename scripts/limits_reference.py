@@ -538,8 +538,9 @@ client of [`make neighbours`](testing.md). Give it a `--quota` that bounds its s
   connections. A client that floods a server over dozens of connections can slow the others, and so can a flood of
   handshakes, which needs no key.
 - All writes share one log. A client that writes large values as fast as the disks take them delays others' writes, by
-  0.1 to 0.5 s in `make neighbours`. Each server that it writes to adds to that. Over HTTP and etcd's API, large writes
-  of a similar size wait in one line, also those of different tokens. `--rate-limit` counts requests, not bytes.
+  about 0.1 s in `make neighbours`, and rarely by half a second. Each server that it writes to adds to that. Over HTTP
+  and etcd's API, large writes of a similar size wait in one line, also those of different tokens. `--rate-limit`
+  counts requests, not bytes.
 - A client with an unlimited key file, or of a server without keys, gets another share with each connection.
 
 So give a program that you do not trust a token for HTTP or etcd's API, and no key file."""

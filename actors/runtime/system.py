@@ -831,7 +831,9 @@ class System:
                     self.scheduler.add(cell)
                 return True
         reason = "the mailbox is full" if self.serves(name) else "there is no such actor"
-        self.bury(route.head.kind, route.head.sender(ask), reason, to=name)
+        # Actors stop one after another, so mail for a stopped one is part of each server's end.
+        level = logging.DEBUG if cell is not None and cell.state is State.CLOSED else logging.WARNING
+        self.bury(route.head.kind, route.head.sender(ask), reason, to=name, level=level)
         return False
 
     def post_timer(self, name: str, number: int) -> bool:

@@ -475,7 +475,13 @@ class Listener:
 
     def _turn_away(self, routing_id: bytes, header: Header, origin: Origin, refused: str) -> None:
         """Count a refused frame. A client is told why: it would wait for an answer."""
-        self._drops.count(refused, f"{header.kind!r} from {origin.sender or 'a client'} {origin.address}"[:200])
+        # Servers that found a cluster together do not all learn its id at the same moment.
+        is_early = refused == OTHER_CLUSTER and not (origin.cluster_id and self._stamp.cluster_id())
+        what = f"{header.kind!r} from {origin.sender or 'a client'} {origin.address}"[:200]
+        if is_early:
+            self._drops.count(refused, f"{what}; one of the two has not joined a cluster yet", level=logging.INFO)
+        else:
+            self._drops.count(refused, what)
         answer: ErrorReply | Response
         if refused == OTHER_CLUSTER and not origin.sender:
             own, theirs = self._stamp, shortened(origin.cluster_id)

@@ -88,3 +88,16 @@ def test_letters_are_counted_and_bounded(kinds: list[str], limit: int) -> None:
     assert len(times) <= limit
     assert times == sorted(times, reverse=True)
     assert not kinds or view["letters"][0]["kind"] == kinds[-1]
+
+
+@story
+async def test_mail_for_a_stopped_actor_is_counted_without_a_warning(caplog) -> None:
+    """Every stop of a server has some.  Mail for an actor that never was is a fault."""
+    async with Stage() as stage:
+        supervisor = await stage.play(("a", stage.cast(Player)))
+        await supervisor.stop()
+
+        assert stage.tell("a", Note("late")) == stage.tell("nobody", Note("wrong")) == [False]
+        assert stage.system.dead_letters()["total"] == 2
+        (warning,) = [one.message for one in caplog.records if one.levelname == "WARNING"]
+        assert "to nobody" in warning

@@ -94,6 +94,17 @@ async def test_what_no_client_may_say_is_dropped() -> None:
         assert server.dropped("not for clients") == 2
 
 
+@pytest.mark.parametrize(("ours", "theirs", "warns"), [("c1", "c2", True), ("", "c1", False), ("c1", "", False)])
+async def test_only_a_second_cluster_is_worth_a_warning(caplog, ours, theirs, warns) -> None:
+    """At a first start with --bootstrap-expect, a vote request may come before the id of the cluster."""
+    async with Server(cluster_id=ours) as server:
+        with RawPeer(server.address) as peer:
+            peer.send(pack(header(cluster_id=theirs, to="raft"), b"vote"))
+            await until(lambda: server.dropped("other cluster"), "it is dropped")
+
+    assert any(one.levelname == "WARNING" and "other cluster" in one.message for one in caplog.records) == warns
+
+
 async def test_other_clusters_and_versions_are_dropped_and_counted() -> None:
     """A stranger's frames are no frames; but its join is let in, so that gossip can tell it why it is refused."""
     async with Server() as server:

@@ -31,7 +31,9 @@ def status(remote: Remote) -> None:
 
 @click.command()
 @click.option(
-    "--ready", is_flag=True, help="Also fail until the server has started, joined and caught up, as /ready does."
+    "--ready",
+    is_flag=True,
+    help="Also fail unless the server has started, joined and caught up, as /ready does.  It does not wait.",
 )
 @remote_command()
 def health(remote: Remote, ready: bool) -> None:

@@ -114,7 +114,8 @@ SECTIONS: Final = {
             "the page ends, perhaps empty; `next` says where to go on",
         ),
         Limit(
-            "the [history](storage.md#how-much-history-is-kept) for watches and reads at a revision: `--history-size`",
+            "the [history](storage.md#how-much-history-is-kept) for watches and reads at a revision: `--history-size`; "
+            "less under a memory limit",
             _size,
             "actors.config HISTORY_SIZE_DEFAULT",
             "the oldest changes are dropped: `Compacted`, HTTP 410",
@@ -268,16 +269,16 @@ SECTIONS: Final = {
             "turned away",
         ),
         Limit(
-            "writes that a server sends on at once, unless an earlier one of their connection waits",
+            "a small write, which queues only behind an earlier write of its own connection",
             _size,
             "actors.gateway.write_window SMALL_WRITE_BYTES",
             "the write counts as large",
         ),
         Limit(
-            "large writes that a server has on their way to a majority",
+            "large writes that a server replicates at a time; the last one may exceed it",
             _size,
             "actors.gateway.request_limits GatewayLimits.write_window_bytes",
-            "further ones wait, and clients take turns; a write without an answer counts for half a second",
+            "further ones queue; an unanswered write frees its room after 0.5 s",
         ),
         Limit(
             "pages of lists that a server reads at the same time",
@@ -455,7 +456,11 @@ def memory_rows() -> list[tuple[str, int, str]]:
     links, pending = LinkLimits(), GatewayLimits().pending_bytes_max
 
     def row(what: str, pool: Pool[int]) -> tuple[str, int, str]:
-        return what, pool.capacity, f"{_size(pool.share)}, and {_size(pool.small_share)} for small ones"
+        return (
+            what,
+            pool.capacity,
+            f"{_size(pool.share)}, plus {_size(pool.small_share)} for those up to {_size(SMALL_BYTES)}",
+        )
 
     return [
         row("bodies of requests", budget.bodies),
@@ -512,10 +517,10 @@ all its connections, or else one connection. Key files with the same role and pr
 
 The manifest for Kubernetes requests this sum, rounded up. Add to it for a larger store or `--history-size`.
 
-The sum needs clients that fill every row at once. A server with 1 GiB and a small store withstands any one misbehaving
-client of [`make neighbours`](testing.md). Give it a `--quota` that bounds its store. Its
-[history](storage.md#how-much-history-is-kept) adapts to a limit of its process or container. On a machine with
-1 GiB and no such limit, give it `--history-size 64MiB`.
+A server reaches this sum only if clients exhaust all these limits at once. A server with 1 GiB and a small store
+withstands any one misbehaving client of [`make neighbours`](testing.md). Give it a `--quota` that bounds its store. The
+default [history](storage.md#how-much-history-is-kept) is smaller under a memory limit of the process or container. On a
+machine with 1 GiB and no such limit, give it `--history-size 64MiB`.
 
 - Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits for room in its client's share. HTTP
   turns it away after {_time(TIMEOUT_MAX_S)}, and gRPC when the room for unread calls is full.
@@ -538,9 +543,10 @@ client of [`make neighbours`](testing.md). Give it a `--quota` that bounds its s
   connections. A client that floods a server over dozens of connections can slow the others, and so can a flood of
   handshakes, which needs no key.
 - All writes share one log. A client that writes large values as fast as the disks take them delays others' writes, by
-  about 0.1 s in `make neighbours`, and rarely by half a second. Each server that it writes to adds to that. Over HTTP
-  and etcd's API, large writes of a similar size wait in one line, also those of different tokens. `--rate-limit`
-  counts requests, not bytes.
+  about 0.1 s in `make neighbours`, and rarely by half a second. The delay grows if the client loads several servers at
+  once. `--rate-limit` counts requests, not bytes.
+- At Quorate's own port each client has its own queue for large writes. Over HTTP and etcd's API all tokens share one
+  queue for each size, within a factor of two. So a bulk load delays another token's writes of the same size.
 - A client with an unlimited key file, or of a server without keys, gets another share with each connection.
 
 So give a program that you do not trust a token for HTTP or etcd's API, and no key file."""

@@ -386,6 +386,9 @@ def sync(path: Path) -> None:
 PERIOD_LOOKS = 60
 _STEP_PAGES = 128
 """The pages released per step, half a mebibyte.  A write may have to wait for one step."""
+_SHORT_LIST_PAGES = 250_000
+"""SQLite searches its list of free pages for each one that it releases.  With so many a step takes about 30 ms, so a
+longer list gets smaller steps."""
 _KEPT_PAGES = 1024
 _INCREMENTAL_AT = 64
 """Where SQLite's header says in four bytes whether a file can give pages back in steps."""
@@ -423,7 +426,7 @@ class FreeSpace:
 
     def give_back(self) -> None:
         """Within a transaction: give back a few of those pages. `given_back` follows its commit."""
-        for _ in range(min(self._surplus, _STEP_PAGES)):
+        for _ in range(self._step_pages()):
             # One by one: Python's module takes only the first step of a statement without rows.
             self._file.connection.execute("PRAGMA incremental_vacuum(1)")
 
@@ -432,7 +435,11 @@ class FreeSpace:
         if 0 < self._surplus <= _STEP_PAGES:
             # The file gets shorter with a checkpoint, and without further writes there would be none.
             self._file.fold_log()
-        self._surplus = max(0, self._surplus - _STEP_PAGES)
+        self._surplus -= self._step_pages()
+
+    def _step_pages(self) -> int:
+        slowed = _STEP_PAGES * _SHORT_LIST_PAGES // max(self._surplus, _SHORT_LIST_PAGES)
+        return min(self._surplus, max(slowed, 1))
 
     def _number(self, pragma: str) -> int:
         with errors_of(self._file.path):

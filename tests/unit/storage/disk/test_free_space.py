@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
+from storage.disk import sqlite_file
 from storage.disk.data_dir import DataDir
 from storage.disk.raft_db import RaftDb
 from storage.disk.raft_messages import HardState
@@ -80,6 +82,25 @@ def test_writes_go_on_between_the_steps(tmp_path: Path) -> None:
     assert expected.entries[-1][1] == last
     db.close()
     assert stored(tmp_path) == expected
+
+
+def test_a_long_list_of_free_pages_gets_smaller_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A full step held the event loop for 30 ms for each free gigabyte.  The file still gets small."""
+    monkeypatch.setattr(sqlite_file, "_SHORT_LIST_PAGES", 2_000)
+    db = new_journal(tmp_path)
+    db.write(turn(hard_state=1))
+    last = fill(db)
+    db.write(turn(snapshot=snapshot(last, 1, last, 1)))
+    pages = []
+    for _ in range(2 * PERIOD_LOOKS + 300):
+        tidy(db)
+        pages += db._file.connection.execute("PRAGMA page_count").fetchone()
+    db.close()
+
+    steps = [before - after for before, after in pairwise(pages) if after < before]
+    assert steps[0] < 40
+    assert max(steps) >= 128
+    assert size_of(tmp_path) < 6 * MIB
 
 
 def test_room_that_is_needed_again_soon_is_kept(tmp_path: Path) -> None:

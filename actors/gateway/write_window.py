@@ -1,7 +1,7 @@
 """Lets only a few large writes into the log at a time.  This is a pure core, which requests.py drives.
 
 All writes share one log, so a small one waits for all bytes that are ahead of it.  Two megabytes on their way keep the
-servers nearly as busy as twenty, and hold others up for a tenth of the time.  So the rest of a bulk load waits here.
+servers nearly as busy as twenty, and hold others up far less.  So the rest of a bulk load waits here.
 
 1. Small writes go past the window, unless an earlier write of their connection waits.
 2. The line with the fewest bytes on their way goes next.  So clients share the window by bytes, not by requests.

@@ -85,9 +85,8 @@ class Terminal:
     def succeeds(self, line: str) -> str:
         """Type a line until it succeeds: what it asks may still be starting. Returns what it printed that time."""
         kept = self.folder / "printed"
-        return wait_until(line, lambda: self.type(f"if {{ {line}; }} >{kept}; then cat {kept}; echo; fi")).removesuffix(
-            "\n"
-        )
+        attempt = f"if {{ {line}; }} >{kept}; then cat {kept}; echo; fi"
+        return wait_until(line, lambda: self.type(attempt)).removesuffix("\n")
 
     @contextmanager
     def running(self, line: str) -> Iterator[subprocess.Popen[bytes]]:

@@ -1,15 +1,18 @@
 """What the services ask of their server.  Every failure is raised as an `EtcdError`.
 
 1. The commands of one turn of the event loop go to the gateway as one request, and so do the queries.
-2. etcd's clients do not number their writes, so this server does, in a session of its own (storage/sessions.py).  The
+2. etcd's clients do not number their writes, so this server does, in sessions of its own (storage/sessions.py).  The
    gateway can then send a write again to a new leader, and it is still applied once.
-3. Only a write that certainly was not made is told "no leader", "too many requests" or "server stopped".
+3. Writes of different sizes share no request and no session, or a small one would queue with a bulk load
+   (actors/gateway/write_window.py).
+4. Only a write that certainly was not made is told "no leader", "too many requests" or "server stopped".
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
@@ -20,6 +23,7 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.store_client import EtcdStore
 from actors.gateway.requests import READ
 from actors.gateway.watches import WATCH
+from actors.gateway.write_window import SMALL_WRITE_BYTES
 from actors.runtime.actor import AskError, MailboxFull
 from storage.kv.etcd_protocol import TOO_LARGE, ResponseHeader, Revisions, RevisionsRequest
 from transport.protocol import (
@@ -88,6 +92,8 @@ class Waiter(Protocol):
 
 _Batch = list[tuple[bytes, Waiter]]
 """Commands or queries, each with what waits for its result."""
+_Ask = Callable[[str, object, float], Coroutine[Any, Any, Response]]
+"""Sends an operation with its payload to the gateway, and waits for so many seconds."""
 
 
 def number_of(identifier: str) -> int:
@@ -144,6 +150,67 @@ class _Batcher:
                     future.set_exception(EtcdError(*failure))
 
 
+class _Session:
+    """Numbers batches of commands, and proposes them."""
+
+    def __init__(self, context: Context, request: _Ask) -> None:
+        self._spawn = partial(_spawn, context)
+        self._now = context.now
+        self._request = request
+        self._id = b""
+        self._opening: asyncio.Task[Response] | None = None
+        self._sequence = 1
+        self._unanswered: dict[int, int] = {}
+        """For each batch on its way, the oldest first: its first sequence -> the first without a result."""
+
+    async def propose(self, batch: _Batch) -> None:
+        deadline = self._now() + TIMEOUT_S
+        while True:
+            session = self._id or await self._open()
+            if await self._propose_in(session, batch, deadline):
+                return
+            if self._id == session:
+                self._id = b""
+
+    async def _open(self) -> bytes:
+        """Open a session.  All batches that need one wait for the same attempt."""
+        opening = self._opening = self._opening or self._spawn(
+            self._request(SESSION_OPEN, os.urandom(NONCE_BYTES), TIMEOUT_S), name="session"
+        )
+        response = await opening
+        self._opening = None
+        self._id = bytes(decode_payload(_payload_of(response)))
+        return self._id
+
+    async def _propose_in(self, session: bytes, batch: _Batch, deadline: float) -> bool:
+        """Propose a batch in a session.  Returns False if the session has expired and nothing was applied."""
+        start = first = self._sequence
+        self._sequence += len(batch)
+        is_repeated = False
+        try:
+            while (left_s := deadline - self._now()) > 0:
+                self._unanswered[start] = first
+                acknowledged = next(iter(self._unanswered.values()))
+                commands = SessionCommands(session, acknowledged, first, [command for command, _ in batch])
+                response = await self._request(SESSION_PROPOSE, commands, left_s)
+                if is_repeated and response.code != Code.OK:
+                    break  # a late copy of the attempt before may have been applied
+                if response.code == Code.SESSION_EXPIRED:
+                    return False
+                outcomes = decode_outcomes(_payload_of(response))
+                _settle(batch, outcomes)
+                if NOT_NOW not in outcomes:
+                    return True
+                # The session holds too many results.  The next attempt acknowledges some.
+                done = outcomes.index(NOT_NOW)
+                del batch[:done]
+                first, is_repeated = first + done, True
+                await asyncio.sleep(0 if done else 0.02)
+        finally:
+            self._unanswered.pop(start, None)
+        raise EtcdError(*errors.TIMED_OUT)
+
+
 class Backend:
     """The store, the operations and the leader of one server."""
 
@@ -160,19 +227,22 @@ class Backend:
         self._now = context.now
         self._gateway = context.ref("gateway")
         self._asks = 0
-        self._session = b""
-        self._opening: asyncio.Task[Response] | None = None
-        self._sequence = 1
-        self._unanswered: dict[int, int] = {}
-        """For each batch on its way, the oldest first: its first sequence -> the first without a result."""
-        self.writes = _Batcher(context, self._propose, 256)
+        self._writes: defaultdict[int, _Batcher] = defaultdict(
+            lambda: _Batcher(context, _Session(context, self._request).propose, 256)
+        )
+        """By the class of their size."""
         self.reads = [_Batcher(context, partial(self._read, how), 64) for how in (LINEARIZABLE, STALE)]
         """By whether they may be stale."""
         self.store = EtcdStore(
-            self.writes.add,
+            lambda command: self.writes_like(command).add(command),
             lambda query, is_stale: self.reads[is_stale].add(query),
             partial(self.ask, WATCH),
         )
+
+    def writes_like(self, command: bytes) -> _Batcher:
+        """The batcher for commands of about this size."""
+        size = len(command)
+        return self._writes[size.bit_length() if size > SMALL_WRITE_BYTES else 0]
 
     def leader_changed(self, news: LeaderChanged) -> None:
         """Record the leader and the term.  Patroni treats a decreasing term as a stale server."""
@@ -238,53 +308,6 @@ class Backend:
             _settle(batch, _decode_read(_payload_of(response))[0])
             # In place, or the caller's list would keep every result in memory until the last has come.
             batch[:] = [one for one in batch if not one[1].done()]
-
-    async def _propose(self, batch: _Batch) -> None:
-        deadline = self._now() + TIMEOUT_S
-        while True:
-            session = self._session or await self._open_session()
-            if await self._propose_in(session, batch, deadline):
-                return
-            if self._session == session:
-                self._session = b""
-
-    async def _open_session(self) -> bytes:
-        """Open a session.  All batches that need one wait for the same attempt."""
-        opening = self._opening = self._opening or self._spawn(
-            self._request(SESSION_OPEN, os.urandom(NONCE_BYTES), TIMEOUT_S), name="session"
-        )
-        response = await opening
-        self._opening = None
-        self._session = bytes(decode_payload(_payload_of(response)))
-        return self._session
-
-    async def _propose_in(self, session: bytes, batch: _Batch, deadline: float) -> bool:
-        """Propose a batch in a session.  Returns False if the session has expired and nothing was applied."""
-        start = first = self._sequence
-        self._sequence += len(batch)
-        is_repeated = False
-        try:
-            while (left_s := deadline - self._now()) > 0:
-                self._unanswered[start] = first
-                acknowledged = next(iter(self._unanswered.values()))
-                commands = SessionCommands(session, acknowledged, first, [command for command, _ in batch])
-                response = await self._request(SESSION_PROPOSE, commands, left_s)
-                if is_repeated and response.code != Code.OK:
-                    break  # a late copy of the attempt before may have been applied
-                if response.code == Code.SESSION_EXPIRED:
-                    return False
-                outcomes = decode_outcomes(_payload_of(response))
-                _settle(batch, outcomes)
-                if NOT_NOW not in outcomes:
-                    return True
-                # The session holds too many results.  The next attempt acknowledges some.
-                done = outcomes.index(NOT_NOW)
-                del batch[:done]
-                first, is_repeated = first + done, True
-                await asyncio.sleep(0 if done else 0.02)
-        finally:
-            self._unanswered.pop(start, None)
-        raise EtcdError(*errors.TIMED_OUT)
 
 
 def _settle(batch: _Batch, outcomes: list[Outcome]) -> None:

@@ -91,7 +91,8 @@ class DirectCall:
                 # Most comparisons hold.  If this one fails, nothing is changed, and the whole is tried again.
                 request, self._lacks_failure = TxnRequest(request.compare, request.success), True
             rights = caller.lease_rights()
-            batcher, item = backend.writes, encoded(limited(request, rights) if rights else request)
+            item = encoded(limited(request, rights) if rights else request)
+            batcher = backend.writes_like(item)
         try:
             caller.count()
             batcher.enter(item, self)

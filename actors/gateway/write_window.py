@@ -15,6 +15,9 @@ from collections import Counter, OrderedDict
 from collections.abc import Hashable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from storage.envelope import SESSION
+from transport.protocol import numbers_of
+
 if TYPE_CHECKING:
     from actors.gateway.requests import ClientCall
 
@@ -83,13 +86,20 @@ class WriteWindow:
 
 
 def _connection_of(call: ClientCall) -> bytes | str | None:
-    """The program that embeds the server counts as one.  Calls of HTTP and etcd's API have no order to keep."""
-    sender = call.sender
-    return sender.actor if sender.actor == "node" else sender.routing_id
+    """The program that embeds the server counts as one, and so does a session of etcd's API.  HTTP keeps no order.
+
+    Later writes of a session could fill it with results that wait for an earlier one, which then finds no room.
+    """
+    sender, command = call.sender, call.commands[0]
+    if sender.routing_id:
+        return sender.routing_id
+    if command[:1] == SESSION:
+        return numbers_of(memoryview(command)[1:]).session
+    return sender.actor if sender.actor == "node" else None
 
 
 def _line_of(call: ClientCall) -> Hashable:
-    """HTTP and etcd's API do not name their clients, so the size of a write has to tell them apart."""
+    """HTTP does not name its clients, so the size of a write has to tell them apart."""
     return call.sender.key_file or _connection_of(call) or (call.sender.actor, call.size.bit_length())
 
 

@@ -11,6 +11,7 @@ from actors.gateway.requests import NOT_LEADER
 from actors.runtime.actor import Sender
 from storage.envelope import RAW
 from tests.unit.actors.gateway.harness import CLIENT, Bench
+from transport.protocol import SESSION_PROPOSE, Request, SessionCommands, encode_payload, numbers_of
 
 MB = 1_000_000
 NEIGHBOUR = replace(CLIENT, routing_id=b"neighbour")
@@ -68,6 +69,17 @@ def test_a_connection_keeps_its_order_and_its_reads_do_not_wait():
 
     bench.results((keys[0], "ok", b""), (keys[1], "ok", b""))
     assert [*sent(bench)] == [2, 3, 4]
+
+
+def test_a_session_of_etcds_api_keeps_its_order():
+    """Another session goes past."""
+    bench = led()
+    etcd = replace(HTTP, actor="etcd")
+    for number, (session, size) in enumerate([(b"a", MB), (b"a", MB), (b"a", MB), (b"a", 10), (b"b", 10)], start=1):
+        payload = encode_payload(SessionCommands(session * 16, 1, number, [bytes(size)]))
+        bench.core.request(bench.now, etcd, Request(number, SESSION_PROPOSE, payload, 5_000))
+
+    assert sorted(numbers_of(command[1:]).first for _, command in bench.proposals()) == [1, 2, 5]
 
 
 @pytest.mark.parametrize(("bulk", "other"), [(CLIENT, NEIGHBOUR), (HTTP, HTTP)])

@@ -32,8 +32,6 @@ class EtcdActor(HttpActor):
     """Serves etcd's API at the address of --etcd."""
 
     api = "etcd"
-    backlog = 1_024
-    """The listen backlog.  Pools of JSON clients open hundreds of connections at once."""
     prefers_http2 = _missing is None
 
     def __init__(self, context: Context, server: Server, admission: Admission) -> None:

@@ -37,6 +37,8 @@ from transport.wire import Json
 if TYPE_CHECKING:
     from actors.http.certificates import Certificates
 
+BACKLOG: Final = 1_024
+"""The system's queue of new connections.  Pools open hundreds at once, and a client that finds it full waits 1 s."""
 SPARE: Final = 16
 """How many connections there may be beyond the limit, for these paths alone."""
 ABOUT_THE_SERVER: Final = frozenset({"/health", "/ready", "/metrics"})
@@ -163,8 +165,6 @@ class HttpActor(Actor):
     """Serves HTTP at `address` (HOST:PORT).  admission: None admits every request.  names: those of --http-host."""
 
     api = "HTTP"
-    backlog = 32
-    """The system's queue of new connections.  A client that finds it full waits a second, which slows a flood down."""
     prefers_http2 = False
     """What TLS picks where a client offers both versions of HTTP."""
 
@@ -232,7 +232,7 @@ class HttpActor(Actor):
         for listening in self._listener.sockets:
             mark(listening)
             with listening.dup() as same:
-                same.listen(self.backlog)
+                same.listen(BACKLOG)
         log.info("%s: %s://%s", self.api, "https" if self._tls else "http", self._address)
 
     @handles(Look)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import threading
 from collections.abc import Iterable
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -106,6 +108,18 @@ async def test_a_node_is_not_ready_before_all_its_ports_listen(tmp_path: Path, m
         go_on.set()
         await asyncio.wait([starting])
         await node.stop()
+
+
+async def test_one_clients_pool_leaves_room_for_the_connection_of_another(tmp_path: Path) -> None:
+    """The server accepts none of them meanwhile.  Where its queue was full, a client waited for a second."""
+    bind, http, etcd = (f"127.0.0.1:{free_ports(1)}" for _ in range(3))
+    async with Node(NodeConfig(tmp_path / "data", bind=bind, http=http, etcd=etcd)):
+        for address in map(parse_address, (http, etcd)):
+            with ExitStack() as pool:
+                for _ in range(120):
+                    last = pool.enter_context(socket.create_connection((address.host, address.port), timeout=5))
+
+                assert last.getpeername()[1] == address.port
 
 
 async def test_a_node_that_is_stopped_before_it_has_an_address(tmp_path: Path) -> None:

@@ -25,8 +25,8 @@ does not open it; and what the leader sends above level 1 has a name that 0.1.0 
 
 from typing import Final
 
-LEVEL: Final = 3
-"""The highest level that this release knows. Release 0.1.0 knows level 1, and 0.2.0 level 2."""
+LEVEL: Final = 4
+"""The highest level that this release knows. Release 0.1.0 knows level 1, 0.2.0 level 2, and 0.3.0 level 3."""
 
 NEW_AT: Final = {
     2: ("etcd's API", "65,536 sessions", "large leases that end in steps"),
@@ -41,5 +41,6 @@ NEW_AT: Final = {
         "values of 1.5 MiB",
         "a history that outlasts restarts",
     ),
+    4: ("repairs that count a copy and its descendants as one witness",),
 }
 """What users gain with each level, as `status` says it."""

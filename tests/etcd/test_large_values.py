@@ -53,7 +53,7 @@ def test_they_are_refused_beside_0_2_0_and_taken_after_its_upgrade(cluster, prev
     old.stop()
     old.program = new.program
     old.start()
-    new.wait_status("level 3", lambda status: status["level"] == 3)
+    new.wait_status("the level rises", lambda status: status["level"] >= 3)
     new.put("large", FIRST)
     assert cluster.same_state()["large"][0] == FIRST
 

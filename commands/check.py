@@ -46,7 +46,7 @@ def check(path: str, form: str) -> None:
 
 
 def _check_backup(path: str, form: str) -> None:
-    from commands.backups.backup import report_of, summary
+    from commands.backups.backup import report_of, summary, warn_of_marks
 
     if path == STDIO and sys.stdin is None:
         raise CannotCheckError("stdin is closed: name the file of the backup")
@@ -60,6 +60,7 @@ def _check_backup(path: str, form: str) -> None:
     except OSError as error:
         raise CannotCheckError(f"cannot read {name}: {error.strerror or error}") from None
     head, report = backup.head, report_of(path, backup)
+    warn_of_marks(head)
     if form == "json":
         say_json(report | {"made_at": head.made_at, "release": head.release}, indent=2)
     else:

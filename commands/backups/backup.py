@@ -18,17 +18,19 @@ from threading import Event
 from typing import Any, Final
 
 import click
+from msgspec import to_builtins
 
 from commands.backups.backup_source import Source
 from commands.common.atomic_file import whole_file
-from commands.common.option_types import STDIO, OutputPath, Seconds
+from commands.common.option_types import STDIO, Choice, OutputPath, Seconds
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
-from storage.backup.file_format import BackupError, BackupReader, BackupWriter
+from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head, Staleness
 from storage.disk.sqlite_file import sync
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
-from transport.util.text import amount, counted
+from transport.protocol import LINEARIZABLE, STALE
+from transport.util.text import amount, counted, escaped
 
 RETRY_S: Final = 30.0
 _DRAFT: Final = ".quorate-backup"
@@ -54,8 +56,16 @@ _ANY_TIME: Final = f"{'[0-9]' * 8}T{'[0-9]' * 6}Z"
     is_flag=True,
     help="For a subclass of KeyValueStore: write its whole snapshot, not only its keys.",
 )
+@click.option(
+    "--consistency",
+    type=Choice((LINEARIZABLE, STALE)),
+    default=LINEARIZABLE,
+    show_default=True,
+    help="linearizable: with every acknowledged write.  stale: the copy of the server at --address, which needs no "
+    "quorum.  The command says what that may lack, and marks the file.",
+)
 @remote_command()
-def backup(remote: Remote, file: str, every: float | None, keep: int | None, state: bool) -> None:
+def backup(remote: Remote, file: str, every: float | None, keep: int | None, state: bool, consistency: str) -> None:
     """Write all keys and their values to FILE (- for stdout).
 
     They are as they were at one revision.  The file gets its name once it is on disk, and was read back and checked.
@@ -68,7 +78,7 @@ def backup(remote: Remote, file: str, every: float | None, keep: int | None, sta
         raise click.UsageError(f"--every and --keep need a folder, and {file} is none")
     if not (every or keep) and file != STDIO and os.path.isdir(file):
         raise click.UsageError(f"{file} is a directory: name a file, or give --keep or --every")
-    source, stopped = Source(remote, of_state=state or None), Event()
+    source, stopped = Source(remote, of_state=state or None, is_stale=consistency == STALE), Event()
 
     def stop(number: int, _frame: object) -> None:
         stopped.set()  # Python drops the exception if it is raised in a finalizer
@@ -100,6 +110,7 @@ def _write(source: Source, name: str) -> BackupWriter:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, not the cache
             file.seek(0)
             BackupReader(file, f"what was written to {name}").check()
+    warn_of_marks(written.head)
     if not source.knows_leases:
         say("the servers did not say which keys have a lease: a restore makes such keys permanent", err=True)
     if source.left_out:
@@ -114,10 +125,10 @@ def _add(source: Source, folder: Path, keep: int | None) -> dict[str, Any]:
             unfinished.unlink()
         written = _write(source, str(folder / _DRAFT))
         cluster_id, when = written.head.cluster_id, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(written.head.made_at))
-        path = (folder / _DRAFT).replace(folder / _name(when, cluster_id))
+        path = (folder / _DRAFT).replace(folder / _name(when, cluster_id, source))
         sync(folder)
         # Only this cluster's: a new, empty cluster at the old address must not push out the backups that it needs.
-        others = sorted(set(folder.glob(_name(_ANY_TIME, cluster_id))) - {path}, reverse=True)
+        others = sorted(set(folder.glob(_name(_ANY_TIME, cluster_id, source))) - {path}, reverse=True)
         for old in others[keep - 1 :] if keep else ():
             old.unlink()
     return report_of(str(path), written)
@@ -127,7 +138,7 @@ def _rounds(remote: Remote, source: Source, folder: Path, every_s: float, keep: 
     """Make backups for ever; yields the pauses between them."""
     newest = 0.0
     with _locked(folder), suppress(ClientError):
-        made = folder.glob(_name(_ANY_TIME, source.cluster_id()))
+        made = folder.glob(_name(_ANY_TIME, source.cluster_id(), source))
         newest = max((path.stat().st_mtime for path in made), default=0.0)
     age_s = time.time() - newest
     if 0 <= age_s < every_s:
@@ -163,14 +174,34 @@ def _locked(folder: Path) -> Iterator[None]:
         raise BackupError(f"cannot keep backups in {folder}: {error.strerror or error}") from None
 
 
-def _name(when: str, cluster_id: str) -> str:
-    return f"quorate-{when}-{cluster_id[:8]}.backup"
+def _name(when: str, cluster_id: str, source: Source) -> str:
+    """Stale backups are a series of their own: those of a server that is cut off must not push out better ones."""
+    return f"quorate-{when}-{cluster_id[:8]}{'-stale' if source.is_stale else ''}.backup"
 
 
 def report_of(file: str, content: BackupReader | BackupWriter) -> dict[str, Any]:
     """What `backup` and `restore` print as JSON."""
     sizes = {"keys": content.keys, "bytes": content.bytes} | ({"app": content.head.app} if content.head.app else {})
-    return {"file": file, **sizes, "revision": content.head.revision, "cluster_id": content.head.cluster_id}
+    marks = {"stale": to_builtins(content.head.stale)} if content.head.stale else {}
+    return {"file": file, **sizes, "revision": content.head.revision, "cluster_id": content.head.cluster_id, **marks}
+
+
+def warn_of_marks(head: Head) -> None:
+    """Say on stderr what the marks of a backup mean, a line for each."""
+    if head.stale:
+        say(_what_it_may_lack(head.stale), err=True)
+
+
+def _what_it_may_lack(stale: Staleness) -> str:
+    server = escaped(stale.server)
+    if stale.age_s is None:
+        lacks = f"any write that {server} has missed, as it has not caught up with a leader since its start"
+    else:
+        lacks = f"writes of the last {stale.age_s:.1f} s before it was made"
+    if stale.unapplied:
+        entries = "1 entry" if stale.unapplied == 1 else f"{stale.unapplied} entries"
+        lacks += f", and {entries} of its log that it had not applied, which `recover` would keep"
+    return f"the backup is stale: it is the copy of {server} alone, and may lack {lacks}"
 
 
 def summary(report: dict[str, Any]) -> str:

@@ -5,6 +5,9 @@ at another one.  A pipe cannot be, and servers of earlier releases keep no views
 backup's revision, which works while the history reaches that far, and shows neither leases nor versions.
 
 A program's own state is read from such a view too.  In a pipe it ends with its server.
+
+A stale backup asks no quorum.  It is read only from servers that the operator has named, and never from one without
+data: an empty replacement would give an empty backup.
 """
 
 from __future__ import annotations
@@ -22,10 +25,11 @@ from commands.common.printing import is_terminal, overwrite, say
 from commands.common.remote import Remote
 from commands.kv import answer_of
 from quorate.version import __version__
-from storage.backup.file_format import BackupError, BackupPage, BackupWriter, Head, StatePage
+from storage.backup.file_format import BackupError, BackupPage, BackupWriter, Head, Staleness, StatePage
 from storage.kv.protocol import Page, decode_result, list_keys
 from transport.address import parse_addresses
-from transport.client.errors import BadRequest, ClientError, NotFound, Refused, TurnedAway
+from transport.client.errors import BadRequest, ClientError, NoLeader, NotFound, Refused, TurnedAway
+from transport.protocol import STALE, age_s
 from transport.util.text import amount, counted
 
 if TYPE_CHECKING:
@@ -60,9 +64,10 @@ class Progress:
 class Source:
     """A cluster that backups are made of.  It remembers the servers that it has heard of."""
 
-    def __init__(self, remote: Remote, *, of_state: bool | None = False) -> None:
+    def __init__(self, remote: Remote, *, of_state: bool | None = False, is_stale: bool = False) -> None:
         """of_state: whether to read a program's snapshot instead of keys; None: if the cluster has no keys."""
         self._of_state = of_state
+        self.is_stale = is_stale
         self.left_out = ""
         """The subclass of the store, if the latest backup has only its keys."""
         self.knows_leases = True
@@ -75,6 +80,8 @@ class Source:
     def write(self, file: BinaryIO, *, is_pipe: bool = False) -> BackupWriter:
         """Write a backup.  It fails once every server was tried, and --timeout has passed since the first failure."""
         self._writer = None
+        if self.is_stale and len(self._given) > 1:
+            self._addresses = sorted(self._given, key=self._applied_at, reverse=True)
         failures, deadline = 0, 0.0
         while True:
             if failures and not is_pipe:
@@ -87,14 +94,25 @@ class Source:
                     return self._copy(client, file, progress)
             except (TurnedAway, Refused):
                 raise
-            except ClientError:
+            except ClientError as error:
                 failures, deadline = failures + 1, deadline or time.monotonic() + self._remote.timeout_s
                 if failures >= len(self._addresses) and time.monotonic() >= deadline:
+                    if type(error) is NoLeader and not self.is_stale:
+                        raise NoLeader(f"{error}; `backup --consistency stale` needs no quorum") from None
                     raise
             time.sleep(0.2)
 
+    def _applied_at(self, address: str) -> int:
+        """How far a server's copy goes; -1 if it does not answer."""
+        try:
+            return int(replace(self._remote, address=address).ask("status")["applied_index"])
+        except ClientError:
+            return -1
+
     def report_done(self) -> None:
         """Tell the server of the latest backup that it is stored, for its metrics.  Earlier releases refuse that."""
+        if self.is_stale:
+            return  # it must not silence the alert about missing backups
         with suppress(ClientError):
             self._server.ask("backup.done")
 
@@ -105,8 +123,9 @@ class Source:
 
     def _discover_servers(self, client: OneServerClient) -> Any:
         """Learn of the other servers from one; returns its status."""
-        others = [row["address"] for row in client.call("members") if row["status"] != "left"]
-        self._addresses = [*dict.fromkeys(self._given + others)]
+        if not self.is_stale:
+            others = [row["address"] for row in client.call("members") if row["status"] != "left"]
+            self._addresses = [*dict.fromkeys(self._given + others)]
         return client.call("status")
 
     def _copy(self, client: OneServerClient, file: BinaryIO, progress: Progress) -> BackupWriter:
@@ -116,9 +135,10 @@ class Source:
             raise BackupError("the server failed in the midst of the backup: run it again, or back up to a file")
         if self._of_state and app == STORE:
             raise BackupError("--state needs a program's own state machine, on a server of release 0.3 or later")
+        stale = _staleness(client, status) if self.is_stale else None
         if self._of_state or (self._of_state is None and not status.get("has_keys", True)):
-            first = state_page(client, view, "")
-            head = Head(first.index, cluster_id, time.time(), __version__, app, first.time_ms)
+            first = state_page(client, view, "", is_stale=self.is_stale)
+            head = Head(first.index, cluster_id, time.time(), __version__, app, first.time_ms, stale)
             self._writer = BackupWriter(file, head)
             _copy_state(client, view, first, self._writer, progress)
             return self._writer
@@ -126,12 +146,12 @@ class Source:
         if self._writer is None:
             self.knows_leases = True
             page = self._first_page(client, view)
-            self._writer = BackupWriter(file, Head(page.revision, cluster_id, time.time(), __version__))
+            self._writer = BackupWriter(file, Head(page.revision, cluster_id, time.time(), __version__, stale=stale))
         elif cluster_id != self._writer.head.cluster_id:
             raise NotFound("a server of another cluster has taken the address of this one's")
         else:
             self.knows_leases = False
-            page = _listed(client, self._next, self._writer.head.revision)
+            page = self._listed(client, self._next, self._writer.head.revision)
         writer = self._writer
         while True:
             writer.add(page.pairs, page.ttls_ms, page.heads)
@@ -140,24 +160,49 @@ class Source:
             if not page.next:
                 writer.end()
                 return writer
-            page = _viewed(client, view, page.next) if self.knows_leases else _listed(client, page.next, page.revision)
+            if self.knows_leases:
+                page = _viewed(client, view, page.next)
+            else:
+                page = self._listed(client, page.next, page.revision)
 
     def _first_page(self, client: OneServerClient, view: int) -> BackupPage:
-        acknowledged = answer_of(client.read(list_keys(limit=1)), Page).revision
+        acknowledged = answer_of(self._read(client, list_keys(limit=1)), Page).revision
         try:
             page = _viewed(client, view, "")
         except (BadRequest, Refused):
             self.knows_leases = False
-            return _listed(client, "", 0)
+            return self._listed(client, "", 0)
         if page.revision < acknowledged:
             raise NotFound("the server is behind its cluster: back up from another one")
         return page
 
+    def _listed(self, client: OneServerClient, start: str, revision: int) -> BackupPage:
+        page = decode_result(self._read(client, list_keys(start=start, revision=revision)))
+        if not isinstance(page, Page):
+            raise BackupError(
+                f"revision {revision} is so many changes ago that the servers have dropped it: "
+                "back up to a file, from a server of this release"
+            )
+        return BackupPage(page.revision, [(found.key, found.value) for found in page.items], {}, page.next)
 
-def state_page(client: OneServerClient, view: int, start: str, of: str = "state") -> StatePage:
-    """A page of a program's state.  The first one is no older than any acknowledged write."""
+    def _read(self, client: OneServerClient, query: bytes) -> bytes:
+        return client.read_stale(query).answer if self.is_stale else client.read(query)
+
+
+def _staleness(client: OneServerClient, status: dict[str, Any]) -> Staleness:
+    """What a server's copy may lack.  It is asked before the copy is read, which can only be newer."""
+    if not status["applied_index"] or not status["voters"]:
+        raise NotFound(f"{status['node']} has no data yet: give the --address of a server that has, as `status` shows")
+    _, applied, age_ms = client.call("read", [[], STALE])
+    return Staleness(status["node"], age_s(age_ms), max(0, status["last_index"] - applied))
+
+
+def state_page(
+    client: OneServerClient, view: int, start: str, of: str = "state", *, is_stale: bool = False
+) -> StatePage:
+    """A page of a program's state.  Unless it may be stale, the first one is no older than any acknowledged write."""
     # A read without queries tells the index, and does not call the program.
-    acknowledged = 0 if start else client.call("read", [[], "linearizable"])[1]
+    acknowledged = 0 if start or is_stale else client.call("read", [[], "linearizable"])[1]
     page = convert(client.call("backup", {"view": view, "start": start, "of": of}), StatePage)
     if page.index < acknowledged:
         raise NotFound("the server is behind its cluster: ask another one")
@@ -175,13 +220,3 @@ def _copy_state(client: OneServerClient, view: int, page: StatePage, writer: Bac
 
 def _viewed(client: OneServerClient, view: int, start: str) -> BackupPage:
     return convert(client.call("backup", {"view": view, "start": start}), BackupPage)
-
-
-def _listed(client: OneServerClient, start: str, revision: int) -> BackupPage:
-    page = decode_result(client.read(list_keys(start=start, revision=revision)))
-    if not isinstance(page, Page):
-        raise BackupError(
-            f"revision {revision} is so many changes ago that the servers have dropped it: "
-            "back up to a file, from a server of this release"
-        )
-    return BackupPage(page.revision, [(found.key, found.value) for found in page.items], {}, page.next)

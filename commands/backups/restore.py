@@ -11,7 +11,7 @@ from typing import BinaryIO
 
 import click
 
-from commands.backups.backup import report_of, summary
+from commands.backups.backup import report_of, summary, warn_of_marks
 from commands.backups.restore_batches import restore_batches
 from commands.backups.restore_keys import Survey, restore_keys
 from commands.backups.restore_state import restore_state
@@ -46,6 +46,7 @@ def restore(remote: Remote, file: str, force: bool, replace: bool) -> None:
     with _read(file) as wanted:
         try:
             checked = BackupReader(wanted, _shown(file))
+            warn_of_marks(checked.head)
             if checked.head.app:
                 checked.check()
                 restore_state(remote, wanted, checked, force=force, replace=replace)

@@ -15,6 +15,9 @@ version and lease. Release 0.1.0 writes neither, 0.2.0 no heads, and both pass o
 The backup of a program's own state machine begins with QUORATE BACKUP 2. Its head has the log's index as revision, and
 ends with the app's name and the log's time. In place of pairs it has ["chunks", [chunk of the snapshot, ...]].
 
+Marks follow in the head of either kind, after the app's name and the log's time. They say what a backup is worth, and
+do not change how it is restored. So earlier releases may pass over them.
+
 A backup for etcd's clients begins with QUORATE BACKUP 3. It has the blocks of the first kind, and then what those
 clients look for: zeros up to a multiple of 512 bytes, and the SHA-256 of all bytes so far.
 
@@ -59,6 +62,19 @@ class NoBackupError(BackupError):
     """A file does not begin as a backup does."""
 
 
+class Staleness(msgspec.Struct, frozen=True):
+    """The mark of a backup that was read from one server's own copy, without asking a quorum.
+
+    server: the name of that server.
+    age_s: how long before the backup it last knew that it was up to date; None if it has not since its start.
+    unapplied: how many entries of its log it had not applied.  They may hold acknowledged writes.
+    """
+
+    server: str
+    age_s: float | None
+    unapplied: int
+
+
 class Head(msgspec.Struct, tag="head", array_like=True, frozen=True, omit_defaults=True):
     """The beginning: which cluster's store this is, and at which revision."""
 
@@ -69,6 +85,7 @@ class Head(msgspec.Struct, tag="head", array_like=True, frozen=True, omit_defaul
     app: str = ""
     """The class whose state this is; "" for keys."""
     time_ms: int = 0
+    stale: Staleness | None = None
 
 
 class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):

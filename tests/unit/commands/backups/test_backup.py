@@ -9,6 +9,7 @@ import pytest
 from commands.backups import backup_source, restore_batches
 from commands.backups.backup_source import Progress
 from commands.backups.restore_batches import BATCH_BYTES_MAX
+from commands.common.remote import Remote
 from storage.backup.file_format import MAGIC, BackupError, Pair
 from storage.kv.protocol import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX, Compare, Failed, Put, encode, put_if, txn
 from tests.unit.commands.fakes import Play
@@ -19,7 +20,7 @@ def test_a_revision_that_is_forgotten_is_one_line() -> None:
     """Without a view, more was written meanwhile than a server remembers: no gap, no mixture, but an end."""
     forgetful = SimpleNamespace(read=lambda _: encode(Failed("compacted", "", 70_000)))
     with pytest.raises(BackupError, match="revision 7 is so many changes ago"):
-        backup_source._listed(forgetful, "k", 7)
+        backup_source.Source(Remote("server:1", None, 1, "table"))._listed(forgetful, "k", 7)
 
 
 @pytest.mark.parametrize("force", [False, True])

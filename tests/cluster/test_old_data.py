@@ -8,19 +8,21 @@ import urllib.request
 from base64 import b64decode
 from collections.abc import Iterator
 from functools import partial
+from inspect import getfile
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from quorate import __version__
+from quorate import SyncClient, __version__
 from storage.kv.protocol import Changed, Leased, decode_result, lease_of, revoke
 from storage.levels import LEVEL
 from tests.etcd.servers import call, endpoint, form
+from tests.releases.shop import Shop
 from tests.support.cluster import Cluster, State
 from tests.support.command import PROGRAM, environment, run
 from tests.support.fixtures import made
-from tests.support.releases import PREVIOUS, RELEASE, VERSIONS, unpack
+from tests.support.releases import LEVEL_2, PREVIOUS, RELEASE, VERSIONS, unpack
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.protocol import SESSION_PROPOSE, SessionCommands
 
@@ -60,7 +62,7 @@ def test_a_cluster_goes_on_where_it_was(left: Left, store: Cluster) -> None:
     """Two were killed and have a WAL.  Keys, values and revisions, members and tags, the lease and the session: all."""
     expected = left.expected["store"]
     directories = [path.parent for path in left.folder.glob("*/*/raft.db")]
-    assert len(directories) == 6 + ("etcd" in left.expected)
+    assert len(directories) == 6 + len(left.expected.keys() & {"etcd", "shop"})
     for directory in directories:
         checked = run("check", str(directory))
         assert (checked.code, checked.err) == (0, ""), checked
@@ -93,7 +95,9 @@ def test_a_cluster_goes_on_where_it_was(left: Left, store: Cluster) -> None:
     assert store.same_state().keys() == left.state.keys() - set(lease["keys"])
 
 
-@pytest.mark.parametrize("left", [RELEASE, pytest.param(PREVIOUS, marks=pytest.mark.long)], indirect=True)
+@pytest.mark.parametrize(
+    "left", [RELEASE, *(pytest.param(one, marks=pytest.mark.long) for one in (LEVEL_2, PREVIOUS))], indirect=True
+)
 def test_a_server_is_recovered_alone(left: Left, store: Cluster) -> None:
     """The other two are lost: `recover` makes a cluster of what the killed one has, and its backup can be restored."""
     survivor, second, third = store.servers
@@ -128,9 +132,10 @@ def test_a_state_machine_of_ones_own(left: Left) -> None:
             assert int(client.read(b"")) == left.expected["counter"]["count"]
 
 
-def test_what_was_written_through_etcds_api(tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", [LEVEL_2, PREVIOUS])
+def test_what_was_written_through_etcds_api(release: str, tmp_path: Path) -> None:
     """Versions, revisions of creation, keys that are no text, and leases are kept.  The backup has keys and TTLs."""
-    expected = unpack(tmp_path, PREVIOUS)["etcd"]
+    expected = unpack(tmp_path, release)["etcd"]
     for cluster in made(tmp_path / "etcd"):
         (server,) = form(cluster, count=1).servers
         ask = partial(call, endpoint(server))
@@ -149,6 +154,44 @@ def test_what_was_written_through_etcds_api(tmp_path: Path) -> None:
         kvs = ask("kv/range", key=b"\0", range_end=b"\0")["kvs"]
         for kv, was in zip(kvs, expected["kvs"], strict=True):
             assert (kv["key"], kv.get("value"), "lease" in kv) == (was["key"], was.get("value"), "lease" in was)
+
+
+def test_a_replicated_class_goes_on_with_its_rows_and_their_history(tmp_path: Path) -> None:
+    """A new item comes after those that the queue has."""
+    expected = unpack(tmp_path, PREVIOUS)["shop"]
+    for cluster in made(tmp_path / "shop"):
+        (server,) = form(cluster, count=1).servers
+        server.wait_status("the level rises", lambda status: status["level"] == LEVEL)
+        with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+            shop = Shop.on(client, "Ann's")
+            assert shop.content() == expected["content"]
+            shop.order("dan", "salt")
+            assert shop.content()["outbox"] == [*expected["content"]["outbox"], "dan"]
+        (note,) = call(endpoint(server), "kv/range", key=b"note", revision=expected["note_revision"])["kvs"]
+        assert b64decode(note["value"]) == b"before"
+
+
+@pytest.mark.parametrize("file", ["shop.backup", "shop.snapshot"])
+def test_the_backups_of_a_replicated_class_are_restored(cluster: Cluster, file: str, tmp_path: Path) -> None:
+    """One was made by `backup`, the other by `etcdctl snapshot save`."""
+    expected = unpack(tmp_path, PREVIOUS)["shop"]
+    (server,) = cluster.form(1).servers
+    restored = server.cli("restore", str(tmp_path / file))
+    assert restored.code == 0, restored
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        assert Shop.on(client, "Ann's").content() == expected["content"]
+
+
+def test_the_backup_of_a_programs_own_state_is_restored(cluster: Cluster, tmp_path: Path) -> None:
+    """The new cluster has never run that release."""
+    expected = unpack(tmp_path, PREVIOUS)["counter"]
+    server = cluster.add("--app", "examples.counter:Counter")
+    server.start()
+    cluster.agree()
+    restored = server.cli("restore", str(tmp_path / "counter.backup"))
+    assert restored.code == 0, restored
+    with server.client() as client:
+        assert int(client.read(b"")) == expected["count"]
 
 
 def test_keys_and_tokens(left: Left) -> None:
@@ -240,6 +283,29 @@ def test_clients_of_an_earlier_release_are_served(cluster: Cluster, earlier: tup
         done = run(*words, "--address", server.address, program=earlier)
         assert done.code == 0, done
     assert done.out == "v"
+
+
+OLD_SHOP = """
+import runpy, sys, quorate
+
+with quorate.SyncClient(sys.argv[1], timeout_s=60) as client:
+    shop = runpy.run_path(sys.argv[2])["Shop"].on(client)
+    shop.order("bob", "milk")
+    print(quorate.__version__, *shop.content()["outbox"])
+"""
+
+
+def test_two_releases_of_the_library_share_a_replicated_object(cluster: Cluster, previous: tuple[str, str]) -> None:
+    """Each reads what the other wrote."""
+    (server,) = cluster.form(1).servers
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        shop = Shop.on(client)
+        shop.order("ann", "tea")
+        command, code = [previous[0], "-c", OLD_SHOP, server.address, getfile(Shop)], Path(previous[1]).parent
+        printed = subprocess.check_output(command, cwd=code, env=environment(), text=True, timeout=DEADLINE_S)
+        shop.order("cem")
+        assert printed == f"{VERSIONS[PREVIOUS]} ann bob\n"
+        assert (shop.content()["outbox"], shop.content()["sold"]) == (["ann", "bob", "cem"], 2)
 
 
 def test_status_shows_what_waits_for_the_last_old_server(cluster: Cluster, old: tuple[str, str]) -> None:

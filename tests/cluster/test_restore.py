@@ -11,6 +11,7 @@ from storage.kv.etcd_protocol import RangeRequest
 from storage.kv.protocol import encode
 from storage.kv.store import KeyValueStore
 from tests.support.command import run
+from tests.support.releases import LEVEL_2, PREVIOUS
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster
@@ -119,18 +120,19 @@ def test_a_subclass_of_the_store_begins_a_new_history_too(cluster, tmp_path):
 
 
 @pytest.mark.long
-def test_the_release_before_restores_a_backup_of_this_one(cluster, previous, tmp_path):
-    """That is the way back from an upgrade. This release's command does it too, by ordinary writes."""
+@pytest.mark.parametrize("earlier", [LEVEL_2, PREVIOUS], indirect=True)
+def test_an_earlier_release_restores_a_backup_of_this_one(cluster, earlier, tmp_path):
+    """That is the way back from an upgrade. This release's command does it too: at level 2, by ordinary writes."""
     server, file = cluster.form(1).leader(), str(tmp_path / "b")
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
         client.kv.put("leased", "", lease=client.kv.grant(600))
         client.kv.put("k", "saved")
     assert server.cli("backup", file).code == 0
     old = cluster.add()
-    old.program, old.options = previous, ()
+    old.program, old.options = earlier, ()
     old.start()
     cluster.agree([old])
-    assert run("restore", file, "--address", old.address, program=previous).code == 0
+    assert run("restore", file, "--address", old.address, program=earlier).code == 0
     assert fields(old, "leased").lease
     old.put("k", "changed")
     assert run("restore", file, "--replace", "--force", "--address", old.address).code == 0

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.support.cluster import Cluster
+from tests.support.releases import LEVEL_2, PREVIOUS
 from tests.support.server import Server
 from tests.support.waiting import wait_until
 
@@ -76,9 +77,10 @@ def test_three_new_servers_replace_all_old_ones_at_once(cluster: Cluster, option
 
 
 @pytest.mark.long
-def test_servers_come_and_leave_under_the_previous_release(cluster: Cluster, previous: tuple[str, str]) -> None:
-    """Its leader knows no notice of a stop.  Two newcomers get votes, and the third is ready as a standby."""
-    today, cluster.program = cluster.program, previous
+@pytest.mark.parametrize("earlier", [LEVEL_2, PREVIOUS], indirect=True)
+def test_servers_come_and_leave_under_an_earlier_release(cluster: Cluster, earlier: tuple[str, str]) -> None:
+    """Two newcomers get votes, and the third is ready as a standby.  A leader of 0.2.0 knows no notice of a stop."""
+    today, cluster.program = cluster.program, earlier
     leader = cluster.form(3).leader()
     cluster.program = today
     stop(add(cluster, 3, "--leave-on-stop"))

@@ -16,7 +16,7 @@ from storage.kv.store import KeyValueStore
 from tests.ports import free_ports
 from tests.support.command import run
 from tests.support.guests import Guests
-from tests.support.releases import program_of
+from tests.support.releases import LEVEL_2, program_of
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster
@@ -88,7 +88,7 @@ def test_a_wrapped_store_serves_keys():
 )
 def test_clients_of_0_2_0(quorate_servers, state, tmp_path):  # noqa: F811
     """Their command line is refused. Their library is only if the class says that it has no such commands."""
-    address, old = quorate_servers.addresses[0], program_of(tmp_path / "old", "a90897a")
+    address, old = quorate_servers.addresses[0], program_of(tmp_path / "old", LEVEL_2)
     said = subprocess.run([*old, "kv", "put", "a", "1", "--address", address], capture_output=True, check=False)
     assert b"nothing was changed" in said.stderr
     script = f"import quorate; quorate.SyncClient({address!r}, timeout_s=30).propose({LOOKALIKE!r})"

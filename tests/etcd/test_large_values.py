@@ -13,7 +13,7 @@ from storage.kv.protocol import OLD_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from tests.etcd.servers import PORT_OFFSET, call, endpoint, post, wait_serving
 from tests.etcd.wires import Grpc, Json
 from tests.support.command import environment, run
-from tests.support.fixtures import made, previous  # noqa: F401
+from tests.support.fixtures import level_2, made  # noqa: F401
 from tests.support.server import HOST
 from tests.support.waiting import DEADLINE_S
 
@@ -32,9 +32,9 @@ def start(cluster, program=None):
     return server
 
 
-def test_they_are_refused_beside_0_2_0_and_taken_after_its_upgrade(cluster, previous):  # noqa: F811
+def test_they_are_refused_beside_0_2_0_and_taken_after_its_upgrade(cluster, level_2):  # noqa: F811
     """Whichever release leads. The client's session goes on."""
-    old, new = start(cluster, previous), start(cluster)
+    old, new = start(cluster, level_2), start(cluster)
     start(cluster)
     cluster.agree()
     for leader, why in ((old, "limit of 1048576|upgrade every server"), (new, "upgrade every server")):
@@ -58,7 +58,7 @@ def test_they_are_refused_beside_0_2_0_and_taken_after_its_upgrade(cluster, prev
     assert cluster.same_state()["large"][0] == FIRST
 
 
-def test_they_pass_every_port_a_snapshot_and_a_backup(cluster, previous, tmp_path):  # noqa: F811
+def test_they_pass_every_port_a_snapshot_and_a_backup(cluster, level_2, tmp_path):  # noqa: F811
     """A client of 0.2.0 reads them too, and its server is spared half a restore."""
     for _ in range(3):
         start(cluster)
@@ -79,7 +79,7 @@ def test_they_pass_every_port_a_snapshot_and_a_backup(cluster, previous, tmp_pat
         wire.close()
     with urlopen(url, timeout=DEADLINE_S) as response:
         assert b64decode(json.load(response)["value_base64"]) == SECOND
-    get = [*previous, "kv", "get", "large", "--address", follower.address]
+    get = [*level_2, "kv", "get", "large", "--address", follower.address]
     assert subprocess.run(get, capture_output=True, check=True, env=environment()).stdout.startswith(SECOND)
 
     for number in range(12):  # more than the log keeps behind a snapshot
@@ -95,7 +95,7 @@ def test_they_pass_every_port_a_snapshot_and_a_backup(cluster, previous, tmp_pat
     assert absent.cli("restore", backup, "--replace").code == 0
     assert absent.get("large") == SECOND
     for other in made(tmp_path / "other"):
-        old = start(other, previous)
+        old = start(other, level_2)
         assert "needs a cluster at level 3" in old.cli("restore", backup).error
         assert "bytes, over 1,044,480" in run("move", endpoint(absent), endpoint(old)).error
         assert old.state() == {}

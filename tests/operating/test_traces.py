@@ -199,9 +199,9 @@ def test_the_release_before_works_with_traced_servers_and_clients(collector, clu
 
 
 @pytest.mark.long
-def test_a_leader_of_the_previous_release_goes_on_with_a_trace_that_has_a_state(collector, cluster, previous):
+def test_a_leader_of_0_2_0_goes_on_with_a_trace_that_has_a_state(collector, cluster, level_2):
     """It drops the state."""
-    cluster.program = previous
+    cluster.program = level_2
     cluster.form(1)
     cluster.program = PATIENT
     today = cluster.form(1).servers[1]

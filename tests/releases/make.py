@@ -3,9 +3,9 @@
 Run it in a checkout of that release, with its own environment and its own code.  Modules have moved since 0.2.0: for
 that release and 0.1.0, take this file as it was before the move (`git log` finds it).
 
-    git worktree add --detach ../old a90897a
+    git worktree add --detach ../old d84fc73e
     cd ../old && make setup
-    PYTHONPATH=. .venv/bin/python ../quorate/tests/releases/make.py ../quorate/tests/releases/a90897a.tar.xz
+    PYTHONPATH=. .venv/bin/python ../quorate/tests/releases/make.py ../quorate/tests/releases/d84fc73e.tar.xz
 
 Only what a user could do is done to the servers.  What they said of their content is kept beside it, in expected.json:
 so a test compares with the word of the old release, not with what today's code reads out of its files.
@@ -16,20 +16,25 @@ so a test compares with the word of the old release, not with what today's code 
 - keyed/: one server whose cluster was moved from old.key to cluster.key.
 - store.backup, cluster.key, client.key, tokens.toml: what commands have written.
 - etcd/, etcd.backup, from 0.2.0 on: one killed server that was filled through etcd's API.
+- shop/, shop.backup, shop.snapshot, from 0.3.0 on: one killed server with a replicated class (shop.py) and a restore
+  behind it, and its backups by `backup` and by etcd's API.
+- counter.backup, from 0.3.0 on: a program's own state.
 """
 
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
 import tarfile
 import tempfile
 from base64 import b64encode
 from functools import partial
 from pathlib import Path
+from runpy import run_path
 from typing import Any
 
-from quorate import __version__
+from quorate import SyncClient
 from storage.kv.protocol import (
     VALUE_BYTES_MAX,
     Compare,
@@ -45,6 +50,7 @@ from storage.kv.protocol import (
     put_many,
     txn,
 )
+from tests.etcd.servers import call, endpoint, form
 from tests.support.cluster import Cluster
 from tests.support.command import run
 from transport.protocol import SESSION_OPEN, SESSION_PROPOSE, SessionCommands
@@ -157,6 +163,7 @@ def make_counter(folder: Path) -> dict[str, Any]:
             client.propose(b"40")
             server.cli("raft", "snapshot")
             count = int(client.propose(b"2"))
+        assert server.cli("backup", str(folder.parent / "counter.backup")).code == 0
         server.kill()
         return {"count": count}
     finally:
@@ -189,8 +196,6 @@ def make_keyed(folder: Path) -> dict[str, Any]:
 
 def make_etcd(folder: Path) -> dict[str, Any]:
     """Versions, keys that are no text, leases with chosen ids and a compaction, in a snapshot and in the log."""
-    from tests.etcd.servers import call, endpoint, form  # 0.1.0 does not have them
-
     cluster = Cluster(folder)
     try:
         (server,) = form(cluster, count=1).servers
@@ -219,6 +224,33 @@ def make_etcd(folder: Path) -> dict[str, Any]:
         cluster.close()
 
 
+def make_shop(folder: Path) -> dict[str, Any]:
+    """Rows from before a restore, in a snapshot and in the log; the restore has made their revisions wide."""
+    # The package `tests` is the old checkout's.
+    shop_class = run_path(str(Path(__file__).with_name("shop.py")))["Shop"]
+    backup, snapshot = str(folder.parent / "shop.backup"), str(folder.parent / "shop.snapshot")
+    cluster = Cluster(folder)
+    try:
+        (server,) = form(cluster, count=1).servers
+        with SyncClient(server.address) as client:
+            shop = shop_class.on(client, "Ann's")
+            shop.order("ann", "tea", "milk")
+            assert server.cli("backup", backup).code == server.cli("restore", backup, "--replace").code == 0
+            shop.order("Bob Lee", "bread")
+            revision = client.kv.put("note", "before")
+            client.kv.put("note", "after")
+            server.ask("raft.snapshot")
+            shop.order("çem#1")
+            content = shop.content()
+        Path(backup).unlink()
+        assert server.cli("backup", backup).code == 0
+        subprocess.run(["etcdctl", "--endpoints", endpoint(server), "snapshot", "save", snapshot], check=True)
+        server.kill()
+        return {"content": content, "note_revision": revision}
+    finally:
+        cluster.close()
+
+
 def pack(folder: Path, out: Path) -> None:
     """Everything but logs and locks, as of nobody and no time."""
 
@@ -242,9 +274,9 @@ def main(out: Path) -> None:
             "store": make_store(folder / "store"),
             "counter": make_counter(folder / "counter"),
             "keyed": make_keyed(folder / "keyed"),
+            "etcd": make_etcd(folder / "etcd"),
+            "shop": make_shop(folder / "shop"),
         }
-        if __version__ != "0.1.0":
-            expected["etcd"] = make_etcd(folder / "etcd")
         (folder / "expected.json").write_text(json.dumps(expected, indent=1))
         pack(folder, out)
 

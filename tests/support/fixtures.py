@@ -11,7 +11,7 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.patient import PATIENT
-from tests.support.releases import PREVIOUS, RELEASE, program_of
+from tests.support.releases import LEVEL_2, PREVIOUS, RELEASE, program_of
 
 MakeCluster = Callable[..., Cluster]
 
@@ -51,12 +51,18 @@ def old(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
 
 
 @pytest.fixture(scope="session")
+def level_2(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
+    """The command line of 0.2.0, the last release below level 3."""
+    return _program(tmp_path_factory, LEVEL_2)
+
+
+@pytest.fixture(scope="session")
 def previous(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
     """The command line of the release before this one."""
     return _program(tmp_path_factory, PREVIOUS)
 
 
-@pytest.fixture(params=[pytest.param(RELEASE, marks=pytest.mark.long), PREVIOUS])
+@pytest.fixture(params=[*(pytest.param(one, marks=pytest.mark.long) for one in (RELEASE, LEVEL_2)), PREVIOUS])
 def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
     """The command line of each earlier release in turn."""
     return _program(tmp_path_factory, request.param)

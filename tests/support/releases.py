@@ -21,9 +21,10 @@ from tests.support.command import ROOT
 RELEASE = "d1b26c3"
 """The first one whose users were promised that the next ones open their data and talk to their servers."""
 
-PREVIOUS = "a90897a"
+LEVEL_2 = "a90897a"
+PREVIOUS = "d84fc73e"
 """The latest one before this."""
-VERSIONS = {RELEASE: "0.1.0", PREVIOUS: "0.2.0"}
+VERSIONS = {RELEASE: "0.1.0", LEVEL_2: "0.2.0", PREVIOUS: "0.3.0"}
 
 _CODE = ("actors", "cli.py", "commands", "examples", "quorate", "storage", "transport")
 

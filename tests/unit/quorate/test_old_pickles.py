@@ -1,4 +1,4 @@
-"""Results and errors that a program pickled with the previous release still load."""
+"""Results and errors that a program pickled with an earlier release still load."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.fixtures import previous
-from tests.support.releases import PREVIOUS
+from tests.support.fixtures import earlier
+from tests.support.releases import LEVEL_2, PREVIOUS
 from tests.unit.project.sources import ROOT
 
-__all__ = ["previous"]
+__all__ = ["earlier"]
 
 DUMP = """
 import pickle, sys, msgspec, quorate
@@ -37,6 +37,7 @@ for name, value, fields in pickle.load(sys.stdin.buffer):
     print(name)
 """
 EXPECTED = {b"Conflict", b"Found", b"Member", b"NoLeader", b"Stale", b"Update"}
+MODULES_OF_FOUND = [(LEVEL_2, b"storage.kv_protocol"), (PREVIOUS, b"quorate")]
 
 
 def run(program: str, code: Path, stdin: bytes = b"") -> bytes:
@@ -51,20 +52,22 @@ def build_wheel(checkout: Path, folder: Path) -> Path:
     return next(folder.glob("*.whl"))
 
 
-def test_pickles_of_the_previous_checkout_load(previous: tuple[str, str]) -> None:
+@pytest.mark.parametrize(("earlier", "module"), MODULES_OF_FOUND, indirect=["earlier"])
+def test_pickles_of_an_earlier_checkout_load(module: bytes, earlier: tuple[str, str]) -> None:
     """A pickle names the module that each class had when it was written."""
-    pickled = run(DUMP, Path(previous[1]).parent)
+    pickled = run(DUMP, Path(earlier[1]).parent)
 
-    assert b"storage.kv_protocol" in pickled
+    assert module in pickled
     assert set(run(LOAD, ROOT, pickled).split()) >= EXPECTED
 
 
 @pytest.mark.long
-def test_pickles_of_the_previous_wheel_load(tmp_path: Path) -> None:
+@pytest.mark.parametrize(("release", "module"), MODULES_OF_FOUND)
+def test_pickles_of_an_earlier_wheel_load(release: str, module: bytes, tmp_path: Path) -> None:
     """In a wheel, all modules are below `quorate`."""
-    archive = subprocess.check_output(["git", "archive", PREVIOUS], cwd=ROOT)
+    archive = subprocess.check_output(["git", "archive", release], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=tmp_path, check=True)
     pickled = run(DUMP, build_wheel(tmp_path, tmp_path / "old"))
 
-    assert b"quorate.storage.kv_protocol" in pickled
+    assert module in pickled
     assert set(run(LOAD, build_wheel(ROOT, tmp_path / "new"), pickled).split()) >= EXPECTED

@@ -26,6 +26,9 @@ LINGER_MS = 200
 
 WAN_LIMITS = LinkLimits(hold_s=3.0, handshake_ms=15_000)
 """A handshake takes six round trips.  The usual limits cut it off when one takes more than half a second."""
+LOCAL_LIMITS = LinkLimits(reconnect_max_ms=250)
+"""Founders on one machine listen only for a second, and a member's call has to get through within it."""
+_LIMITS = {"lan": LinkLimits(), "wan": WAN_LIMITS, "local": LOCAL_LIMITS}
 
 
 class LinksActor(Actor):
@@ -40,7 +43,7 @@ class LinksActor(Actor):
         self._gossip = context.ref("gossip")
         self._raft = context.ref("raft")
         self._keyring = keyring
-        limits = WAN_LIMITS if config.timing_profile == "wan" else LinkLimits()
+        limits = _LIMITS[config.timing_profile]
         self.links = Links(
             system.zmq_context,
             LinkConfig(config.bind, config.advertised, identity.id, identity.boot, keyring.ring, limits),

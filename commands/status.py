@@ -45,6 +45,8 @@ def health(remote: Remote, ready: bool) -> None:
         raise UnhealthyError(f"{report['node']} is unhealthy: {failed}")
     if report.get("differences") and not ready:
         raise UnhealthyError(f"{report['node']} is unhealthy: replicas")
+    if report.get("other_clusters") and not ready:
+        raise UnhealthyError(f"{report['node']} is unhealthy: it has met another cluster")
 
 
 @click.command()

@@ -94,6 +94,7 @@ ROWS: Final = {
             "Probes", "ops", "gossip_probes", "gossip_indirect_probes", "gossip_failed_probes", "gossip_refutations"
         ),
         _graph("Strain", "short", "gossip_health_score", "gossip_queue"),
+        _graph("Other clusters met", "short", "gossip_other_clusters"),
     ],
     "Process": [
         _plot("Processor", "percentunit", f"rate(process_cpu_seconds_total{_CHOSEN}[$__rate_interval])"),

@@ -171,9 +171,11 @@ def _turned_away(refusal: Row) -> str:
 
 def health_view(health: Row) -> str:
     """The verdict, and the checks with their results."""
-    head = f"{health['node']} is {'healthy' if health['healthy'] and not health.get('differences') else 'UNHEALTHY'}"
+    is_healthy = health["healthy"] and not health.get("differences") and not health.get("other_clusters")
+    head = f"{health['node']} is {'healthy' if is_healthy else 'UNHEALTHY'}"
     lines = [f"[{'+' if check['ok'] else '-'}]{check['name']}: {check['detail']}" for check in health["checks"]]
     lines += [f"[-]replicas: {line}" for line in health.get("differences", ())]
+    lines += [f"[-]cluster: {line}" for line in health.get("other_clusters", ())]
     lines += [f"[!]alarm: {alarm}" for alarm in health.get("alarms", ())]
     lines += [f"[!]warning: {warning}" for warning in health.get("warnings", ())]
     return "\n".join([head, *lines])

@@ -75,6 +75,7 @@ DEFINITIONS: Final = (
     Metric("gossip_failed_probes", "counter", "Probes that got no direct or indirect answer."),
     Metric("gossip_refutations", "counter", "How often this server denied that it was suspect or failed."),
     Metric("gossip_queue", "gauge", "Membership updates that wait to be gossiped."),
+    Metric("gossip_other_clusters", "gauge", "Other clusters with the same key that this server has met lately."),
     Metric("actor_restarts", "counter", "Restarts of an actor since the server was started.", _ACTOR),
     Metric("actor_handled", "counter", "Messages handled.", _ACTOR),
     Metric("mailbox_depth", "gauge", "Messages waiting in an actor's mailbox.", _ACTOR),
@@ -159,6 +160,7 @@ def gossip_samples(statuses: Iterable[str], gossip: Json) -> Samples:
         "gossip_failed_probes": _one(counters.get("failed probes", 0)),
         "gossip_refutations": _one(gossip.get("refutations", 0)),
         "gossip_queue": _one(gossip["queue"]),
+        "gossip_other_clusters": _one(len(gossip.get("other_clusters", ()))),
     }
 
 

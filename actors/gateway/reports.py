@@ -233,6 +233,7 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
         "alarms": [raft["store_full"]] if raft and raft.get("store_full") else [],
         # These fail the command `health`, but no probe: a restart would not end them.
         "differences": [*raft.get("differences", ())] if raft else [],
+        "other_clusters": view.other_clusters if view else [],
         # Faults that an operator should see, but that fail no probe and change no exit code.
         "warnings": [*server.system.loop_warnings(), *of_raft],
     }

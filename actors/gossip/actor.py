@@ -143,7 +143,8 @@ class GossipActor(Actor):
         now = self.context.now()
         report = self._swim.report
         why = report.why(now, msg.why) if msg.why else {}
-        return messages.MembersView(report.members(now), self._identity.id, why, report.pruned(now))
+        members, others = report.members(now), report.other_clusters(now)
+        return messages.MembersView(members, self._identity.id, why, report.pruned(now), others)
 
     @handles(messages.GossipStatusRequest)
     def _on_status(self, msg: messages.GossipStatusRequest, sender: Sender) -> Json:

@@ -1,11 +1,13 @@
 """Starting one cluster together: ``--bootstrap-expect N``, for N equal servers that have no data.
 
-Meanwhile the `Joiner` asks every peer whether it has a cluster already; a server that is let in starts none. How there
-can never be two clusters:
+Meanwhile the `Joiner` asks every peer whether it has a cluster already; a server that is let in starts none. How one
+set of servers never makes two clusters:
 
 1. A server takes part with exactly the servers that its ``--peer``s lead to, and itself. That is its *set*, and it
    follows from its command line. While one of them does not answer, or they are not N, it does nothing.
-2. It says that it is ready for its set only when every member has answered that it takes part too, and expects as many.
+2. It says that it is ready for its set only when every member has answered that it takes part too, and expects as many,
+   and no member of a living cluster has called it by `listen_s` after that (second_cluster.py). A server that was
+   called joins the caller's cluster, and is never ready.
 3. It founds only when every member has said that it is ready for the very same set. So no two sets that are founded
    share a server, whatever peers each names: a server is ready for one set alone.
 4. What is founded follows from the set alone: the cluster's id is a digest of its members' ids, names and addresses,
@@ -14,7 +16,7 @@ can never be two clusters:
 
 So a network that is split starts nothing, and a member that is replaced by a new one at its address makes a new set:
 the old one, if somebody founded it, has no majority that could ever agree to anything. Two groups that do not name
-each other at all are two clusters, as they were told; when they meet they stay two, and say so (join.py).
+each other at all are two clusters, as they were told; when they meet they stay two, and say so.
 """
 
 from __future__ import annotations
@@ -24,15 +26,18 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from actors.gossip.context import INFO, WARNING
-from actors.gossip.member import ADDRESS_CHARS_MAX, Claim, fault_of
+from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Claim, fault_of
 from actors.gossip.messages import BootstrapStatus, FoundCluster
-from transport.util.text import shortened
+from transport.util.text import escaped, shortened
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from actors.gossip.context import Shared, Source, Wanted
+    from actors.gossip.join import Joiner
+    from actors.gossip.messages import Join
 
+CALLERS_MAX = 64
 _ID_BYTES = 8
 _READY_CHARS = 2 * _ID_BYTES
 
@@ -40,13 +45,20 @@ _READY_CHARS = 2 * _ID_BYTES
 class Bootstrap:
     """One server's part in it, if it expects others (`Wanted.expect`)."""
 
-    def __init__(self, shared: Shared, wanted: Wanted) -> None:
+    def __init__(self, shared: Shared, wanted: Wanted, joiner: Joiner) -> None:
         self._shared = shared
+        self._joiner = joiner
+        self._has_key = wanted.has_key
         self._expect = wanted.expect
         self._peers: dict[str, str] = {}
         """Address as it was named to the id that answered from there, "" for nobody yet."""
         self._heard: dict[str, BootstrapStatus] = {}
         """By id, of those that have answered as peers: an answer comes first, then their questions count as well."""
+        self._callers: dict[str, str] = {}
+        """The members of living clusters that have called: address to cluster id."""
+        self._planned = ""
+        """The cluster that its set would found; "" while the set is not complete."""
+        self._listens_until = inf
         self._ready = ""
         """The cluster that this server is ready to found, or has founded."""
         self._next_at = inf
@@ -64,10 +76,13 @@ class Bootstrap:
         return self._expect > 0 and not self._shared.cluster_id
 
     def next_deadline(self) -> float:
-        return self._next_at if self._is_on else inf
+        return min(self._next_at, self._listens_until) if self._is_on else inf
 
     def tick(self, now: float) -> None:
         """Ask everybody again: a message may be lost, and a server may be another one by now."""
+        if self._is_on and now >= self._listens_until:
+            self._listens_until = inf
+            self._consider(now)
         if self._is_on and now >= self._next_at:
             self._ask(now)
 
@@ -100,6 +115,27 @@ class Bootstrap:
         if self._is_on:
             self._consider(now)
 
+    def on_call(self, now: float, source: Source, join: Join) -> None:
+        """A server asks to meet this one. If it has a cluster, this one founds none, even if it never hears more."""
+        if not self._is_on or join.cluster_id in ("", self._ready) or not self._is_meant(source, join):
+            return
+        if source.address not in self._callers and len(self._callers) < CALLERS_MAX:
+            cluster_id = self._callers[source.address] = escaped(join.cluster_id[:ID_CHARS_MAX])
+            self._shared.note(INFO, f"{join.claim.name} has called: joining its cluster {cluster_id}, starting none")
+            self._joiner.call_back(now, source.address, source.id)
+            self._consider(now)
+
+    def _is_meant(self, source: Source, join: Join) -> bool:
+        """Whether the caller's cluster is one for this server.
+
+        The key says so. Without keys, the caller may just look for a member that had this port before. Then it has to
+        know another one of the founders too, unless its release cannot tell.
+        """
+        claim = join.claim
+        if fault_of(claim) or claim.id != source.id or join.app != self._shared.config.app:
+            return False
+        return self._has_key or join.founders is None or any(peer in join.founders for peer in self._peers)
+
     def _hear(self, status: BootstrapStatus) -> None:
         claim = status.claim
         if status.app != self._shared.config.app:
@@ -124,8 +160,13 @@ class Bootstrap:
     # --- the decision ---
 
     def _consider(self, now: float) -> None:
-        members = self._set()
-        ready = _cluster_id(members) if members else ""
+        members = [] if self._callers else self._set()
+        planned = _cluster_id(members) if members else ""
+        if planned != self._planned:
+            # From here on, not from the start: names and routes that lead founders to each other lead callers here too.
+            self._planned = planned
+            self._listens_until = now + self._shared.config.listen_s if planned else inf
+        ready = planned if self._listens_until == inf else ""
         if ready != self._ready:
             self._ready = ready
             self._ask(now)
@@ -160,7 +201,11 @@ class Bootstrap:
 
     def missing(self) -> list[str]:
         """For people: what this server waits for, a line a peer."""
-        return [f"{peer}: {self._want(member_id)}" for peer, member_id in self._peers.items()] if self._is_on else []
+        if not self._is_on:
+            return []
+        if self._callers:
+            return [f"{address}: has called, so its cluster {id_} is joined" for address, id_ in self._callers.items()]
+        return [f"{peer}: {self._want(member_id)}" for peer, member_id in self._peers.items()]
 
     def _want(self, member_id: str) -> str:
         status = self._heard.get(member_id)
@@ -168,6 +213,8 @@ class Bootstrap:
             return "no answer yet"
         if status.expect != self._expect:
             return f"expects {status.expect} servers, not {self._expect}"
+        if self._listens_until != inf:
+            return "listens for a cluster that exists already"
         return "is ready" if status.ready and status.ready == self._ready else "waits for others"
 
 

@@ -47,6 +47,9 @@ class GossipConfig:
         join_timeout_s: how long one attempt waits for an answer.
         join_retry_min_s, join_retry_max_s: attempts to one address start this far apart and back off to this, for ever.
             Failed members share the load: the distance is multiplied by n / 8 in clusters of more than 8.
+        call_interval_s: members call a vacant address at which founders would wait this often (second_cluster.py).
+        listen_s: how long founders that have found each other wait for such a call. It covers the longest pause between
+            two dials of a link, a handshake and call_interval_s.
         leave_timeout_s: how long a leave waits for acknowledgements.
         left_reap_s, failed_reap_s: when a member that left, or failed, is forgotten.
         app: what the state machine is called (actors/app.py); a server with another one is not let in.
@@ -72,6 +75,8 @@ class GossipConfig:
     join_timeout_s: float = 1.0
     join_retry_min_s: float = 0.2
     join_retry_max_s: float = 10.0
+    call_interval_s: float = 0.5
+    listen_s: float = 4.0
     leave_timeout_s: float = 3.0
     left_reap_s: float = 24 * 3600.0
     failed_reap_s: float = 72 * 3600.0
@@ -136,6 +141,8 @@ WAN = evolve(
     join_timeout_s=5.0,
     join_retry_min_s=1.0,
     join_retry_max_s=30.0,
+    call_interval_s=2.0,
+    listen_s=15.0,
     leave_timeout_s=6.0,
 )
 # Several servers of one machine share its cores, so patience is not cut as far as memberlist's local profile does:
@@ -152,6 +159,8 @@ LOCAL = evolve(
     join_timeout_s=0.5,
     join_retry_min_s=0.1,
     join_retry_max_s=2.0,
+    call_interval_s=0.25,
+    listen_s=1.0,
     left_reap_s=3600.0,
 )
 

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 INFO = 20
 WARNING = 30
+ERROR = 40
 SAID_MAX = 1000
 STEPS_PER_MEMBER = 24
 KEPT_MAX = 16
@@ -51,6 +52,8 @@ class Wanted(Struct, frozen=True):
     """Whether a new server asks for the user events from before it joined."""
     answers: Callable[[str], bool] = _nobody
     """Whether a handler here answers queries of a name."""
+    has_key: bool = False
+    """Whether only servers with the cluster's key can reach this one."""
 
 
 class Beginning(Struct, frozen=True):

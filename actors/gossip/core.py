@@ -22,6 +22,7 @@ from actors.gossip.leave import LeaveAnnouncement, to_force
 from actors.gossip.member import PROCESS_GONE, Claim, Intent, Status
 from actors.gossip.name_conflicts import IdConflicts, NameConflicts
 from actors.gossip.report import Report
+from actors.gossip.second_cluster import FounderCalls, OtherClusters
 from actors.gossip.state import LocalMember, MemberStates
 
 if TYPE_CHECKING:
@@ -68,16 +69,26 @@ class Swim:
         self._states = MemberStates(shared, self._local)
         self._prober = Prober(shared, self._states)
         self._relays = Relays(shared)
-        self._joiner = Joiner(shared)
-        self._bootstrap = Bootstrap(shared, beginning.wanted)
+        self._calls = FounderCalls(shared, beginning.wanted)
+        self._joiner = Joiner(shared, self._calls)
+        self._bootstrap = Bootstrap(shared, beginning.wanted, self._joiner)
+        others = OtherClusters(shared)
         self._user_messages = UserMessages(shared, beginning)
         self._exchange = StateExchange(shared, self._states)
         self._gossiper = Gossiper(shared, self._exchange, self._user_messages)
         self._handshake = JoinHandshake(
-            shared, self._local, self._states, self._joiner, self._exchange, self._user_messages, self._name_conflicts
+            shared,
+            self._local,
+            self._states,
+            self._joiner,
+            self._exchange,
+            self._user_messages,
+            self._name_conflicts,
+            self._calls,
+            others,
         )
         self._leave = LeaveAnnouncement(shared, self._local)
-        self.report = Report(shared, self._local, self._joiner, self._bootstrap, self._user_messages)
+        self.report = Report(shared, self._local, self._joiner, self._bootstrap, self._user_messages, others)
         # In the order in which they act when time passes.
         self._timed: tuple[Timed, ...] = (
             self._prober,
@@ -85,6 +96,7 @@ class Swim:
             self._states,
             self._joiner,
             self._bootstrap,
+            self._calls,
             self._leave,
             self._name_conflicts,
             self._gossiper,
@@ -109,7 +121,7 @@ class Swim:
             messages.QueryReply: self._user_messages.queries.on_reply,
             messages.QueryRelay: self._user_messages.queries.on_relay,
             # Coming and going
-            messages.Join: self._handshake.on_join,
+            messages.Join: self._on_join,
             messages.Joined: self._handshake.on_joined,
             messages.JoinRefused: self._handshake.on_refused,
             messages.BootstrapStatus: self._bootstrap.on_status,
@@ -131,6 +143,7 @@ class Swim:
         for peer in peers:
             self._joiner.add_peer(now, peer)
         self._bootstrap.begin(now, peers)
+        self._calls.begin(now)
         self._joiner.look_for_all(now, list(self._roster.others()))
         return self._finish(now)
 
@@ -272,6 +285,10 @@ class Swim:
         if self.cluster_id:
             for claim in claims[:CLAIMS_PER_PART]:
                 self._states.learn(now, claim, source.id)
+
+    def _on_join(self, now: float, source: Source, join: messages.Join) -> None:
+        self._handshake.on_join(now, source, join)
+        self._bootstrap.on_call(now, source, join)
 
     def _on_ping(self, now: float, source: Source, ping: messages.Ping) -> None:
         if ping.target != self._roster.own_id:

@@ -1,6 +1,6 @@
 """Joining: which servers are asked, what two servers say when they meet, and who is turned away.
 
-Two clusters never merge: each side keeps its cluster id and says in its log that, and why, it turned the other away.
+Two clusters never merge: each side keeps its cluster id and reports the other (second_cluster.py).
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from actors.gossip.member import Claim
     from actors.gossip.members import Roster
     from actors.gossip.name_conflicts import NameConflicts
+    from actors.gossip.second_cluster import FounderCalls, OtherClusters
     from actors.gossip.state import LocalMember, MemberStates
 
 TARGETS_MAX = 10_000
@@ -79,8 +80,9 @@ class Joiner:
     make it a member of both.
     """
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: Shared, calls: FounderCalls) -> None:
         self._shared = shared
+        self._calls = calls
         self._config = shared.config
         self._roster = shared.roster
         self._targets: dict[str, JoinTarget] = {}
@@ -110,6 +112,17 @@ class Joiner:
         target.attempts = 0
         if not target.nonce:
             self._deadlines.set(address, now)
+
+    def call_back(self, now: float, address: str, member_id: str) -> None:
+        """Ask a member that has called this server to let it in.
+
+        The peers are asked again first. If one has a cluster, that is the one that the operator means, and the caller
+        may be left over from before a recovery.
+        """
+        for target in self._targets.values():
+            if target.is_peer and not target.nonce:
+                self._deadlines.set(target.address, now)
+        self._target(now + self._config.join_retry_min_s, address).member_id = member_id
 
     def look_for(self, now: float, member: Claim) -> None:
         """Start reconnecting to a failed member's last address."""
@@ -307,8 +320,7 @@ class Joiner:
         cluster_id = self._shared.cluster_id
         if target.attempts == 1:
             self._shared.note(INFO, f"asking {target.address} to {'meet again' if cluster_id else 'join'}")
-        join = Join(target.nonce, cluster_id, self._roster.own, self._config.app, self._shared.has_met)
-        self._shared.send(target.address, join)
+        self._shared.send(target.address, self._calls.join(now, target.nonce))
 
     def _fail(self, now: float, target: JoinTarget, error: str) -> None:
         target.nonce = 0
@@ -343,6 +355,8 @@ class JoinHandshake:
     _exchange: StateExchange
     _user_messages: UserMessages
     _name_conflicts: NameConflicts
+    _calls: FounderCalls
+    _other_clusters: OtherClusters
 
     @property
     def _roster(self) -> Roster:
@@ -353,18 +367,23 @@ class JoinHandshake:
         if code == MYSELF:
             # An answer would not arrive: links carry nothing to their own server.
             self._joiner.refused(now, join.nonce, code, f"refused: {reason}")
+            self._calls.answered(join.nonce, self._roster.own_id)
             return
         if code:
             self._refuse(now, source, join, code, reason)
             if code == ID_TAKEN:
                 self._local.id_conflicts.challenge(now, source.address)
+            elif code == OTHER_CLUSTER:
+                self._other_clusters.met(now, join.cluster_id, source.address)
             return
         self._shared.has_met = True
         self._shared.turned_away.remove(source.address)
         self._states.learn(now, join.claim, join.claim.id)
+        self._calls.learn(now, join.founders or {})
         first, *rest = self._exchange.parts(now)
         clocks = self._user_messages.events.clock, self._user_messages.queries.clock
-        self._shared.send(source.address, Joined(join.nonce, self._shared.cluster_id, first, *clocks))
+        founders = self._calls.known(now)
+        self._shared.send(source.address, Joined(join.nonce, self._shared.cluster_id, first, *clocks, founders))
         for part in rest:
             self._shared.send(source.address, Sync(part, reply=False, welcome=True))
 
@@ -379,6 +398,8 @@ class JoinHandshake:
             self._shared.out.append(Adopt(joined.cluster_id))
             self._user_messages.begin(joined)
         self._shared.has_met = True
+        self._calls.learn(now, joined.founders)
+        self._calls.answered(joined.nonce, source.id)
         met = self._roster.get(source.id)
         alone = len(self._roster) == 1
         self._exchange.welcomed_by = source.id if alone else ""
@@ -393,6 +414,8 @@ class JoinHandshake:
     def on_refused(self, now: float, source: Source, refusal: JoinRefused) -> None:
         """A server turns this one away, or has found out that it belongs elsewhere after it was let in."""
         reason = escaped(refusal.reason[:REASON_CHARS_MAX])
+        if refusal.code == OTHER_CLUSTER:
+            self._other_clusters.met(now, refusal.cluster_id, source.address)
         if self._joiner.refused(now, refusal.nonce, refusal.code, f"refused: {reason}"):
             if refusal.code != NOT_READY:
                 self._shared.note_once(WARNING, f"{source.address} refused this server: {reason}")

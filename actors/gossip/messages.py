@@ -295,6 +295,7 @@ class Join(Struct, frozen=True):
 
     cluster_id: "" for a server that has none yet. nonce: names the attempt. app: what the state machine is called.
     has_met: whether it has been among others of its cluster since it was started; then a split has parted us.
+    founders: the addresses at which founders would wait (`FounderCalls.known`); None from releases before 0.4.0.
     """
 
     nonce: int
@@ -302,13 +303,14 @@ class Join(Struct, frozen=True):
     claim: Claim
     app: str = ""
     has_met: bool = False
+    founders: dict[str, int] | None = None
 
 
 @message("gossip.joined", urgent=True)
 class Joined(Struct, frozen=True):
     """Accepts a join, with the cluster's id and the sender's state (further parts follow as Sync).
 
-    event_clock, query_clock: Lamport times of the latest user event and query.
+    event_clock, query_clock: Lamport times of the latest user event and query. founders: as in Join.
     """
 
     nonce: int
@@ -316,6 +318,7 @@ class Joined(Struct, frozen=True):
     claims: list[Claim]
     event_clock: int = 0
     query_clock: int = 0
+    founders: dict[str, int] = {}
 
 
 @message("gossip.join_refused", urgent=True)
@@ -409,6 +412,8 @@ class MembersView(Struct, frozen=True):
     why: dict[str, list[HistoryEntry]] = field(default_factory=dict)
     pruned: list[Member] = field(default_factory=list)
     """Those that `force-leave --prune` had forgotten not long ago: no members, but Raft may still count them."""
+    other_clusters: list[str] = field(default_factory=list)
+    """A line for each other cluster that this server has met lately."""
 
 
 @message("gossip.status", urgent=True)
@@ -680,7 +685,7 @@ class Note(Effect, frozen=True):
     """A line for the log."""
 
     level: int
-    """As in the logging module: 20 info, 30 warning."""
+    """As in the logging module: 20 info, 30 warning, 40 error."""
     text: str
 
 

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from actors.gossip.join import Joiner
     from actors.gossip.member import Claim, Member
     from actors.gossip.members import Roster
+    from actors.gossip.second_cluster import OtherClusters
     from actors.gossip.state import LocalMember
 
 
@@ -31,6 +32,7 @@ class Report:
     _joiner: Joiner
     _bootstrap: Bootstrap
     _user_messages: UserMessages
+    _other_clusters: OtherClusters
 
     @property
     def _roster(self) -> Roster:
@@ -42,6 +44,10 @@ class Report:
     def pruned(self, now: float) -> list[Member]:
         """The recently pruned members, shown as left."""
         return self._views(now, self._roster.pruned())
+
+    def other_clusters(self, now: float) -> list[str]:
+        """A line for each other cluster that this server has met lately."""
+        return self._other_clusters.report(self._shared.time(now))
 
     def named(self, now: float, name: str) -> list[Member]:
         """The members of that name or id, live ones first."""
@@ -86,6 +92,7 @@ class Report:
             "seeking": self._joiner.report(now),
             "mustering": self._bootstrap.missing(),
             "turned_away": self._shared.turned_away.report(now),
+            "other_clusters": self._other_clusters.report(now),
             "health_score": self._shared.awareness.score,
             "incarnation": self._local.claim.incarnation,
             "lamport": self._local.clock,

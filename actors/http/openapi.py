@@ -167,6 +167,7 @@ SCHEMAS: Final[Json] = {
             "checks": _list(_object({"name": _STRING, "ok": _BOOLEAN, "detail": _STRING})),
             "alarms": _list(_STRING),
             "differences": _list(_STRING),
+            "other_clusters": _list(_STRING),
             "warnings": _list(_STRING),
         }
     ),

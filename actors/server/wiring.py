@@ -141,9 +141,10 @@ class Wiring:
             process=self.process,
             wanted=Wanted(
                 config.peers,
-                expect=0 if identity.cluster_id else config.bootstrap_expect,
+                expect=config.bootstrap_expect,
                 replay=config.replay,
                 answers=partial(answers, config.handlers),
+                has_key=config.key_file is not None,
             ),
         )
 

@@ -69,6 +69,13 @@ groups:
           summary: "{{ $labels.job }} would not survive the failure of one more voter"
           description: Start or replace the voters that `quorate health` names, and restart no other until then.
 
+      - alert: QuorateTwoClusters
+        expr: max by (job) (quorate_gossip_other_clusters) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} has met another cluster with its key"
+          description: The two share no data. `quorate health` names the other one. See docs/recovery.md.
+
       - alert: QuorateDiverged
         expr: quorate_raft_diverged == 1
         labels: {severity: critical}

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final
@@ -22,6 +22,8 @@ from actors.gossip.context import Source
 from actors.gossip.member import Accusation, Claim, Liveness, Member, Status
 from actors.gossip.messages import Effect, Gossip, MemberChanged
 from tests.unit.actors.gossip.simnet import Host, Net
+from transport.links.listener import JOIN_KINDS
+from transport.wire import kind_of
 
 if TYPE_CHECKING:
     from actors.gossip.messages import LeavePhase
@@ -71,8 +73,20 @@ class SimGossip(Net):
     # --- servers ------------------------------------------------------------------------------------------------------
 
     def point_at(self, id_: str, peers: Iterable[str]) -> None:
-        """Give a server other peers to join, from its next start on."""
-        self._servers[id_].peers = tuple(self._simulation.address_of(peer) for peer in peers if peer != id_)
+        """Give a server other peers to join, from its next start on. A founder keeps its own."""
+        if not self._servers[id_].expect:
+            self._servers[id_].peers = tuple(self._simulation.address_of(peer) for peer in peers if peer != id_)
+
+    def make_founders(self, ids: Sequence[str]) -> None:
+        """Give these servers `--bootstrap-expect` and each other as peers, from their next start on."""
+        for id_ in ids:
+            self.point_at(id_, ids)
+            self._servers[id_].expect = len(ids)
+
+    def restart(self, id_: str) -> None:
+        """A server's gossip begins anew, with its disk and its settings."""
+        self._simulation.prudence.trouble([id_])
+        self._servers[id_].start()
 
     def begin(self, id_: str) -> None:
         """A process starts, and its gossip in a moment."""
@@ -152,6 +166,15 @@ class SimGossip(Net):
         server = self._servers[id_]
         return server.core.report.members(self.now) if server.is_up else []
 
+    def cluster_of(self, id_: str) -> str:
+        """The cluster that a server has joined or founded, or ""."""
+        return self._servers[id_].disk.cluster_id
+
+    def other_clusters(self, id_: str) -> list[str]:
+        """What a server reports of other clusters."""
+        server = self._servers[id_]
+        return server.core.report.other_clusters(self.now) if server.is_up else []
+
     def tell(self, observer: str, member: Member) -> None:
         """A server hears of a change."""
         process = self._simulation.processes[observer]
@@ -179,5 +202,6 @@ class SimGossip(Net):
         if target is None:
             return
         source = Source(sender.id, sender.address)
+        cluster_id = "" if kind_of(message) in JOIN_KINDS else sender.core.cluster_id
         for at in self._network.arrivals(self.now, sender.id, target.id, message, at_most_once=False):
-            self.at(at, self._arrive, source, sender.core.cluster_id, target, message)
+            self.at(at, self._arrive, source, cluster_id, target, message)

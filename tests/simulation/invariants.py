@@ -63,6 +63,8 @@ class Invariant(StrEnum):
     """A platform never waits for ever."""
     VOTES = "votes are with the living"
     """In a cluster at rest, running servers vote up to --max-voters, and dead ones only up to --min-voters."""
+    ONE_CLUSTER = "one cluster for one set of peers"
+    """Founders that a living cluster can reach join it. Those that were cut off and have founded are reported."""
     CONVERGENCE = "convergence"
     """Once nothing goes wrong any more, all servers are at one and serve."""
 

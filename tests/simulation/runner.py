@@ -17,13 +17,13 @@ from functools import partial
 from attrs import field, frozen
 
 from tests.simulation.deposing import DeposingRun
-from tests.simulation.orchestrator import PlatformRun
+from tests.simulation.refounding import RefoundingRun
 from tests.simulation.simulation import Simulation
 from tests.simulation.trace import SILENT, Trace
 
 SEEDS_PER_TASK = 4
 STORM = "storm"
-SCENARIOS: dict[str, type[Simulation]] = {STORM: Simulation, "deposing": DeposingRun, "platform": PlatformRun}
+SCENARIOS: dict[str, type[Simulation]] = {STORM: Simulation, "deposing": DeposingRun, "platform": RefoundingRun}
 
 
 @frozen

@@ -288,6 +288,13 @@ class Simulation:
         self._addresses[id_] = f"10.0.{self._moves}.{id_[1:]}:7946"
         self.gossip.move(id_)
 
+    def pass_address(self, old: str, new: str) -> None:
+        """A server that has not run yet takes the address of one that has ended."""
+        address = self._addresses[old]
+        self.move(old)
+        self._addresses[new] = address
+        self.gossip.move(new)
+
     def start(self, process: Process) -> None:
         """A process that is down is started again."""
         if not process.is_alive:

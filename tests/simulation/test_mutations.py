@@ -24,6 +24,7 @@ QUICK = (
     "words_of_any_term_confirm_a_read",
     "a_retry_is_applied_again",
     "promises_leave_before_the_write",
+    "founders_ignore_calls",
 )
 
 

@@ -81,6 +81,8 @@ function showVerdict(health, status) {
     notice("bad", "No quorum", `${why}. Writes and linearizable reads need ${needed}.`);
   } else if (!health.healthy) {
     notice("bad", "Unhealthy", sentence(failing));
+  } else if (health.other_clusters?.length) {
+    notice("bad", "Two clusters", `${health.other_clusters.join("; ")}.`);
   } else if (health.alarms?.length) {
     notice("bad", "Alarm", `${health.alarms.join("; ")}.`);
   } else if (!health.ready) {

@@ -115,9 +115,10 @@ class Host:
             remembered=remembered,
             wanted=Wanted(
                 self.peers,
-                expect=0 if self.disk.cluster_id else self.expect,
+                expect=self.expect,
                 replay=self.replays,
                 answers=lambda name: name in self.answers,
+                has_key=self.net.has_key,
             ),
         )
         config = evolve(self.net.config, app=self.app)
@@ -231,6 +232,7 @@ class Net:
     def __init__(self, seed: int, config: GossipConfig = LOCAL, *, loss: float = 0.0, delay_s: float = 0.002) -> None:
         self.rng = random.Random(seed)
         self.config = config
+        self.has_key = True
         self.loss = loss
         self.delay_s = delay_s
         self.now = 100.0

@@ -1,0 +1,152 @@
+"""What a living cluster does about a second one: it calls where one could be founded, and reports one that it meets.
+
+Founders with empty disks know only their ``--peer``s. If all of those are empty too, nothing that they can ask tells
+them of a cluster whose other members live on. So those members call them, and founders listen first (bootstrap.py).
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
+
+from actors.gossip.context import ERROR
+from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Intent, Status
+from actors.gossip.messages import Join, LookElsewhere
+from transport.util.text import escaped
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from actors.gossip.context import Shared, Wanted
+
+ADDRESSES_MAX: Final = 128
+CLUSTERS_MAX: Final = 16
+SILENT_RETRIES: Final = 6
+"""Another cluster is reported until it has been silent for so many of the longest pauses between two joins."""
+
+
+class _Address(Struct):
+    nonce: int
+    used_at: float
+    """When a member last lived there, or had the address in its settings."""
+    member_id: str = ""
+    """Who has answered from there. Only that tells who is behind a host name."""
+    is_vacant: bool = False
+    called_at: float = -inf
+
+
+class FounderCalls:
+    """Calls the addresses at which founders would wait, while no member lives there.
+
+    These are the ``--peer``s of the servers that have ``--bootstrap-expect``. Servers tell each other when they meet,
+    so members with other settings call too. A call is a Join, which every release sends and understands.
+    """
+
+    def __init__(self, shared: Shared, wanted: Wanted) -> None:
+        self._shared = shared
+        self._config = shared.config
+        self._roster = shared.roster
+        own = shared.roster.own.address
+        peers = [peer for peer in wanted.peers if peer != own] if wanted.expect else []
+        self._configured = [*peers, own] if len(peers) < wanted.expect else peers
+        self._addresses: dict[str, _Address] = {}
+        self._next_at = inf
+
+    def begin(self, now: float) -> None:
+        self.learn(now, dict.fromkeys(self._configured, 0))
+
+    def known(self, now: float) -> dict[str, int]:
+        """The addresses, each with the seconds for which it has been out of use."""
+        return {address: int(now - one.used_at) for address, one in self._addresses.items()}
+
+    def learn(self, now: float, addresses: Mapping[str, int]) -> None:
+        """Add what another member knows."""
+        for address, unused_s in islice(addresses.items(), ADDRESSES_MAX):
+            is_sound = 0 < len(address) <= ADDRESS_CHARS_MAX and address.isprintable()
+            if not is_sound or not 0 <= unused_s < self._config.failed_reap_s:
+                continue
+            one = self._addresses.setdefault(address, _Address(self._shared.sequence(), -inf))
+            one.used_at = max(one.used_at, now - unused_s)
+            self._next_at = min(self._next_at, now + self._config.call_interval_s)
+        while len(self._addresses) > ADDRESSES_MAX:
+            learned = (address for address in self._addresses if address not in self._configured)
+            del self._addresses[min(learned, key=lambda address: self._addresses[address].used_at)]
+
+    def answered(self, nonce: int, member_id: str) -> None:
+        """A member has answered a Join, which may have been a call."""
+        for one in self._addresses.values():
+            if one.nonce == nonce:
+                one.member_id = member_id
+
+    def next_deadline(self) -> float:
+        return self._next_at
+
+    def tick(self, now: float) -> None:
+        if now < self._next_at:
+            return
+        # The members of a large cluster share the calls, each at times of its own.
+        spread = 2 * (self._config.reconnect_factor(self._roster.live_count) - 1) * self._shared.rng.random()
+        self._next_at = now + self._config.call_interval_s * (1 + spread)
+        if self._shared.cluster_id and self._roster.own.intent is not Intent.LEFT:
+            for address, one in list(self._addresses.items()):
+                self._look_at(now, address, one)
+
+    def _look_at(self, now: float, address: str, one: _Address) -> None:
+        is_held = self._lives(holder.id if (holder := self._roster.holder_of_address(address)) else "")
+        was_vacant, one.is_vacant = one.is_vacant, not (is_held or self._lives(one.member_id))
+        if not one.is_vacant or address in self._configured:
+            one.used_at = now
+        if now - one.used_at >= self._config.failed_reap_s:
+            del self._addresses[address]
+            return
+        if one.is_vacant and not was_vacant and one.member_id:
+            # The link to a name may still lead to a host that has vanished.
+            self._shared.out.append(LookElsewhere(address))
+        # A name may pass to another server while the member that had it lives on.
+        may_have_moved = not is_held and now - one.called_at >= self._config.push_pull_s(self._roster.live_count)
+        if one.is_vacant or may_have_moved:
+            one.called_at = now
+            self._shared.counts["calls to founders"] += 1
+            self._shared.send(address, self.join(now, one.nonce))
+
+    def _lives(self, member_id: str) -> bool:
+        member = self._roster.get(member_id)
+        return member is not None and member.status is Status.ALIVE
+
+    def join(self, now: float, nonce: int) -> Join:
+        """What this server says to one that it wants to meet."""
+        shared = self._shared
+        return Join(nonce, shared.cluster_id, self._roster.own, self._config.app, shared.has_met, self.known(now))
+
+
+class OtherClusters:
+    """The other clusters that this server has met lately. Their servers have its key, or no link would come up."""
+
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
+        self._met: dict[str, tuple[float, str]] = {}
+        """By cluster id: until when it is reported, and the line for people."""
+
+    def met(self, now: float, cluster_id: str, address: str) -> None:
+        """The server at this address belongs to that cluster."""
+        shared, config = self._shared, self._shared.config
+        if not shared.cluster_id or cluster_id in ("", shared.cluster_id):
+            return
+        line = (
+            f"{escaped(address)} belongs to cluster {escaped(cluster_id[:ID_CHARS_MAX])} and this server to cluster "
+            f"{shared.cluster_id}: the two share no data. Stop the servers of the wrong one (docs/recovery.md)"
+        )
+        until, _ = self._met.pop(cluster_id, (-inf, ""))
+        if until <= now:
+            shared.note(ERROR, f"two clusters have met: {line}")
+        silent_s = SILENT_RETRIES * config.join_retry_max_s * config.reconnect_factor(shared.roster.live_count)
+        self._met[cluster_id] = now + silent_s, line
+        if len(self._met) > CLUSTERS_MAX:
+            del self._met[next(iter(self._met))]
+
+    def report(self, now: float) -> list[str]:
+        """A line for each."""
+        return [line for _, (until, line) in sorted(self._met.items()) if now < until]

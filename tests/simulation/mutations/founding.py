@@ -1,0 +1,41 @@
+"""What keeps a second cluster from serving beside a living one, switched off.
+
+It counts to row 15, with the other rules for servers that come.
+"""
+
+from unittest.mock import patch
+
+from actors.gossip.bootstrap import Bootstrap
+from actors.gossip.second_cluster import FounderCalls, OtherClusters
+from tests.simulation.mutations.table import Patch, Table
+
+MUTATIONS = Table()
+
+
+@MUTATIONS.row(15, scenario="platform")
+def founders_ignore_calls() -> Patch:
+    """empty founders start a cluster although a living one has called them"""
+    return patch.object(Bootstrap, "on_call", return_value=None)
+
+
+@MUTATIONS.row(15, scenario="platform", seed=2)
+def members_call_no_founders() -> Patch:
+    """members look only for their own peers and for failed members, ever more seldom"""
+    return patch.object(FounderCalls, "_look_at", return_value=None)
+
+
+@MUTATIONS.row(15, story="actors/gossip/test_second_cluster.py")
+def founders_do_not_listen() -> Patch:
+    """founders are ready as soon as they have found each other (a platform starts them too far apart to show it)"""
+    original = Bootstrap._consider
+
+    def consider(self: Bootstrap, now: float) -> None:
+        original(self, now - self._shared.config.listen_s)
+
+    return patch.object(Bootstrap, "_consider", consider)
+
+
+@MUTATIONS.row(15, scenario="platform", seed=8)
+def two_clusters_meet_in_silence() -> Patch:
+    """a server that meets another cluster does not report it"""
+    return patch.object(OtherClusters, "met", return_value=None)

@@ -124,6 +124,9 @@ class RaftCore:
         self.state = RaftState(self_id, timing, rng, journal, engine, outbox, ConfigurationLog(), now, known_level)
         self.applied_index = journal.anchor_index
         self.is_halted = False
+        self.committed_at = now
+        """When an entry of ``propose`` was last committed here."""
+        self._proposed_index = 0
         self.restore: SnapshotSave | None = None
         """What the state machine must be set to before anything else is applied."""
         self._restore_after = 0
@@ -194,6 +197,7 @@ class RaftCore:
             return None
         index, term = self.state.journal.last_index + 1, self.state.engine.term
         self.state.journal.append([(data, index, term)])
+        self._proposed_index = index
         self.leader.is_replication_due = True
         return index, term
 
@@ -285,6 +289,8 @@ class RaftCore:
             if self.state.journal.durable_index > commit:
                 engine.advance_commit()
                 if engine.commit > commit:
+                    if commit < self._proposed_index:
+                        self.committed_at = self.state.now
                     leader.committed(commit)
             if self.handover.attempt is not None:
                 self.handover.flush()

@@ -87,6 +87,9 @@ STEP_S = 0.01
 """The pause between the steps in which a large lease ends, while its revoke waits for them."""
 STAMP_S: Final = 1.0
 """While something is to end, the leader writes the time into the log at least so often: a restart forgets the rest."""
+STALLED_S: Final = 0.25
+"""A leader that has waited so long for a commit cannot commit. It is less than the shortest lease has left when it is
+renewed, and more than a commit takes on a sound disk and across an ocean."""
 
 
 class LogClock:
@@ -94,11 +97,16 @@ class LogClock:
 
     An entry's time is the log's time when its leader took over, plus the monotonic time that has passed since. So the
     log's time never goes back, no two clocks are ever compared, and every server that applies an entry reads the
-    same time. It stands still while nobody leads: an election makes a lease longer, never shorter.
+    same time. It stands still while no lease can be renewed, which makes a lease longer, never shorter:
+
+    1. While nobody leads.
+    2. From ``STALLED_S`` after the leader began to wait for a commit, until the next commit.
+    3. From ``STALLED_S`` after the leader has missed a heartbeat, until its next turn: a disk may block the event loop.
 
     In a quiet cluster the last entry is older than the change of leader. So a follower counts for how long it has heard
     a leader since its last entry came, and adds that if it takes over. All of that time has truly passed since the
-    entry was made, so no lease ends early.
+    entry was made, so no lease ends early. It counts no further than a leader that can commit would let it: until that
+    entry is overdue, or the next one is.
     """
 
     def __init__(self, core: RaftCore, applier: Applier) -> None:
@@ -107,6 +115,14 @@ class LogClock:
         self._term = -1
         self._base_ms = 0
         self._since = 0.0
+        """When it was ``_base_ms``, plus the pauses since."""
+        self._looked_at = 0.0
+        self._commit = 0
+        """The commit index at that look."""
+        self._stalls_at = inf
+        """When the time stops unless something is committed; infinity while no entry waits."""
+        self._turn_due_at = inf
+        """When it stops unless the leader has a turn; infinity while nothing is to end: turns do not look then."""
         self._end_entry_at = -inf
         self._stamped_at = -inf
         self._tail = 0, 0
@@ -125,6 +141,8 @@ class LogClock:
         """An entry with these commands, for a leader that appends it now."""
         now_ms = self._now_ms(now)
         self._stamped_at = now
+        if self._stalls_at == inf:
+            self._stalls_at = now + STALLED_S
         return encode_commands(commands, now_ms)
 
     def tick(self, now: float) -> bool:
@@ -139,10 +157,11 @@ class LogClock:
         return True
 
     def next_deadline(self, now: float) -> float:
-        """When the next such entry is due; infinity where nothing ends, or another server leads."""
+        """When the next such entry is due; infinity where nothing ends, another server leads, or the time stands."""
         if self._applier.next_end_ms is None or not self._core.state.engine.is_leader or not self.is_known:
             return inf
-        return min(self._end_at(now), max(now, self._stamped_at + STAMP_S))
+        end_at = self._end_at(now)
+        return inf if now >= self._stalls_at else min(end_at, max(now, self._stamped_at + STAMP_S))
 
     def _end_at(self, now: float) -> float:
         end_ms = self._applier.next_end_ms
@@ -159,7 +178,8 @@ class LogClock:
         elif (gap_s := state.leader_heard_at - self._counted_to) > 0:
             # In a longer silence there may have been no leader.
             if gap_s < state.timing.election_min_s:
-                self._led_s += gap_s
+                is_committed = state.engine.commit >= state.journal.last_index
+                self._led_s = min(self._led_s + gap_s, STAMP_S if is_committed else STALLED_S)
             self._counted_to = state.leader_heard_at
 
     def _led_ms(self) -> int:
@@ -172,12 +192,32 @@ class LogClock:
         term = self._core.state.engine.term
         if term != self._term:
             self._term, self._base_ms, self._since = term, self._last_ms() + self._led_ms(), now
-            self._stamped_at = -inf
+            self._stamped_at, self._looked_at, self._stalls_at, self._turn_due_at = -inf, now, inf, inf
+        self._leave_out_pauses(now)
         now_ms = self._base_ms + int((now - self._since) * 1000)
         if now_ms < self._applier.time_ms:  # a restored backup has brought its time along
             now_ms = self._applier.time_ms
             self._base_ms, self._since = now_ms, now
         return now_ms
+
+    def _leave_out_pauses(self, now: float) -> None:
+        """Take the time since the last look in which this leader could not commit off the clock (rules 2 and 3)."""
+        core, state = self._core, self._core.state
+        commit, is_timed = state.engine.commit, self._applier.next_end_ms is not None
+        has_committed, self._commit = commit != self._commit, commit
+        if is_timed and now > self._turn_due_at:
+            self._pause(min(self._turn_due_at, self._stalls_at), now)
+        elif now > self._stalls_at:
+            self._pause(self._stalls_at, core.committed_at if has_committed else now)
+        if commit >= state.journal.last_index:
+            self._stalls_at = inf
+        elif has_committed or self._stalls_at == inf:
+            self._stalls_at = now + STALLED_S
+        self._looked_at = now
+        self._turn_due_at = now + state.timing.heartbeat_s + STALLED_S if is_timed else inf
+
+    def _pause(self, began: float, ended: float) -> None:
+        self._since += max(0.0, ended - max(began, self._looked_at))
 
     def _last_ms(self) -> int:
         """The time of the last entry that has one."""

@@ -22,7 +22,7 @@ from attrs import evolve
 
 from actors.gateway.requests import NOT_APPLIED, PROPOSE, READ
 from actors.runtime.actor import Sender
-from quorate.lease import RENEWALS
+from quorate.lease import RENEWALS, RETRY_S
 from quorate.lock import prefix_of
 from storage.kv.protocol import (
     Answered,
@@ -279,6 +279,35 @@ class SimHolder:
         self._asked += 1
         self._server = next(self._servers)
         self._go_on(outcome)
+
+
+class SteadyHolder(SimHolder):
+    """It has one lease, and renews it whatever it is told, as etcd's clients do. None of its messages is lost."""
+
+    def __init__(self, simulation: Simulation, processes: Sequence[GuardedProcess], ttl_ms: int) -> None:
+        super().__init__(simulation, 0, processes)
+        self._ttl_ms = ttl_ms
+        self._is_alive = True
+
+    @property
+    def lease(self) -> int:
+        """The id of its lease."""
+        return self._lease
+
+    def dies(self) -> None:
+        """Renew no more."""
+        self._is_alive = False
+
+    def _live(self, name: str) -> Steps:
+        while not isinstance(answer := (yield self._command(grant(self._ttl_ms))), Leased):
+            yield RETRY_S
+        self._lease = answer.lease
+        while True:
+            answer = (yield self._command(renew(self._lease))) if self._is_alive else None
+            yield RETRY_S if isinstance(answer, Outcome) else self._pause_s
+
+    def _is_lost(self) -> bool:
+        return False
 
 
 def has_holders(seed: int) -> bool:

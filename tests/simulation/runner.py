@@ -19,11 +19,17 @@ from attrs import field, frozen
 from tests.simulation.deposing import DeposingRun
 from tests.simulation.refounding import RefoundingRun
 from tests.simulation.simulation import Simulation
+from tests.simulation.stalling import StallingRun
 from tests.simulation.trace import SILENT, Trace
 
 SEEDS_PER_TASK = 4
 STORM = "storm"
-SCENARIOS: dict[str, type[Simulation]] = {STORM: Simulation, "deposing": DeposingRun, "platform": RefoundingRun}
+SCENARIOS: dict[str, type[Simulation]] = {
+    STORM: Simulation,
+    "deposing": DeposingRun,
+    "stalling": StallingRun,
+    "platform": RefoundingRun,
+}
 
 
 @frozen

@@ -48,7 +48,7 @@ def _own_clock(clock: LogClock, now: float) -> int:
 
 def _ahead(clock: LogClock, now: float) -> int:
     """It goes a tenth faster than that of the leader."""
-    return _now_ms(clock, now * 1.1)
+    return _now_ms(clock, now) * 11 // 10
 
 
 BROKEN: dict[str, tuple[type, str, Any, Invariant]] = {

@@ -1,4 +1,4 @@
-"""A few runs under a platform, and with deposed leaders.  `make simulate` runs many."""
+"""A few runs under a platform, with deposed leaders, and with stalls.  `make simulate` runs many."""
 
 import pytest
 
@@ -21,3 +21,11 @@ def test_a_deposed_leader_confirms_no_read() -> None:
     assert outcome.held, f"{outcome.invariant}: {outcome.message}; {outcome.replay}"
     assert outcome.counts["leader deposed without its knowledge"]
     assert outcome.counts["client: attested read confirmed"]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_a_renewed_lease_outlives_every_kind_of_stall(seed: int) -> None:
+    """Disks hang or are full, with and without a change of leader.  Afterwards the lease ends on time."""
+    outcome = run_seed(seed, scenario="stalling")
+
+    assert outcome.held, f"{outcome.invariant}: {outcome.message}; {outcome.replay}"

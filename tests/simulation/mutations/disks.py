@@ -1,15 +1,17 @@
 """Row 22: persist, then speak."""
 
+from math import inf
 from unittest.mock import PropertyMock, patch
 
 from msgspec.structs import replace
 
 from actors.persistence import PersistenceActor
-from actors.raft import stuck_disk
+from actors.raft import stuck_disk, turn
 from actors.raft.engine import Engine
 from actors.raft.journal import Journal
 from actors.raft.leader import Leader
 from actors.raft.stuck_disk import StuckDisk
+from actors.raft.turn import LogClock
 from actors.runtime.actor import Sender
 from actors.runtime.jobs import Job, Jobs
 from storage.disk.raft_messages import RaftWrite, RaftWritten
@@ -109,3 +111,33 @@ def a_stuck_leader_leads_on() -> Patch:
 def slow_disks_pass_the_lead_around() -> Patch:
     """a leader hands over to servers whose disks are nearly as slow (a storm has many elections anyway)"""
     return patch.object(stuck_disk, "SLOWER", 0)
+
+
+@MUTATIONS.row(22, scenario="stalling")
+def leases_run_out_while_nothing_commits() -> Patch:
+    """the log's time goes on while the leader waits for the disks"""
+    return patch.object(LogClock, "_pause", lambda self, began, ended: None)
+
+
+@MUTATIONS.row(22, scenario="stalling", seed=3)
+def a_blocked_leader_counts_the_time() -> Patch:
+    """the log's time goes on while the leader has no turn"""
+    original = LogClock._leave_out_pauses
+
+    def leave_out(self: LogClock, now: float) -> None:
+        self._turn_due_at = inf
+        original(self, now)
+
+    return patch.object(LogClock, "_leave_out_pauses", leave_out)
+
+
+@MUTATIONS.row(22, scenario="stalling", seed=2)
+def a_successor_counts_the_stall() -> Patch:
+    """a follower adds all the time in which it heard a leader, although that one could not commit"""
+    original = LogClock._follow
+
+    def follow(self: LogClock, now: float) -> None:
+        with patch.multiple(turn, STAMP_S=inf, STALLED_S=inf):
+            original(self, now)
+
+    return patch.object(LogClock, "_follow", follow)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from actors.raft.applier import Applier
 from actors.raft.entries import time_of
-from actors.raft.turn import END_RETRY_S, STAMP_S, LogClock
+from actors.raft.turn import END_RETRY_S, STALLED_S, STAMP_S, LogClock
 from storage.kv.protocol import grant
 from storage.kv.store import KeyValueStore
 from tests.unit.actors.raft.core_harness import Stage
@@ -34,6 +36,19 @@ def test_time_passes_while_a_server_leads() -> None:
     assert append(stage, "s0", clock) == 2_500
 
 
+def test_a_stalled_commit_does_not_count_even_before_the_first_lease() -> None:
+    """The entry may be a grant, or a reservation. The quiet time after its commit counts."""
+    stage = Stage()
+    stage.elect("s0")
+    clock = clock_of(stage, "s0")
+    stage["s0"].core.propose(stage.now, clock.entry(stage.now, []))
+    stage.now += 60.0
+    stage.step("s0")
+    stage.settle()
+    stage.now += 2.0
+    assert append(stage, "s0", clock) == pytest.approx(1000 * (STALLED_S + 2.0), abs=1)
+
+
 def test_a_new_leader_goes_on_from_the_log() -> None:
     """Not from its own clock: the time in which nobody led does not count, and none is lost or taken back."""
     stage = Stage()
@@ -60,16 +75,19 @@ def test_the_end_of_a_lease_asks_for_an_entry() -> None:
     clock = LogClock(stage["s0"].core, applier)
     follower = LogClock(stage["s1"].core, applier)
     began = stage.now
-    clock.entry(began, [])
+    append(stage, "s0", clock)
     assert clock.next_deadline(began) == began + STAMP_S
-    clock.entry(began + 4.5, [])
-    assert clock.next_deadline(began + 4.5) == began + 5.0
+    for tenth in range(1, 46):
+        stage.now = began + tenth / 10
+        append(stage, "s0", clock)
+    assert clock.next_deadline(began + 4.5) == pytest.approx(began + 5.0, abs=0.002)
     assert follower.next_deadline(began) == float("inf")
+    assert not clock.tick(began + 4.7)
     assert not clock.tick(began + 4.9)
-    assert clock.tick(began + 5.0)
-    assert not clock.tick(began + 5.0)
-    assert clock.tick(began + 5.0 + END_RETRY_S)
-    applier.apply([(clock.entry(began + 5.1, []), 3, 1)])
+    assert clock.tick(began + 5.01)
+    assert not clock.tick(began + 5.01)
+    assert clock.tick(began + 5.01 + END_RETRY_S)
+    applier.apply([(clock.entry(began + 5.2, []), 3, 1)])
     assert clock.next_deadline(began + 6.0) == float("inf")
 
 

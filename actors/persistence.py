@@ -16,6 +16,8 @@
    the disk.
 8. A store in quarantine is copied as evidence while the files are closed, so the actor is restarted for that.
 9. A stop finishes all jobs, and a crash drops them.  After both, the files stay open until the thread has done.
+10. A file whose checkpoint has failed refuses writes (storage/disk/sqlite_file.py).  That checkpoint and a refused
+    write to serf.db are tried again each second, and the raft actor reports them meanwhile.
 
 Syncs fail for lack of room on btrfs, NFS and thin volumes.
 """
@@ -26,7 +28,6 @@ import asyncio
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, NoReturn
@@ -42,6 +43,7 @@ from storage.disk.disk_thread import STALL_S, Pace
 from storage.disk.keyring_file import KeyringWrite, KeyringWritten, write_keyring
 from storage.disk.quarantine import begin_quarantine, end_quarantine, keep_evidence
 from storage.disk.raft_messages import (
+    DiskFault,
     QuarantineStore,
     RaftLoad,
     RaftWrite,
@@ -73,7 +75,8 @@ LIMITS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0
 class PersistenceStatusRequest(Struct, frozen=True):
     """Asks for commit times and file sizes (answer: Json):
 
-    {"commits": {file: {"buckets": [[limit, commits within it], …], "count", "sum_s"}}, "bytes": {file: size}}.
+    {"commits": {file: {"buckets": [[limit, commits within it], …], "count", "sum_s"}}, "bytes": {file: size},
+    "errors": how often the disk has refused something}.
     """
 
 
@@ -150,6 +153,8 @@ class PersistenceActor(Actor):
         self._is_shrink_due = self._is_check_due = False
         self._reported_call: float | None = None
         """When the call began that was last logged as stuck."""
+        self._errors = 0
+        self._serf_error = self._shrink_error = self._told_fault = ""
         self._commits: defaultdict[str, CommitTimes] = defaultdict(CommitTimes)
 
     async def on_start(self) -> None:
@@ -286,6 +291,7 @@ class PersistenceActor(Actor):
             yield partial(begin_quarantine, self._data_dir.path, why)
         except WriteError as error:
             _log.error("%s", error)
+            self._errors += 1
             self._is_quarantine_begun = False
             return
         self._is_evidence_due = True
@@ -323,15 +329,19 @@ class PersistenceActor(Actor):
         self._serf_write, self._serf_writers, self._is_serf_write_due = None, [], False
         if write is None:
             return
-        answer = SerfWritten()
         try:
             yield from self._commit("serf.db", partial(self._serf.prepare_write, write))
         except WriteError as error:
-            _log.error("%s", error)
-            answer = SerfWritten(str(error))
+            if str(error) != self._serf_error:
+                _log.error("%s", error)
+            self._serf_error = str(error)
             self._serf_write = merged(*filter(None, (write, self._serf_write)))
+        else:
+            if self._serf_error:
+                _log.info("serf.db takes writes again")
+            self._serf_error = ""
         for sender in writers:
-            self.context.reply(sender, answer)
+            self.context.reply(sender, SerfWritten(self._serf_error))
 
     # --- keyring ---
 
@@ -346,6 +356,7 @@ class PersistenceActor(Actor):
             yield partial(write_keyring, self._data_dir.path, msg.ring)
         except WriteError as error:
             _log.error("%s", error)
+            self._errors += 1
             answer = KeyringWritten(str(error))
         self.context.reply(sender, answer)
 
@@ -355,7 +366,7 @@ class PersistenceActor(Actor):
     def status(self, msg: PersistenceStatusRequest, sender: Sender) -> Json:
         """The commit times of this incarnation, and the sizes of the files."""
         commits = {file: times.report() for file, times in self._commits.items()}
-        return Json({"commits": commits, "bytes": self._data_dir.sizes()})
+        return Json({"commits": commits, "bytes": self._data_dir.sizes(), "errors": self._errors})
 
     # --- the disk ---
 
@@ -372,12 +383,19 @@ class PersistenceActor(Actor):
             )
         if not self._is_check_due:
             self._is_check_due = True
-            self._jobs.add(_on_loop(self._check_files))
+            self._jobs.add(self._check_files())
 
-    def _check_files(self) -> None:
+    def _check_files(self) -> Job:
+        if self._full is None:
+            self._look()
+            yield from self._try_again()
         self._is_check_due = False
-        if self._full is not None:
-            return
+        fault = str(self._full or "") or self._raft.fold_error or self._serf.fold_error or self._serf_error
+        # Each time while there is one: the raft actor may have begun anew.
+        if (fault or self._told_fault) and self._tell_raft(DiskFault(fault)):
+            self._told_fault = fault
+
+    def _look(self) -> None:
         try:
             try:
                 self._data_dir.look()
@@ -388,6 +406,15 @@ class PersistenceActor(Actor):
         else:
             self._shrink_after(SHRINK_PAUSE_S)
 
+    def _try_again(self) -> Job:
+        """Repeat what the disk has refused, and nobody else would ask for again."""
+        for db in (self._raft, self._serf):
+            if db.fold_error:
+                self._errors += 1
+                yield db.fold_log
+        if self._serf_error:
+            yield from self._flush_serf()
+
     @handles(Shrink)
     def shrink(self, msg: Shrink, sender: Sender) -> None:
         """Take a step, and plan the next.  If the disk refuses it, the next check of the files tries again."""
@@ -396,10 +423,16 @@ class PersistenceActor(Actor):
     def _shrink(self) -> Job:
         began = self.context.now()
         self._is_shrink_due = False
-        with suppress(WriteError):
+        try:
             for db in (self._raft, self._serf):
                 if db.can_shrink:
                     yield from self._commit("", db.prepare_shrink)
+        except WriteError as error:
+            if str(error) != self._shrink_error:
+                _log.warning("the files cannot shrink at present: %s", error)
+            self._shrink_error = str(error)
+        else:
+            self._shrink_error = ""
             self._shrink_after(max(SHRINK_PAUSE_S, (self.context.now() - began) / SHRINK_SHARE))
 
     def _shrink_after(self, pause_s: float) -> None:
@@ -408,7 +441,7 @@ class PersistenceActor(Actor):
             self.context.after(pause_s, Shrink())
 
     def _fold_log(self) -> Job:
-        """Make raft.db's checkpoint, which SQLite would make within a commit: perhaps on the loop, before an answer."""
+        """Make raft.db's checkpoint: in the thread, and after the answer to the write that made it due."""
         return self._commit("", lambda: self._raft.fold_log)
 
     def _commit(self, file: str, prepare: Callable[[], Commit], *, is_of_log: bool = False) -> Job:
@@ -443,6 +476,7 @@ class PersistenceActor(Actor):
 
     def _fail(self, error: StorageError) -> NoReturn:
         """Raise WriteError if nothing of a write was kept, or the disk is full.  Any other error closes the files."""
+        self._errors += 1
         if isinstance(error, FullAtSync):
             self._full = error
             self.context.spawn(self._await_room(), name="room")

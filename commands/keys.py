@@ -16,6 +16,7 @@ import click
 from actors.console.views import columns
 from actors.keyring.keyring import proof_of
 from actors.keyring.rotation import Done, Look, Rotation, Tell
+from commands.common.atomic_file import sync_name
 from commands.common.groups import Group
 from commands.common.option_types import FILE, NON_EMPTY, Choice
 from commands.common.printing import say, say_lines
@@ -84,6 +85,7 @@ def generate(file: Path | None, client_of: Path | None, role: Role | None, prefi
         say_lines(text.removesuffix("\n"))
         return
     key_files.save(file, text)
+    sync_name(file)
     kind = "a client's key for the cluster" if client_of else "a cluster key"
     keys_of = f" {', '.join(prefixes) or 'all keys'}" if role != "operate" else ""
     rights = f", which may {role}{keys_of}" if role else ""

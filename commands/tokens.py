@@ -14,6 +14,7 @@ import click
 from commands.common.groups import Group
 from commands.common.option_types import FILE, NON_EMPTY, Choice
 from commands.common.printing import say
+from storage.disk.sqlite_file import sync
 from transport.errors import QuorateError
 from transport.util.text import FILE_BYTES_MAX, encoding_of
 
@@ -97,6 +98,9 @@ def append(path: Path, text: str) -> None:
             with open(fd, "a", encoding="utf-8", closefd=False) as file:
                 file.write(text)
             os.fsync(fd)
+            if not was_there:
+                with suppress(PermissionError):  # a directory that cannot be read cannot be synced
+                    sync(path.parent)
         except OSError:
             with suppress(OSError):
                 os.ftruncate(fd, before)

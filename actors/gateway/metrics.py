@@ -89,6 +89,7 @@ DEFINITIONS: Final = (
     Metric("loop_lag_seconds", "gauge", "How late the event loop was within the last two seconds."),
     Metric("storage_commit_seconds", "histogram", "Time to write and sync a transaction.", _FILE),
     Metric("storage_bytes", "gauge", "Size of a file with its write-ahead log.", _FILE),
+    Metric("storage_errors", "counter", "Writes, checkpoints and steps of shrinking that the disk has refused."),
     Metric("storage_failing", "gauge", "1 while the disk refuses writes, or one is stuck."),
     Metric("store_keys", "gauge", "Keys in the store."),
     Metric("store_bytes", "gauge", "Size of the keys and values, with 8 to 33 bytes more for each."),
@@ -182,6 +183,7 @@ def storage_samples(storage: Json) -> Samples:
     return {
         "storage_commit_seconds": [([file], times) for file, times in sorted(storage["commits"].items())],
         "storage_bytes": [([file], size) for file, size in sorted(storage["bytes"].items())],
+        "storage_errors": _one(storage["errors"]),
     }
 
 

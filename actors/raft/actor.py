@@ -67,6 +67,7 @@ from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import (
+    DiskFault,
     QuarantineStore,
     RaftLoad,
     RaftLoaded,
@@ -325,6 +326,10 @@ class RaftActor(Actor):
             self._core.written(self.context.now(), sequence)
             if self._snapshots.waits_for is not None and sequence >= self._snapshots.waits_for:
                 self._snapshots.written()
+
+    @handles(DiskFault)
+    def _on_disk_fault(self, msg: DiskFault, sender: Sender) -> None:
+        self._disk.fault = msg.error
 
     @handles(RetryDisk)
     def _on_retry_disk(self, msg: RetryDisk, sender: Sender) -> None:

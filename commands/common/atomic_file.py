@@ -33,9 +33,21 @@ def whole_file(name: str) -> Iterator[BinaryIO]:
             file.flush()
             os.fsync(file.fileno())
         draft.replace(path)
-        sync(path.parent)
+        sync_name(path)
     except OSError as error:
         raise QuorateError(f"cannot write {path}: {error.strerror or error}") from None
     finally:
         with suppress(OSError):
             draft.unlink()
+
+
+def sync_name(file: str | Path) -> None:
+    """Put the name of a new file on the disk.  Raises QuorateError."""
+    try:
+        with suppress(PermissionError):  # a directory that cannot be read cannot be synced
+            sync(Path(file).parent)
+    except OSError as error:
+        raise QuorateError(
+            f"{file} is written, but a power failure may lose it: its directory cannot be synced "
+            f"({error.strerror or error}); check the disk"
+        ) from None

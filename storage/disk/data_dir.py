@@ -306,8 +306,10 @@ class DataDir:
 def close_db(db: RaftDb | SerfDb | None) -> None:
     """Close a file. A failure is no loss: what was acknowledged is on the disk already."""
     if db is not None:
-        with suppress(StorageError):
+        try:
             db.close()
+        except StorageError as error:
+            _log.error("the checkpoint at closing has failed: %s. Nothing is lost: keep the file with its -wal", error)
 
 
 def why_not_together(raft: RaftDb, serf: SerfDb) -> Iterator[str]:
@@ -327,7 +329,12 @@ def make_folder(path: Path) -> None:
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     for folder in reversed(missing):
         folder.mkdir(mode=0o700, exist_ok=True)
-        sync(folder.parent)
+        try:
+            sync(folder.parent)
+        except OSError:
+            with suppress(OSError):
+                folder.rmdir()  # the next start would find it, and take its name to be on the disk
+            raise
     if not path.is_dir():
         raise DataDirError(f"cannot use data directory {path}: it is a file; choose another with --data-dir")
 

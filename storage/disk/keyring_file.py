@@ -36,7 +36,7 @@ class KeyringWrite:
 
 @message("keyring.written")
 class KeyringWritten(Struct, frozen=True):
-    """The ring is on the disk, or not for the reason in `error`, and the one before it still is."""
+    """The ring is on the disk, or may not be for the reason in `error`; then the one before it stays in use."""
 
     error: str = ""
 
@@ -58,7 +58,7 @@ def read_keyring(folder: Path) -> Ring | None:
 
 
 def write_keyring(folder: Path, ring: bytes) -> None:
-    """Replace the ring in a data directory; it is on the disk when this returns. Raises WriteError, keeping the old."""
+    """Replace the ring in a data directory; it is on the disk when this returns. Raises WriteError."""
     path = folder / FILE_NAME
     draft = path.with_suffix(".new")
     try:
@@ -68,11 +68,17 @@ def write_keyring(folder: Path, ring: bytes) -> None:
             file.flush()
             os.fsync(descriptor)
         draft.replace(path)
-        sync(folder)
     except OSError as error:
         with suppress(OSError):
             draft.unlink()
         raise WriteError(f"{path} cannot be written ({error.strerror or error}): the keys are as before") from error
+    try:
+        sync(folder)
+    except OSError as error:
+        raise WriteError(
+            f"{path} is written, but its directory cannot be synced ({error.strerror or error}): a restart may find "
+            "the old keys or the new ones; check the disk, and repeat the command"
+        ) from error
 
 
 def remove_keyring(folder: Path) -> None:

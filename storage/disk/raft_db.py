@@ -267,6 +267,7 @@ class RaftDb:
         Raises WriteError when they cannot be kept, or do not follow the chunk before them; the staging is off then.
         """
         self.prepare_stage(first, *chunks)()
+        self._file.fold_long_log()
 
     def prepare_stage(self, first: int, *chunks: bytes) -> Commit:
         """`stage` up to its commit."""
@@ -285,9 +286,10 @@ class RaftDb:
         InvalidWriteError (a program error, nothing kept).
         """
         self.prepare_write(write)()
+        self._file.fold_long_log()
 
     def prepare_write(self, write: RaftWrite) -> Commit:
-        """`write` up to its commit."""
+        """`write` up to its commit. After that, `fold_log` is the caller's to call if it `has_long_log`."""
         save = write.snapshot
         with self._file.preparation():
             state = self._state
@@ -343,6 +345,11 @@ class RaftDb:
         self._file.look()
         snapshot = self._snapshots.present.in_force
         self._space.look(reserved_bytes=snapshot.size if snapshot else 0)
+
+    @property
+    def fold_error(self) -> str:
+        """Why writes are refused until `fold_log` succeeds; "" if they are not."""
+        return self._file.fold_error
 
     @property
     def can_shrink(self) -> bool:

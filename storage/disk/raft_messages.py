@@ -142,6 +142,13 @@ class RaftWritten(Struct, frozen=True, array_like=True):
     error: str = ""
 
 
+@message("raft.disk_fault")
+class DiskFault(Struct, frozen=True):
+    """What the disk refuses apart from writes of the log, such as a checkpoint; "" once that is over."""
+
+    error: str
+
+
 @message("raft.load")
 class RaftLoad(Struct, frozen=True):
     """Asks for everything raft.db holds (answer: `RaftLoaded`); from then on only this incarnation's writes count."""

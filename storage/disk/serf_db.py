@@ -147,6 +147,7 @@ class SerfDb:
         self._path = path
         self._file = SqliteFile(path, _SCHEMA)
         self._space = FreeSpace(self._file)
+        self.fold_log = self._file.fold_log
         try:
             with errors_of(path):
                 self.me = self._read_self()
@@ -186,6 +187,11 @@ class SerfDb:
         self._space.look()
 
     @property
+    def fold_error(self) -> str:
+        """Why writes are refused until `fold_log` succeeds; "" if they are not."""
+        return self._file.fold_error
+
+    @property
     def can_shrink(self) -> bool:
         """Whether there is room to give back."""
         return self._space.has_surplus
@@ -217,6 +223,7 @@ class SerfDb:
         def commit() -> None:
             self._file.commit()
             self.me = me
+            self._file.fold_long_log()
 
         return commit
 

@@ -6,6 +6,10 @@ is folded into the file, and a new one begun. Any other loss is final.
 
 Opening ends with a full checkpoint. A process that is killed between writing a commit and syncing it leaves a
 transaction that can be read back but is not on the disk. A server may only speak of what is on the disk.
+
+SQLite ignores the errors of the checkpoints that it begins by itself, and of its syncs of a directory. So both are done
+here. A checkpoint that fails loses nothing: the log keeps every page, and the next checkpoint writes them all again, so
+its sync does not depend on pages that the kernel has dropped. Until then writes are refused, which bounds the log.
 """
 
 from __future__ import annotations
@@ -57,9 +61,6 @@ FORMAT = 5
 """Kept as SQLite's user_version; a file of a higher level (storage/levels.py) has a higher one."""
 
 _APPLICATION_ID = 0x51524154
-_CHECKPOINT_PAGES = 500
-"""Writes wait for a checkpoint: for 1.5 ms where it was measured, with 1000 pages for 2.4 (3.5 and 5 ms with large
-entries). The throughput is the same."""
 _WAL_BYTES_KEPT = 8 << 20
 """A log grown by one large transaction is cut back to this after its checkpoint."""
 _BUSY_TIMEOUT_S = 0.5
@@ -91,6 +92,8 @@ class SqliteFile:
         self._pair = FilePair(path)
         self.has_long_log = self._pair.has_long_log
         """After a commit: whether `fold_log` is due."""
+        self.fold_error = ""
+        """Why the last checkpoint has failed. Transactions are refused until `fold_log` succeeds."""
         self._has_written = self._is_left_open = False
         self._generation: int | None = None
         """The generation that the current transaction writes, if it is the first in its WAL."""
@@ -158,6 +161,8 @@ class SqliteFile:
     def __enter__(self) -> None:
         if not self._pair.has_log(is_sure=False):
             self._begin_log()
+        if self.fold_error:
+            raise WriteError(self.fold_error)
         self._generation = self._pair.due
         try:
             self.connection.execute("BEGIN IMMEDIATE")
@@ -183,15 +188,30 @@ class SqliteFile:
         if self._generation is not None:
             self._pair.began(self._generation)
             if not self._has_written:
+                self._sync_name_of_log()
                 self._has_written = True
                 # A release that knows no generations may have written since the file was copied: until now the copy has
                 # the same one.
                 self.fold_log()
 
     def fold_log(self) -> None:
-        """Make a checkpoint. If it fails, the log still has everything, and a later one will do."""
-        with suppress(sqlite3.Error):
-            self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        """Make a checkpoint. A failure is logged and kept in `fold_error`: the commit before it stands."""
+        before = self.fold_error
+        try:
+            self._checkpoint("PASSIVE")
+        except StorageError:
+            if not before:
+                _log.error(
+                    "%s. Nothing is lost, and the file takes no writes until a checkpoint works", self.fold_error
+                )
+        else:
+            if before:
+                _log.info("a checkpoint of %s has worked, and has written all that the failed ones left", self.path)
+
+    def fold_long_log(self) -> None:
+        """After a commit: make a checkpoint if one is due."""
+        if self.has_long_log():
+            self.fold_log()
 
     def mark(self, level: int) -> None:
         """Within a transaction: let only releases that know this level open the file."""
@@ -209,14 +229,13 @@ class SqliteFile:
             with suppress(FileGone):
                 self._pair.has_log(is_sure=True)
             if self._pair.is_sound:
-                with errors_of(self.path):
-                    self._checkpoint()
+                self._checkpoint()
                 self._pair.folded()
         finally:
             self.abandon()
 
     def abandon(self) -> None:
-        """Close without a checkpoint and without errors; for use while another error is raised."""
+        """Close without errors; for use while another error is raised. SQLite keeps a log that it cannot fold in."""
         self._pair.before_close()
         with suppress(sqlite3.Error):
             self.connection.close()
@@ -245,7 +264,7 @@ class SqliteFile:
             raise StorageError(f"{self.path} cannot be opened for writing: check its owner and permissions")
         # In WAL mode a commit is one write and one fdatasync of the log, and is on the disk when it returns.
         run("PRAGMA synchronous = FULL")
-        run(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
+        run("PRAGMA wal_autocheckpoint = 0")
         run(f"PRAGMA journal_size_limit = {_WAL_BYTES_KEPT}")
 
     def _check(self, schema: Sequence[str], known: int) -> None:
@@ -272,16 +291,36 @@ class SqliteFile:
             for statement in ("journal_mode = DELETE", "journal_mode = WAL", "schema_version"):
                 self.connection.execute(f"PRAGMA {statement}").fetchone()
         self._pair.has_new_log()
+        self._sync_name_of_log()
         _log.warning(
             "%s-wal was removed or replaced while the server used it: what it held is in %s now, and nothing is lost",
             self.path,
             self.path.name,
         )
 
-    def _checkpoint(self) -> None:
-        busy, _, _ = self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
-        if busy:
-            raise StorageError(f"{self.path} is in use by another program: close it there")
+    def _sync_name_of_log(self) -> None:
+        """A new log's commits are on the disk only with its name. Raises SyncError."""
+        try:
+            sync(self.path.parent)
+        except OSError as error:
+            if error.errno in (ENOSPC, EDQUOT):
+                raise FullAtSync(_is_full(self.path, os.strerror(error.errno))) from error
+            raise SyncError(
+                f"cannot use {self.path} safely: its directory cannot be synced ({error.strerror}); check the disk and "
+                "the kernel's log"
+            ) from error
+
+    def _checkpoint(self, mode: str = "TRUNCATE") -> None:
+        """Fold the log into the file. Raises StorageError."""
+        try:
+            with errors_of(self.path):
+                busy, _, _ = self.connection.execute(f"PRAGMA wal_checkpoint({mode})").fetchone()
+            if busy:
+                raise StorageError(f"{self.path} is in use by another program: close it there")
+        except StorageError as error:
+            self.fold_error, self._pair.is_half_folded = f"a checkpoint has failed: {error}", True
+            raise
+        self.fold_error, self._pair.is_half_folded = "", False
 
     def _roll_back(self, error: BaseException) -> None:
         """End the transaction after an error. If it is SQLite's, raises what it means."""
@@ -318,12 +357,16 @@ def explained(path: Path, error: sqlite3.Error) -> StorageError:
     if code == sqlite3.SQLITE_IOERR_WRITE:
         return WriteError(f"cannot write {path}: the disk refused ({error}); check its quota and the kernel's log")
     if code in _SYNCS and (reason := why_no_room(path.parent)):
-        return FullAtSync(f"cannot write {path}: the disk is full ({reason}); free some space")
+        return FullAtSync(_is_full(path, reason))
     if code & _PRIMARY == sqlite3.SQLITE_IOERR:
         return SyncError(f"cannot use {path} safely: I/O error ({error}); check the disk and the kernel's log")
     if code & _PRIMARY in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
         return StorageError(f"{path} is in use by another program: close it there")
     return StorageError(f"cannot use {path}: {error}; check its owner and permissions")
+
+
+def _is_full(path: Path, reason: str) -> str:
+    return f"cannot write {path}: the disk is full ({reason}); free some space"
 
 
 def why_no_room(folder: Path) -> str:
@@ -358,12 +401,16 @@ def fresh_draft(path: Path) -> Path:
 
 def put_in_place(draft: Path, path: Path) -> None:
     """Sync a finished draft, and give it its name. Raises StorageError or OSError."""
+    _rename_draft(draft, path)
+    sync(path.parent)
+
+
+def _rename_draft(draft: Path, path: Path) -> None:
     with errors_of(path), closing(sqlite3.connect(draft, isolation_level=None)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
     draft.chmod(0o600)
     sync(draft)
     draft.replace(path)
-    sync(path.parent)
 
 
 def sync(path: Path) -> None:
@@ -435,6 +482,8 @@ class FreeSpace:
         if 0 < self._surplus <= _STEP_PAGES:
             # The file gets shorter with a checkpoint, and without further writes there would be none.
             self._file.fold_log()
+        else:
+            self._file.fold_long_log()
         self._surplus -= self._step_pages()
 
     def _step_pages(self) -> int:
@@ -454,7 +503,10 @@ def can_give_back(path: Path) -> bool:
 
 
 def rewrite(path: Path) -> None:
-    """Make a closed file anew, so that it can shrink. Without room for both, the file stays as it is, and is usable."""
+    """Make a closed file anew, so that it can shrink. Without room for both, the file stays as it is, and is usable.
+
+    Raises OSError when it is unknown which of the two a power failure would leave.
+    """
     draft = fresh_draft(path)
     try:
         with errors_of(path), closing(sqlite3.connect(path, isolation_level=None)) as connection:
@@ -474,10 +526,12 @@ def rewrite(path: Path) -> None:
                 return
             _log.info("writing the %d MiB of %s anew, once, so that the file can shrink", needed >> 20, path)
             _vacuum_into(connection, draft)
-        put_in_place(draft, path)
+        _rename_draft(draft, path)
     except (StorageError, OSError) as error:
         draft.unlink(missing_ok=True)
         _log.warning("%s cannot shrink when data is deleted, because it cannot be written anew: %s", path, error)
+    else:
+        sync(path.parent)
 
 
 def _vacuum_into(connection: sqlite3.Connection, draft: Path) -> None:

@@ -20,12 +20,14 @@ from __future__ import annotations
 import mmap
 import os
 import struct
-from contextlib import suppress
 from pathlib import Path
 
 from msgspec import Struct
 
 from storage.errors import CorruptFile, FileGone, StorageError, SyncError
+from transport.telemetry.logs import logger
+
+_log = logger("quorate.storage")
 
 # --- a log before it is opened ----------------------------------------------------------------------------------------
 
@@ -189,7 +191,8 @@ def _sum(words: tuple[int, ...], seed: Checksum) -> Checksum:
 
 _FIRST_BYTES = 100
 LONG_LOG_FRAMES = 450
-"""SQLite makes its checkpoint within a commit, a little later. From here on the caller can make it at a better time."""
+"""A checkpoint is due at so many. Writes wait for it: with 500 for 1.5 ms where it was measured, with 1000 for 2.4 (3.5
+and 5 ms with large entries). The throughput is the same."""
 _PAGE_SIZE, _SALTS = slice(8, 12), slice(16, 24)
 """Where the log's header has these."""
 _FRAME_SALTS_AT = _SALTS_BYTES = 8
@@ -225,7 +228,10 @@ class FilePair:
         self._first_bytes = b""
         """How the file began at the last check."""
         self._loss: FileGone | None = None
-        self._is_spoilt = False
+        self._is_spoilt = self._has_note_failed = False
+        self.is_half_folded = False
+        """Whether a checkpoint has failed. The file may show the log's generation, and later the one before again: the
+        kernel drops pages that it could not write. That must not look like an older file that was put back."""
 
     @property
     def due(self) -> int | None:
@@ -234,16 +240,36 @@ class FilePair:
 
     def opened(self, generation: int) -> None:
         """Record the generation that SQLite has read. Raises CorruptFile when there was a later one."""
-        with suppress(OSError, ValueError):
-            if generation < int(self._note_path.read_bytes()):
-                raise CorruptFile(
-                    self._path,
-                    "it is older than what was last written to it: since the server was killed, its write-ahead log "
-                    "was removed, emptied or replaced, or an older file was put in its place; or it was copied while "
-                    "the server ran",
-                )
+        if generation < self._noted():
+            raise CorruptFile(
+                self._path,
+                "it is older than what was last written to it: since the server was killed, its write-ahead log "
+                "was removed, emptied or replaced, or an older file was put in its place; or it was copied while "
+                "the server ran",
+            )
         self._folded = self._latest = generation
         self.has_new_log()
+
+    def _noted(self) -> int:
+        """The generation in the note; 0 without one. A power failure may have left it empty."""
+        try:
+            return int(self._note_path.read_bytes())
+        except (FileNotFoundError, ValueError):
+            return 0
+        except OSError as error:
+            self._note_failed("read", error)
+            return 0
+
+    def _note_failed(self, verb: str, error: OSError) -> None:
+        if not self._has_note_failed:
+            self._has_note_failed = True
+            _log.warning(
+                "%s cannot be %s (%s): no data depends on it, but a start may misjudge whether %s was lost",
+                self._note_path,
+                verb,
+                error.strerror,
+                self._log_path.name,
+            )
 
     def has_new_log(self) -> None:
         """Track the new file that SQLite has made for the log. Raises StorageError."""
@@ -264,10 +290,12 @@ class FilePair:
         frame_bytes = _FRAME_HEADER.size + int.from_bytes(header[_PAGE_SIZE])
         self._salts = header[_SALTS] or None
         self._long_at = HEADER_BYTES + (LONG_LOG_FRAMES - 1) * frame_bytes + _FRAME_SALTS_AT
-        with suppress(OSError):
+        try:
             if self._note < 0:
                 self._note = os.open(self._note_path, os.O_WRONLY | os.O_CREAT, 0o600)
             os.pwrite(self._note, b"%010d\n" % generation, 0)
+        except OSError as error:
+            self._note_failed("written", error)
 
     def has_long_log(self) -> bool:
         """After a commit: whether the log has `LONG_LOG_FRAMES`. Frames of earlier generations have other salts."""
@@ -309,7 +337,8 @@ class FilePair:
             folded = generation_of(first_bytes)
             if folded not in (self._folded, self._latest):
                 raise self._spoilt(self._path)
-            self._folded, self._first_bytes = folded, first_bytes
+            if not self.is_half_folded:
+                self._folded, self._first_bytes = folded, first_bytes
         if self._folded != self._latest and os.pread(self._log, HEADER_BYTES, 0) != self._log_header:
             raise self._spoilt(self._log_path)
         return has_log
@@ -322,8 +351,10 @@ class FilePair:
     def folded(self) -> None:
         """Remove the note: the log is in the file, nothing follows, and the file may be moved or replaced."""
         if self._loss is None:
-            with suppress(OSError):
+            try:
                 self._note_path.unlink(missing_ok=True)
+            except OSError as error:
+                self._note_failed("removed", error)
 
     def before_close(self) -> None:
         """To be called before SQLite's connection is closed, and `close` after it."""

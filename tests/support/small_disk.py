@@ -102,6 +102,12 @@ class CrampedServer(Server):
             while ballast.write(bytes(4096)):
                 """Until there is no space."""
 
+    def break_syncs_of(self, name: str) -> None:
+        """In the way `sync`: only the syncs of this file fail, with an I/O error, until `free`."""
+        draft = self._full_mark.with_suffix(".draft")
+        draft.write_text(name)
+        draft.replace(self._full_mark)
+
     def free(self) -> None:
         """Have room again."""
         if self._way == "limit":

@@ -9,14 +9,17 @@ from functools import partial
 from pathlib import Path
 from threading import Thread
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from actors.persistence import PersistenceActor
+from actors.persistence import PersistenceActor, PersistenceStatusRequest
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.supervisor import Strategy
 from storage.disk.data_dir import DataDir
+from storage.disk.raft_db import RaftDb
 from storage.disk.raft_messages import (
+    DiskFault,
     HardState,
     RaftLoad,
     RaftLoaded,
@@ -53,6 +56,11 @@ class Hearer(Actor):
         """Remember, with what the disk held at that moment."""
         self._house.heard.append((msg.incarnation, msg.sequence, msg.error))
 
+    @handles(DiskFault)
+    def hear_fault(self, msg: DiskFault, sender: Sender) -> None:
+        """Remember the latest."""
+        self._house.fault = msg.error
+
 
 class House:
     """A persistence actor and a raft actor under one supervisor."""
@@ -62,6 +70,7 @@ class House:
         self.data_dir = data_dir
         self.thread = data_dir.thread = HeldThread()
         self.loaded: list[RaftLoaded] = []
+        self.fault = ""
         self.heard: list[tuple[int, int, str]] = []
 
     def write(self, sequence: int, incarnation: int = 1, **changes: object) -> None:
@@ -367,6 +376,52 @@ async def test_refused_serf_writes_are_tried_with_the_next(tmp_path: Path) -> No
         assert isinstance(loaded, SerfLoaded)
         assert (loaded.state.incarnation, loaded.state.clock, loaded.state.left) == (5, 6, True)
         assert loaded.state.members == members(2)
+
+
+@story
+async def test_a_refused_serf_write_is_reported_until_it_is_made_up_for(tmp_path: Path) -> None:
+    """No other write has to come for that."""
+    async with house(tmp_path) as built:
+        disk = built.serf_disk()
+        disk.refuse(FULL)
+        built.stage.tell("persistence", SerfWrite(incarnation=5))
+        await built.settle()
+        assert "serf.db: the disk is full" in built.fault
+
+        disk.refuse(None)
+        await built.settle()
+        assert (built.fault, disk.commits) == ("", 1)
+
+
+@pytest.mark.parametrize("file", ["raft.db", "serf.db"])
+@story
+async def test_a_failed_checkpoint_of_an_idle_server_is_reported_and_repeated(tmp_path: Path, file: str) -> None:
+    """The write before it is acknowledged: it is in the write-ahead log."""
+    async with house(tmp_path) as built:
+        disk = built.raft_disk() if file == "raft.db" else built.serf_disk()
+        disk.checkpoint_code = SYNC_FAILED
+        built.write(1, hard_state=HardState(1, None))
+        assert await built.ask(SerfWrite(incarnation=5)) == SerfWritten()
+        assert await built.settle() == [(1, 1, "")]
+        assert f"a checkpoint has failed: cannot use {tmp_path / file}" in built.fault
+        assert (await built.ask(PersistenceStatusRequest())).value["errors"]
+
+        disk.checkpoint_code = None
+        await built.settle()
+        assert not built.fault
+
+
+@story
+async def test_a_step_of_shrinking_that_is_refused_is_logged_once(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """It is tried again, and counted, each second."""
+    async with house(tmp_path) as built:
+        built.raft_disk().refuse(FULL)
+        with mock.patch.object(RaftDb, "can_shrink", new=True):
+            await built.settle()
+        assert (await built.ask(PersistenceStatusRequest())).value["errors"] > 1
+    assert caplog.text.count("the files cannot shrink") == 1
 
 
 @story

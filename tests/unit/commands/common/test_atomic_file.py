@@ -43,6 +43,14 @@ def test_a_failed_sync_leaves_only_the_old_file(path):
     assert [one.read_bytes() for one in path.parent.iterdir()] == [b"old"]
 
 
+def test_a_name_that_is_not_on_the_disk_is_an_error(path):
+    """The file is whole, and the error says so."""
+    failing = mock.patch("os.fsync", side_effect=[None, OSError(errno.EIO, "I/O error")])
+    with failing, pytest.raises(QuorateError, match=r"is written, but .*I/O error"), whole_file(str(path)) as file:
+        file.write(b"new")
+    assert path.read_bytes() == b"new"
+
+
 def test_a_dash_is_stdout(capsysbinary):
     """A backup can go into a pipe."""
     with whole_file("-") as file:

@@ -53,6 +53,8 @@ class RefusingDisk:
         connection = database._file.connection
         self._connection = connection._connection if isinstance(connection, RefusingDisk) else connection
         self._code: int | None = None
+        self.checkpoint_code: int | None = None
+        """Checkpoints fail with this code of SQLite's."""
         self.commits = 0
         """How many there were."""
         self.on_commit: Callable[[], None] = lambda: None
@@ -64,9 +66,10 @@ class RefusingDisk:
 
     def execute(self, sql: str, *parameters: Any) -> sqlite3.Cursor:
         """Run a statement, or fail."""
-        if sql == "COMMIT" and self._code is not None:
+        code = self._code if sql == "COMMIT" else self.checkpoint_code if "wal_checkpoint" in sql else None
+        if code is not None:
             error = sqlite3.OperationalError("disk I/O error")
-            error.sqlite_errorcode = self._code
+            error.sqlite_errorcode = code
             raise error
         if sql == "COMMIT":
             self.commits += 1

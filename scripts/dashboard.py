@@ -73,6 +73,7 @@ ROWS: Final = {
         _graph("Keys", "short", "store_keys"),
         _graph("Size and quota", "bytes", "store_bytes", "store_quota_bytes"),
         _graph("Files", "bytes", "storage_bytes"),
+        _graph("Errors of the disk", "ops", "storage_errors"),
         _graph("Replicas that differ", "short", "replicas_differ", "replica_quarantined", "replica_evidence"),
         _graph("Replicas were equal at", "none", "replicas_compared_index"),
     ],

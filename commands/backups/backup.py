@@ -21,7 +21,7 @@ import click
 from msgspec import to_builtins
 
 from commands.backups.backup_source import Source
-from commands.common.atomic_file import whole_file
+from commands.common.atomic_file import sync_name, whole_file
 from commands.common.option_types import STDIO, Choice, OutputPath, Seconds
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
@@ -161,7 +161,10 @@ def _rounds(remote: Remote, source: Source, folder: Path, every_s: float, keep: 
 def _locked(folder: Path) -> Iterator[None]:
     """Make the folder, and wait until no other backup is written to it."""
     try:
+        missing = [one for one in (folder, *folder.parents) if not one.exists()]
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for made in missing:
+            sync_name(made)
         with (folder / f"{_DRAFT}.lock").open("ab") as lock:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX)

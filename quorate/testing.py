@@ -5,7 +5,7 @@
     def test_shop(quorate_servers):
         client = SyncClient(*quorate_servers.addresses)
 
-They start in about a second, and serve until the last test has ended.  There is one, unless a test asks for more:
+They start in a second or two, and serve until the last test has ended.  There is one, unless a test asks for more:
 `@pytest.mark.parametrize("quorate_servers", [3], indirect=True)`.  Without pytest, use `with Servers(3) as servers`.
 
 For a state machine of your own, the parameter is its class, or `(3, Class)`; without pytest, `Servers(3, Class)`.

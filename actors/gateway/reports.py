@@ -14,6 +14,7 @@ from attrs import asdict
 
 from actors.gateway.histogram import BOUNDS_S
 from actors.gossip.member import Status
+from actors.reconciler.zones import TAG, UNTAGGED, vital_zones, zone_of
 from quorate.version import __version__
 from storage.levels import LEVEL, NEW_AT
 from transport.util.memory import resident_bytes
@@ -223,7 +224,7 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
     ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
     if server.is_starting:
         ready.append(_check("started", ok=False, detail="this server does not listen at all its ports yet"))
-    of_raft = [*raft.get("warnings", ()), *_tolerance_warnings(raft, view)] if raft else []
+    of_raft = [*raft.get("warnings", ()), *_failure_warnings(raft, view)] if raft else []
     return {
         "node": server.identity.name,
         "healthy": all(check["ok"] for check in healthy),
@@ -246,16 +247,49 @@ def failure_tolerance(raft: Raft, view: MembersView) -> int:
 
 
 def _down(raft: Raft, view: MembersView) -> list[Json]:
-    """The servers of the configuration that are not alive in gossip, or that this leader does not hear."""
+    """The servers of the configuration that are not alive in gossip, or that this leader finds silent or stalled."""
     alive = {member.id for member in view.members if member.status == Status.ALIVE}
-    return [peer for peer in raft["peers"] if peer["id"] not in alive or (peer.get("heard_s_ago") or 0) > SILENT_S]
+    return [
+        peer
+        for peer in raft["peers"]
+        if peer["id"] not in alive or (peer.get("heard_s_ago") or 0) > SILENT_S or peer.get("stalled")
+    ]
 
 
-def _tolerance_warnings(raft: Raft, view: MembersView | None) -> list[str]:
-    if view is None or not raft["quorum"] or failure_tolerance(raft, view):
-        return []
+def _failure_warnings(raft: Raft, view: MembersView | None) -> list[str]:
+    """The servers that have failed although they answer, and the failures that the cluster would not survive."""
+    stalled = [
+        f"{peer['name']} counts as failed: it answers, but stays {peer['lag']} entries behind; check its disk"
+        for peer in raft["peers"]
+        if peer.get("stalled") and peer["heard_s_ago"] <= SILENT_S
+    ]
+    if view is None or not raft["quorum"]:
+        return stalled
     down = _down(raft, view)
     if sum(peer["voter"] or peer not in down for peer in raft["peers"]) < TOLERANT_FROM_SERVERS:
+        return stalled
+    return [*stalled, *_tolerance_warnings(raft, view, down), *_zone_warnings(raft, view, down)]
+
+
+def _zone_warnings(raft: Raft, view: MembersView, down: Sequence[Json]) -> list[str]:
+    members = {member.id: member for member in view.members}
+    zones = {peer["id"]: zone_of(members.get(peer["id"])) for peer in raft["peers"]}
+    if all(zone == UNTAGGED for zone in zones.values()):
+        return []
+    up = [zones[peer["id"]] for peer in raft["peers"] if peer["voter"] and peer not in down]
+    voters = len(raft["voters"])
+    return [
+        f"the cluster would not survive the loss of zone {zone!r}, which has {up.count(zone)} of the {voters} votes: "
+        "run more servers in other zones, of at least three"
+        if zone != UNTAGGED
+        else f"the cluster may not survive the loss of a zone: the tag `{TAG}` is missing on {up.count(zone)} of the "
+        f"{voters} voters; set it with `tags set`"
+        for zone in vital_zones(up, voters)
+    ]
+
+
+def _tolerance_warnings(raft: Raft, view: MembersView, down: Sequence[Json]) -> list[str]:
+    if failure_tolerance(raft, view):
         return []
     missing = ", ".join(peer["name"] for peer in down if peer["voter"])
     advice = f"start or replace {missing}" if missing else "`raft peers` says why no more servers vote"
@@ -306,7 +340,7 @@ def _member_row(member: Member, role: str | None, rtt_ms: float | None, *, is_lo
 
 
 def _outsider_row(member: Member) -> Json:
-    unknown = dict.fromkeys(("match_index", "lag", "heard_s_ago", "snapshot"))
+    unknown = dict.fromkeys(("match_index", "lag", "heard_s_ago", "stalled", "snapshot"))
     return {
         "name": member.name,
         "id": member.id,

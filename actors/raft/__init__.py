@@ -5,7 +5,7 @@
 - election.py: who leads; transfer.py: handing leadership over
 - proposals.py: what clients propose; leader.py, follower.py: the two sides of the log
 - entries.py, journal.py, disk.py: what an entry is; the log in memory; its way to the disk
-- stuck_disk.py: when a write neither ends nor fails
+- stuck_disk.py: when a write neither ends nor fails; stalled_peers.py: followers that answer but do not store
 - applier.py: from committed entries to answers; replays.py: what follows when an entry fails half-way
 - loading.py, revokes.py: stale reads that wait for the start; answers that wait for a large lease to end
 - own_machine.py: guards around a program's own state machine

@@ -39,6 +39,7 @@ from actors.raft.messages import (
     LevelAppend,
     LevelChunk,
     PeerGone,
+    ProbeDisks,
     Propose,
     RaftStatusRequest,
     RaftView,
@@ -417,6 +418,10 @@ class RaftActor(Actor):
     @handles(ViewRequest)
     def _on_view(self, msg: ViewRequest, sender: Sender) -> RaftView:
         return raft_view(self._core)
+
+    @handles(ProbeDisks)
+    def _on_probe_disks(self, msg: ProbeDisks, sender: Sender) -> None:
+        self._core.probe_disks(self.context.now())
 
     @handles(TransferLeadership)
     def _on_transfer(self, msg: TransferLeadership, sender: Sender) -> Json | None:

@@ -36,6 +36,7 @@ from actors.raft.messages import (
 )
 from actors.raft.reads import Reads
 from actors.raft.snapshots import SnapshotReceiver, SnapshotSender
+from actors.raft.stalled_peers import StalledPeers
 from actors.raft.state import Outbox, Quarantine, RaftState, Random
 from actors.raft.stuck_disk import StuckDisk
 from actors.raft.transfer import Transfer
@@ -146,6 +147,7 @@ class RaftCore:
         self.reads = Reads(self.state, self.leader)
         self.handover = Transfer(self.state, self.leader)
         self.stuck_disk = StuckDisk(self.state, self.leader)
+        self.stalled_peers = StalledPeers(self.state, self.leader, self.sender)
         self.changes = MembershipChanges(self.state, self.leader, self.handover)
         self.terms = Terms(self.state, self.election, self._step_down)
         self.take_write: Callable[[], RaftWrite | None] = journal.take_write
@@ -214,6 +216,12 @@ class RaftCore:
         """Append one change of the configuration; returns "" or the reason why not (rows 12 and 14)."""
         self.state.now = now
         return self.changes.make(change)
+
+    def probe_disks(self, now: float) -> None:
+        """Have an idle cluster show which of its disks store (stalled_peers.py)."""
+        self.state.now = now
+        if self.takes_proposals:
+            self.stalled_peers.probe()
 
     def transfer(self, now: float, target: str) -> str:
         """Begin to hand leadership over ("" picks the best); returns "" or the reason why not (row 11)."""
@@ -413,6 +421,8 @@ class RaftCore:
             return
         self.handover.tick()
         self.changes.raise_level()
+        if state.now >= self.leader.heartbeat_at and self.stalled_peers.look():
+            self.probe_disks(state.now)
         self.leader.tick()
         self.sender.tick()
 

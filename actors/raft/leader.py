@@ -88,6 +88,25 @@ class Spread:
 
 
 @define
+class Pace:
+    """How a peer keeps up with the majority, as of the last heartbeat (stalled_peers.py)."""
+
+    match: int = 0
+    chunks: int = 0
+    """How much of a snapshot it has stored."""
+    stored_at: float = -inf
+    may_need_snapshot: bool = True
+    """It has stored no entry since it was away, or since it stored a chunk."""
+    idle_s: float = 0.0
+    """How long it has lacked a committed entry and stored nothing."""
+    goal: int = 0
+    """The commit index when it reached its last goal."""
+    behind_s: float = 0.0
+    """How long it has lacked the goal."""
+    is_stalled: bool = False
+
+
+@define
 class Progress:
     """What the leader of a term knows of one peer, besides the engine's nextIndex and matchIndex."""
 
@@ -112,6 +131,7 @@ class Progress:
     is_in_quarantine: bool = False
     must_compare: bool = False
     """The peer was restarted: it has what it acknowledged, but does not know yet that it is still our log."""
+    pace: Pace = field(factory=Pace)
 
     def sent(self, entries: list[Entry]) -> int:
         """Note an append on its way; returns its sequence number. A probe takes no room in the window."""
@@ -396,6 +416,11 @@ class Leader:
         """Whether a majority has answered within the largest election timeout (row 10)."""
         since = self._state.now - self._state.timing.election_max_s
         return self._state.is_quorum(peer for peer, p in self.progress.items() if p.last_ack >= since)
+
+    def working_peers(self) -> list[str]:
+        """The peers that have answered within the largest election timeout, and are not stalled."""
+        since = self._state.now - self._state.timing.election_max_s
+        return [peer for peer, p in self.progress.items() if p.last_ack >= since and not p.pace.is_stalled]
 
     @property
     def knows_who_answers(self) -> bool:

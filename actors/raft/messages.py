@@ -263,7 +263,11 @@ class ViewRequest(Struct, frozen=True):
 
 
 class ServerView(Struct, frozen=True):
-    """One server of the configuration. match_index and heard_s_ago: None where only the leader would know."""
+    """One server of the configuration. match_index and heard_s_ago: None where only the leader would know.
+
+    is_stalled: it answers the leader but does not store its entries; stored_s_ago: when it last did (stalled_peers.py).
+    A leader before release 0.4.0 says neither.
+    """
 
     id: str
     name: str
@@ -271,6 +275,8 @@ class ServerView(Struct, frozen=True):
     voter: bool
     match_index: int | None
     heard_s_ago: float | None
+    is_stalled: bool = False
+    stored_s_ago: float = 0.0
 
 
 @message("raft.view", urgent=True)
@@ -287,6 +293,11 @@ class RaftView(Struct, frozen=True):
     configuration_index: int
     commit_index: int
     servers: list[ServerView]
+
+
+@message("raft.probe_disks", urgent=True)
+class ProbeDisks(Struct, frozen=True):
+    """From the reconciler: an idle leader is to append an empty entry, which shows whose disks store."""
 
 
 @message("raft.peer_gone", urgent=True)

@@ -53,12 +53,12 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> dict[str, Any]:
 
 
 def _has_quorum(core: RaftCore) -> bool:
-    """Whether a majority answers.  A leader counts replies; a follower assumes so while it hears a leader."""
+    """Whether a majority works.  A leader counts replies; a follower assumes so while it hears a leader."""
     state = core.state
     if not state.configuration.voters:
         # That it hears a leader says nothing: it may have got the address of a voter that is gone.
         return False
-    return core.leader.hears_quorum() if state.engine.is_leader else state.hears_leader()
+    return state.is_quorum(core.leader.working_peers()) if state.engine.is_leader else state.hears_leader()
 
 
 def _peer(core: RaftCore, server: Server) -> dict[str, Any]:
@@ -73,6 +73,7 @@ def _peer(core: RaftCore, server: Server) -> dict[str, Any]:
         "match_index": match,
         "lag": None if match is None else max(core.state.engine.commit - match, 0),
         "heard_s_ago": _heard_s_ago(core, server.id),
+        "stalled": _is_stalled(core, server.id) if core.state.engine.is_leader else None,
         "snapshot": asdict(transfer) if transfer else None,
     }
 
@@ -96,11 +97,27 @@ def raft_view(core: RaftCore) -> RaftView:
         ),
         configuration_index=state.configurations.latest_index,
         commit_index=state.engine.commit,
-        servers=[
-            ServerView(s.id, s.name, s.address, s.voter, _match(core, s.id), _heard_s_ago(core, s.id))
-            for s in state.configuration.servers
-        ],
+        servers=[_server_view(core, server) for server in state.configuration.servers],
     )
+
+
+def _server_view(core: RaftCore, server: Server) -> ServerView:
+    is_led = core.state.engine.is_leader and server.id in core.leader.progress
+    return ServerView(
+        server.id,
+        server.name,
+        server.address,
+        server.voter,
+        _match(core, server.id),
+        _heard_s_ago(core, server.id),
+        is_stalled=is_led and _is_stalled(core, server.id),
+        stored_s_ago=core.stalled_peers.stored_s_ago(server.id) if is_led else 0.0,
+    )
+
+
+def _is_stalled(core: RaftCore, server_id: str) -> bool:
+    progress = core.leader.progress.get(server_id)
+    return progress is not None and progress.pace.is_stalled
 
 
 def _match(core: RaftCore, server_id: str) -> int | None:

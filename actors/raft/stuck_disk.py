@@ -8,7 +8,8 @@ Its event loop goes on. So a leader's heartbeats would keep the others from elec
    server's disk anyway.
 3. A change of the configuration is sent only from the leader's disk (leader.py), so it shows nothing of the others'. A
    leader that is stuck at one waits ``UNPROVEN`` times as long, and then hands over if a majority answers.
-4. A follower with a stuck write fails linearizable reads, so that clients ask another server: it falls behind.
+4. A follower with a stuck write fails linearizable reads, so that clients ask another server: it falls behind. Its
+   leader counts it as failed (stalled_peers.py).
 """
 
 from math import inf
@@ -56,12 +57,7 @@ class StuckDisk:
             return False
         if self._watched != (state.engine.term, index):
             self._watched, self._watched_from, self._others_at = (state.engine.term, index), state.now, inf
-        since = state.now - state.timing.election_max_s
-        heard = [
-            peer
-            for peer, progress in self._leader.progress.items()
-            if progress.last_ack >= since and not progress.is_in_quarantine
-        ]
+        heard = [peer for peer in self._leader.working_peers() if not self._leader.progress[peer].is_in_quarantine]
         if state.configuration.is_quorum(peer for peer in heard if state.engine.match_index[peer] >= index):
             self._others_at = min(self._others_at, state.now)
             return state.now - self._others_at > max(self._stuck_s, SLOWER * (self._others_at - self._watched_from))

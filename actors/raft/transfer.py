@@ -52,6 +52,8 @@ class Transfer:
             return f"{state.configuration.name_of(target or successor)} cannot lead until its store is refilled"
         if not target and not self._is_heard(successor):
             return "no other voter answers"
+        if self._leader.progress[target or successor].pace.is_stalled:
+            return f"{state.configuration.name_of(target or successor)} cannot lead until it stores entries again"
         self.attempt = _Attempt(target or successor, state.now + state.timing.election_max_s)
         self._leader.hurry(self.attempt.target)
         return ""
@@ -91,7 +93,8 @@ class Transfer:
             state.outbox.send(attempt.target, TimeoutNow(state.engine.term))
 
     def _fitness(self, peer: str) -> tuple[bool, int, str]:
-        is_fit = self._is_heard(peer) and not self._leader.progress[peer].is_in_quarantine
+        progress = self._leader.progress[peer]
+        is_fit = self._is_heard(peer) and not progress.is_in_quarantine and not progress.pace.is_stalled
         return is_fit, self._state.engine.match_index[peer], peer
 
     def _is_heard(self, peer: str) -> bool:

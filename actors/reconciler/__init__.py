@@ -2,6 +2,7 @@
 
 - actor.py, messages.py: the actor, which asks gossip and Raft, and carries the change out
 - plan.py: the rules: what to change next, and why
+- zones.py: which servers may fail together, and how evenly their votes are spread
 - readiness.py: when a server that has started has the vote that it needs to be ready
 - stop_plan.py: what a stopping server does with its leadership and its vote
 """

@@ -14,7 +14,7 @@ from typing import Any
 
 from actors.events.messages import Decided
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
-from actors.raft.messages import Configure, LeaderChanged, RaftView, ViewRequest, WhoLeads
+from actors.raft.messages import Configure, LeaderChanged, ProbeDisks, RaftView, ViewRequest, WhoLeads
 from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer, StopNotice, WhoStops
 from actors.reconciler.plan import Decision, Planner, Policy
 from actors.reconciler.readiness import Readiness
@@ -136,6 +136,8 @@ class Reconciler(Actor):
         stopping = self._notices.stopping(now, members.members)
         decision = self._planner.plan(now, [*members.members, *members.pruned], view, stopping)
         self._keep_reasons(decision, members, view)
+        if decision.needs_probe:
+            self.context.ref("raft").tell(ProbeDisks())
         change = decision.change
         if change is not None:
             refusal = await self._configure(change, decision.why)

@@ -8,16 +8,20 @@ The rules, in the order in which they get the one change of a pass:
 3. An alive member that is not in the configuration is added as a standby.  If a server that is gone still has its
    address or its name, that one is removed first.  So is the standby that failed first, if there is no room.
 4. Votes are given and taken: at most `--max-voters` servers vote, and standbys replace voters that are lost or
-   stopping.
+   stopping.  Votes move until they are spread evenly over the zones (zones.py).
 5. Dead servers are removed, long after they have failed: until then they are expected back.
 6. Lost voters that no standby replaces give up their votes, down to `--min-voters`.
 
 No server is removed, or loses its vote, unless a majority of the voters is up before and after.  The leader never is.
 
+A server that answers but does not store (actors/raft/stalled_peers.py) is failing, just as a silent one is.  An idle
+cluster cannot tell, so no vote changes before the voters that it then depends on have stored something.
+
 A change that Raft has refused, such as the 65th server of a configuration that holds 64, comes after all others from
 then on.  It is tried again when there are no others.
 """
 
+from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from math import inf
 
@@ -29,6 +33,7 @@ from actors.config import NodeConfig
 from actors.gossip.member import Member, Status
 from actors.raft.configuration import SERVERS_MAX
 from actors.raft.messages import Configure, RaftView, ServerView
+from actors.reconciler.zones import evens_out, zone_of
 
 STALE_S = 60.0
 """How long a server of the configuration may be unknown to gossip and silent before it is stale."""
@@ -39,8 +44,11 @@ LAG_ENTRIES_MAX = 250
 FRESH_LEADER_FACTOR = 1.1
 """A leader asks for no stability before it has led for this times `stable_s`: it could not know (as in autopilot)."""
 STABILITY_WAIVED_BELOW_VOTERS = 3
+RELAPSE_FACTOR = 4
+"""A server that loses its vote to a stall again has to be stable for so many times as long as before, up to an hour."""
 ENOUGH_VOTERS = "standby: there are {} voters"
 """The prefix of the reason for a standby whose vote is not needed.  Standbys of other releases parse it too."""
+STALLED = "failed: it answers, but does not store entries"
 
 _HOUR_S = 3600.0
 _GONE = frozenset((Status.LEFT, Status.LEAVING))
@@ -54,7 +62,7 @@ class Policy:
     voters_min: no failed or stopping server loses its vote if fewer would vote then, unless a stopping one could
         not leave otherwise.
     stable_s: how long a standby must have been healthy before it gets a vote.
-    lost_s: how long a voter must have failed, or been silent, before it loses its vote.
+    lost_s: how long a voter must have failed, or been silent or stalled, before it loses its vote.
     dead_s: how long a server must have failed before it is removed; infinity for never.
     heard_s: a server that has not answered the leader for longer is not healthy.
     """
@@ -89,14 +97,17 @@ class Policy:
         return voters > self.voters_max or (voters % 2 == 0 and voters > self.voters_min)
 
 
-def is_heard(server: ServerView, within_s: float) -> bool:
-    """Whether the server has answered the leader in the last so many seconds, or the leader is that new."""
-    return server.heard_s_ago is not None and server.heard_s_ago <= within_s
+def is_working(server: ServerView, within_s: float) -> bool:
+    """Whether the server is not stalled, and has answered the leader in the last so many seconds.
+
+    A leader that is newer than that counts every server as heard.
+    """
+    return not server.is_stalled and server.heard_s_ago is not None and server.heard_s_ago <= within_s
 
 
 def has_answered(server: ServerView, within_s: float) -> bool:
-    """Whether it certainly has.  A new leader counts every server as heard, also a dead one that matches nothing."""
-    return bool(server.match_index) and is_heard(server, within_s)
+    """Whether it works, and has certainly answered: a dead server matches nothing of a new leader's log."""
+    return bool(server.match_index) and is_working(server, within_s)
 
 
 @define
@@ -107,8 +118,13 @@ class History:
     healthy_since: dict[str, float] = field(factory=dict)
     unknown_since: dict[str, float] = field(factory=dict)
     """Servers of the configuration that gossip does not know."""
-    silent_since: dict[str, float] = field(factory=dict)
+    failing_since: dict[str, float] = field(factory=dict)
     stopping_since: dict[str, float] = field(factory=dict)
+    probing_since: float = inf
+    """Since when a change of the votes waits for disks to store something."""
+    stalled_voters: set[str] = field(factory=set)
+    stalls: Counter[tuple[str, int]] = field(factory=Counter)
+    """How often a server has lost its vote to a stall, by id and incarnation: a restart may have mended it."""
 
 
 @frozen
@@ -132,8 +148,10 @@ class Cluster:
         history.unknown_since = {
             s.id: history.unknown_since.get(s.id, now) for s in servers if s.id not in self.members
         }
-        history.silent_since = {s.id: history.silent_since.get(s.id, now) for s in servers if self.is_silent(s)}
+        history.failing_since = {s.id: history.failing_since.get(s.id, now) for s in servers if self.is_failing(s)}
         history.stopping_since = {s.id: history.stopping_since.get(s.id, now) for s in self.stopping_voters}
+        history.stalls.update(self._life(s) for s in servers if not s.voter and s.id in history.stalled_voters)
+        history.stalled_voters = {voter.id for voter in self.voters if voter.is_stalled}
 
     # --- one server ---
 
@@ -141,6 +159,9 @@ class Cluster:
         """A server's status in gossip; None when gossip does not know it."""
         member = self.members.get(server_id)
         return member.status if member else None
+
+    def zone(self, server: ServerView) -> str:
+        return zone_of(self.members.get(server.id))
 
     def is_local(self, server: ServerView) -> bool:
         return server.id == self.view.local
@@ -160,7 +181,9 @@ class Cluster:
             return ""
         if not self.is_alive(server):
             return "not alive"
-        if server.match_index is None or not self._is_heard(server):
+        if server.is_stalled:
+            return "it does not store entries"
+        if server.match_index is None or not self._is_working(server):
             return "not heard from"
         # Match 0 means that it has acknowledged nothing, however near the commit index of a young cluster is.
         behind = self.view.commit_index - server.match_index
@@ -171,7 +194,7 @@ class Cluster:
     def is_up(self, server: ServerView) -> bool:
         """Whether its vote can be counted on: a suspect may be dead; a leaving server votes until it is removed."""
         return self.is_local(server) or (
-            self.status(server.id) in (Status.ALIVE, Status.LEAVING) and self._is_heard(server)
+            self.status(server.id) in (Status.ALIVE, Status.LEAVING) and self._is_working(server)
         )
 
     def is_stale(self, server: ServerView) -> bool:
@@ -182,15 +205,16 @@ class Cluster:
             return False
         return server.heard_s_ago is None or server.heard_s_ago >= stale_s
 
-    def is_silent(self, server: ServerView) -> bool:
-        return not self.is_local(server) and not self._is_heard(server)
+    def is_failing(self, server: ServerView) -> bool:
+        """Whether it is silent or stalled."""
+        return not self.is_local(server) and not self._is_working(server)
 
     def is_lost(self, server: ServerView) -> bool:
         """Whether it should give up its vote.  One that answers again may be ready before gossip knows of it."""
         lost_s = self.policy.lost_s
-        silent_s = self.now - self.history.silent_since.get(server.id, self.now)
-        return self.is_silent(server) and (
-            silent_s >= lost_s or self.is_stale(server) or self.has_failed(server, lost_s)
+        failing_s = self.now - self.history.failing_since.get(server.id, self.now)
+        return self.is_failing(server) and (
+            failing_s >= lost_s or self.is_stale(server) or self.has_failed(server, lost_s)
         )
 
     def why_not_vote(self, server: ServerView) -> str:
@@ -203,8 +227,8 @@ class Cluster:
         if ill:
             return f"waiting: {ill}"
         stable_s = self.now - self.history.healthy_since.get(server.id, self.now)
-        if stable_s < self._stable_s():
-            return f"waiting: stable for {stable_s:.1f} of {self.policy.stable_s:g} s"
+        if stable_s < (needed_s := self._stable_s(server)):
+            return f"waiting: stable for {stable_s:.1f} of {needed_s:g} s"
         return ""
 
     # --- all servers ---
@@ -216,6 +240,11 @@ class Cluster:
     @property
     def stopping_voters(self) -> list[ServerView]:
         return [voter for voter in self.voters if voter.id in self.stopping]
+
+    @property
+    def votes_by_zone(self) -> Counter[str]:
+        """The votes that can be counted on for some time."""
+        return Counter(self.zone(voter) for voter in self.voters if self.is_up(voter) and voter.id not in self.stopping)
 
     def doubtful_voters(self, standby: ServerView) -> list[ServerView]:
         """The voters that are not up, or have not answered since this standby came: it may be their replacement."""
@@ -257,19 +286,44 @@ class Cluster:
         up = sum(map(self.is_up, self.voters)) + self.is_up(standby)
         return "" if up * 2 > votes else f"refused: only {up} of the {votes} voters would be up"
 
+    def changes_votes(self, change: Configure) -> bool:
+        is_voter = any(voter.id == change.id for voter in self.voters)
+        return change.kind == "promote" or (is_voter and change.kind in ("demote", "remove"))
+
+    def unproven(self, change: Configure) -> list[ServerView]:
+        """The servers that seem to be up, but have to store something before this change of the votes is made.
+
+        That is a server which gains a vote, and a majority of the new voters.  A move between zones is in no hurry,
+        and waits for them all.
+        """
+        within_s = max(self.now - self.history.probing_since, 0.0) + self.policy.heard_s
+        after = [server for server in self.view.servers if server.voter != (server.id == change.id)]
+        up = [*filter(self.is_up, after)]
+        unproven = [server for server in up if server.stored_s_ago > within_s]
+        is_move = change.kind == "promote" and len(after) > self.policy.voters_max and not self.stopping_voters
+        if is_move or (len(up) - len(unproven)) * 2 <= len(after):
+            return unproven
+        return [server for server in unproven if server.id == change.id]
+
     def change(self, kind: str, server: ServerView) -> Configure:
         return Configure(kind, self.view.configuration_index, server.id, server.name, server.address)
 
-    def _is_heard(self, server: ServerView) -> bool:
-        return is_heard(server, self.policy.heard_s)
+    def _is_working(self, server: ServerView) -> bool:
+        return is_working(server, self.policy.heard_s)
 
     def _has_answered(self, server: ServerView, since: float) -> bool:
         return self.is_local(server) or (self.is_up(server) and has_answered(server, self.now - since))
 
-    def _stable_s(self) -> float:
+    def _stable_s(self, server: ServerView) -> float:
         is_fresh = self.now - self.history.leading_since < FRESH_LEADER_FACTOR * self.policy.stable_s
-        is_urgent = self.stopping_voters or len(self.voters) < STABILITY_WAIVED_BELOW_VOTERS
-        return 0.0 if is_fresh or is_urgent else self.policy.stable_s
+        if is_fresh or self.stopping_voters or len(self.voters) < STABILITY_WAIVED_BELOW_VOTERS:
+            return 0.0
+        relapses = max(self.history.stalls[self._life(server)] - 1, 0)
+        return min(self.policy.stable_s * float(RELAPSE_FACTOR ** min(relapses, 10)), _HOUR_S)
+
+    def _life(self, server: ServerView) -> tuple[str, int]:
+        member = self.members.get(server.id)
+        return server.id, member.incarnation if member else 0
 
 
 class Decision(Struct, frozen=True):
@@ -279,12 +333,14 @@ class Decision(Struct, frozen=True):
     reasons: why each server is where it is, by id.
     look_again: whether another change becomes due soon by itself.
     why: the reason of the change; `reasons` may hold an earlier refusal instead.
+    needs_probe: whether a change waits for disks to store something, so that an idle leader should write.
     """
 
     change: Configure | None
     reasons: Mapping[str, str]
     look_again: bool
     why: str = ""
+    needs_probe: bool = False
 
 
 @define
@@ -301,6 +357,7 @@ class Planner:
         cluster = self._cluster(now, members, view, stopping)
         cluster.remember()
         due, reasons = _apply_rules(cluster)
+        needs_probe = _hold_unproven(cluster, due, reasons)
         refused = self._refused = self._still_due(due, view.configuration_index)
         new = next((change for change in due if change not in refused), None)
         if new is not None:
@@ -309,7 +366,7 @@ class Planner:
         look_again = new is not None or any(reason.startswith("waiting: ") for reason in reasons.values())
         change = new or next(iter(refused), None)
         why = "" if change is None else due[change]
-        return Decision(change if view.is_settled else None, reasons, look_again, why)
+        return Decision(change if view.is_settled else None, reasons, look_again, why, needs_probe)
 
     def refused(self, change: Configure, why: str) -> None:
         self._refused.pop(change, None)
@@ -347,6 +404,19 @@ def _apply_rules(cluster: Cluster) -> tuple[dict[Configure, str], dict[str, str]
     return due, reasons
 
 
+def _hold_unproven(cluster: Cluster, due: dict[Configure, str], reasons: dict[str, str]) -> bool:
+    """Take all changes of the votes out of `due` if the first one depends on unproven disks; returns whether it did."""
+    changes = [*filter(cluster.changes_votes, due)]
+    unproven = cluster.unproven(changes[0]) if changes else []
+    history = cluster.history
+    history.probing_since = min(history.probing_since, cluster.now) if unproven else inf
+    if unproven:
+        for change in changes:
+            del due[change]
+            reasons[change.id] = f"waiting: {unproven[0].name} has to show that it stores entries"
+    return bool(unproven)
+
+
 def _departures(cluster: Cluster) -> Proposals:
     for server in cluster.view.servers:
         status = cluster.status(server.id)
@@ -360,7 +430,7 @@ def _departures(cluster: Cluster) -> Proposals:
 def _demote_silent_voters(cluster: Cluster, leaver: ServerView) -> Proposals:
     """Take the votes of silent servers, even below `--min-voters`: the leaver ends soon, and the quorum with it."""
     yield None, leaver.id, "waiting: too few of the other voters have answered since it began to stop"
-    for voter in filter(cluster.is_silent, cluster.voters):
+    for voter in filter(cluster.is_failing, cluster.voters):
         yield _unless_needed(cluster, "demote", voter, f"demoting: it is down, and {leaver.name} has to leave")
 
 
@@ -410,12 +480,14 @@ def _votes(cluster: Cluster) -> Proposals:
 
     1. A spare vote is taken at once from a voter that is stopping.  If its stop would end the quorum, silent voters
        lose their votes first, down to `--min-voters`.
-    2. If too many vote, one is demoted, one that is not up before others.
+    2. If too many vote, one is demoted, one that is not up before others, else one of the zone with the most votes.
     3. If a voter is lost and a standby is fit to vote, the lost one is demoted first: a dead voter only makes the
        majority larger.  An even number of voters up to `--min-voters` gets the standby in addition, which makes it odd.
     4. While a voter is in doubt but is not lost yet, a standby that may have to replace it waits.
     5. Otherwise a standby that is fit gets a vote, up to the maximum.  While a voter is stopping, one more may vote,
-       which makes that voter's vote a spare one.
+       which makes that voter's vote a spare one.  The zone with the fewest votes comes first.
+    6. If all voters are up and the zones are uneven, a standby gets one vote more than the maximum, and rule 2 ends the
+       move.  In this order the cluster survives as much on the way as before.
 
     A demoted server keeps its log and is a standby from then on.
     """
@@ -423,7 +495,7 @@ def _votes(cluster: Cluster) -> Proposals:
     yield from _surplus(cluster, voters)
     yield from _standbys(cluster, voters)
     for voter in voters:
-        yield None, voter.id, "voter"
+        yield None, voter.id, STALLED if voter.is_stalled and cluster.is_alive(voter) else "voter"
 
 
 def _surplus(cluster: Cluster, voters: list[ServerView]) -> Proposals:
@@ -431,20 +503,23 @@ def _surplus(cluster: Cluster, voters: list[ServerView]) -> Proposals:
     others = [voter for voter in voters if not cluster.is_local(voter)]
     staying = [voter for voter in voters if cluster.is_up(voter) and voter.id not in cluster.stopping]
     if cluster.stopping_voters and len(voters) > policy.voters_min and len(staying) * 2 <= len(voters):
-        for voter in filter(cluster.is_silent, voters):
+        for voter in filter(cluster.is_failing, voters):
             yield _unless_needed(cluster, "demote", voter, "demoting: it is down, and a stop would end the quorum")
     if policy.has_spare_vote(len(voters)):
         for voter in others:
             if voter.id in cluster.stopping:
                 yield _unless_needed(cluster, "demote", voter, "demoting: it is stopping")
     if len(voters) > policy.voters_max + bool(cluster.stopping_voters):
-        one = min(others, key=lambda voter: (cluster.is_up(voter), voter.match_index or 0, voter.id))
+        votes = cluster.votes_by_zone
+        one = min(others, key=lambda v: (cluster.is_up(v), -votes[cluster.zone(v)], v.match_index or 0, v.id))
         why = f"demoting: {len(voters)} servers vote (--max-voters {policy.voters_max})"
         yield _unless_needed(cluster, "demote", one, why)
 
 
 def _standbys(cluster: Cluster, voters: list[ServerView]) -> Proposals:
     standbys = [server for server in cluster.view.servers if not server.voter]
+    votes = cluster.votes_by_zone
+    standbys.sort(key=lambda standby: votes[cluster.zone(standby)])
     obstacles = {standby.id: cluster.why_not_vote(standby) for standby in standbys}
     fit = [standby for standby in standbys if not obstacles[standby.id]]
     voters_max = cluster.policy.voters_max
@@ -454,10 +529,31 @@ def _standbys(cluster: Cluster, voters: list[ServerView]) -> Proposals:
     for standby in standbys:
         if not cluster.is_alive(standby):
             continue  # `_dead_servers` and `_departures` give its reason
-        if is_full:
+        if standby.is_stalled:
+            yield None, standby.id, STALLED
+        elif is_full and _is_move_due(cluster, standby):
+            yield _move(cluster, standby, obstacles[standby.id])
+        elif is_full:
             yield None, standby.id, f"{ENOUGH_VOTERS.format(len(voters))} (--max-voters {voters_max})"
         else:
             yield None, standby.id, obstacles[standby.id] or "waiting: others are promoted or demoted first"
+
+
+def _is_move_due(cluster: Cluster, standby: ServerView) -> bool:
+    """Whether this standby should take a vote from another zone.  Failures and departures are dealt with first."""
+    votes = cluster.votes_by_zone
+    is_at_rest = votes.total() == len(cluster.voters) == cluster.policy.voters_max
+    is_leaving = any(cluster.status(voter.id) in _GONE for voter in cluster.voters)
+    return is_at_rest and not is_leaving and evens_out(votes, cluster.zone(standby))
+
+
+def _move(cluster: Cluster, standby: ServerView, obstacle: str) -> Proposal:
+    """The first half of a move between zones."""
+    if obstacle:
+        return None, standby.id, obstacle
+    if doubtful := cluster.doubtful_voters(standby):
+        return None, standby.id, f"waiting: votes are spread over the zones once {doubtful[0].name} has answered"
+    return cluster.change("promote", standby), standby.id, "promoting: it spreads the votes over the zones"
 
 
 def _candidate(cluster: Cluster, standby: ServerView, *, is_full: bool) -> Proposals:
@@ -466,8 +562,9 @@ def _candidate(cluster: Cluster, standby: ServerView, *, is_full: bool) -> Propo
     # Whether it gets the vote of a lost server, rather than one more.
     replaces = is_full or len(voters) % 2 == 1 or cluster.policy.has_spare_vote(len(voters))
     # A stopping voter cannot wait for a silent one to come back.
-    lost = [*filter(cluster.is_silent if cluster.stopping_voters else cluster.is_lost, voters)]
-    doubtful = [*filter(cluster.has_failed, voters)] if is_full else cluster.doubtful_voters(standby)
+    lost = [*filter(cluster.is_failing if cluster.stopping_voters else cluster.is_lost, voters)]
+    failed = [voter for voter in voters if cluster.has_failed(voter) or voter.is_stalled]
+    doubtful = failed if is_full else cluster.doubtful_voters(standby)
     if lost and replaces:
         why = f"demoting: it has failed, and {standby.name} can take its vote"
         yield _unless_needed(cluster, "demote", lost[0], why)
@@ -522,7 +619,7 @@ def _lost_votes(cluster: Cluster) -> Proposals:
     if len(voters) <= cluster.policy.voters_min:
         return
     is_spare = cluster.policy.has_spare_vote(len(voters))
-    for voter in filter(cluster.is_silent, voters):
+    for voter in filter(cluster.is_failing, voters):
         if cluster.is_lost(voter) or (is_spare and cluster.has_failed(voter)):
             yield _unless_needed(cluster, "demote", voter, "demoting: it is down, and may vote again when it is back")
 

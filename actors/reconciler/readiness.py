@@ -1,8 +1,8 @@
 """Decides when a starting server may report ready, as far as votes go.
 
 A platform ends the next server as soon as this one is ready.  So this one waits until it has its vote, or until the
-cluster needs none: the maximum of servers vote, and all of them answer.  From then on it stays ready, since the
-failure of another server must not take this one out of its load balancer.
+cluster needs none: the maximum of servers vote, and all of them answer and store.  From then on it stays ready, since
+the failure of another server must not take this one out of its load balancer.
 """
 
 from collections.abc import Mapping
@@ -23,11 +23,15 @@ class Readiness:
     why_wait: str = "no leader has said yet whether this server votes"
     """Why the server is not ready yet; empty once it is."""
     _first_look: float = inf
+    _first_commit: int = 0
+    """The commit index at the first look that found this server in the configuration."""
 
     def look(self, now: float, view: RaftView, reasons: Mapping[str, str]) -> None:
         """Take in the leader's view, and its reconciler's reasons by server id."""
         if self.why_wait and view.is_leader and view.is_settled:
             self._first_look = min(self._first_look, now)
+            if not self._first_commit and any(server.id == self.server_id for server in view.servers):
+                self._first_commit = view.commit_index
             self.why_wait = self._judge(now, view, reasons.get(self.server_id, "the leader has not added it"))
 
     def _judge(self, now: float, view: RaftView, reason: str) -> str:
@@ -39,5 +43,11 @@ class Readiness:
             return f"this server has no vote yet ({reason})"
         # A voter that was killed just before this server started was heard a moment ago, too.
         within_s = min(self.policy.heard_s, now - self._first_look)
-        silent = [voter.name for voter in voters if voter.id != view.local and not has_answered(voter, within_s)]
-        return f"this server may have to take the vote of {silent[0]}, which does not answer" if silent else ""
+        for voter in voters:
+            if voter.id != view.local and not has_answered(voter, within_s):
+                fault = "does not store entries" if voter.is_stalled else "does not answer"
+                return f"this server may have to take the vote of {voter.name}, which {fault}"
+            # A disk that has just begun to hang is not known to be stalled, but lacks the entry that added this server.
+            if voter.id != view.local and (voter.match_index or 0) < self._first_commit:
+                return f"this server may have to take the vote of {voter.name}, which is behind"
+        return ""

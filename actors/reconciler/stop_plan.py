@@ -18,7 +18,7 @@ from attrs import define, field, frozen
 from actors.gossip.member import Member, Status
 from actors.raft.messages import RaftView, ServerView
 from actors.reconciler.messages import StopNotice
-from actors.reconciler.plan import Policy, has_answered, is_heard
+from actors.reconciler.plan import Policy, has_answered, is_working
 
 NOTICE_S = 10.0
 """How long a notice holds: longer than a stop."""
@@ -98,11 +98,11 @@ class Handover:
         if server.id in (self.server_id, view.local):
             return True
         if view.is_leader:
-            return status not in (Status.FAILED, Status.LEFT) and is_heard(server, self.policy.heard_s)
+            return status not in (Status.FAILED, Status.LEFT) and is_working(server, self.policy.heard_s)
         return status in _RUNNING
 
     def _fitness(self, server: ServerView, status: str | None) -> tuple[int, bool, int, str]:
-        is_up = status == Status.ALIVE and is_heard(server, self.policy.heard_s / 2)
+        is_up = status == Status.ALIVE and is_working(server, self.policy.heard_s / 2)
         return -self._tries[server.id], is_up, server.match_index or 0, server.id
 
     def _may_save_quorum(self, now: float, view: RaftView, staying: Container[ServerView]) -> bool:

@@ -77,6 +77,25 @@ def test_a_leader_whose_disk_is_stuck_hands_over_and_says_so(cluster: Cluster, p
         check(cluster, load, witness)
 
 
+@pytest.mark.long
+def test_a_follower_whose_disk_hangs_loses_its_vote_and_regains_it(cluster: Cluster, program: Path) -> None:
+    """The leader says so in its log, `health` and `raft peers`."""
+    disks = on_slow_disks(cluster, 4, program)
+    leader, hung = cluster.leader(), cluster.followers()[0]
+    leader.wait_status("all vote", lambda said: len(said["voters"]) == 4)
+    cluster.same_state()
+    disks[hung].stall()
+    leader.put("after", "2")
+
+    leader.wait_status("it stands by", lambda said: said["standbys"] == [hung.name])
+    wait_until("health warns", lambda: f"{hung.name} counts as failed" in leader.cli("health").out)
+    leader.wait_log(f"{hung.name} counts as failed")
+    assert "failed: it answers, but does not store entries" in leader.cli("raft", "peers").out
+
+    disks[hung].resume()
+    leader.wait_status("it votes again", lambda said: len(said["voters"]) == 4)
+
+
 def test_a_commit_in_the_thread_meets_an_error_a_crash_a_stop_and_a_kill(cluster: Cluster, program: Path) -> None:
     """After each, the server has what it acknowledged and takes writes again."""
     ((server, disk),) = on_slow_disks(cluster, 1, program).items()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from typing import TYPE_CHECKING, Final
 
 from actors.gateway.requests import PROPOSE
@@ -31,21 +31,25 @@ class Availability:
         self._sent_at = 0.0
         self._acknowledged_at: float | None = None
         """None while the cluster is not expected to serve."""
+        self._excused_until = 0.0
 
     def expect(self) -> None:
         """The cluster has to serve from now on."""
         self._acknowledged_at = self._simulation.clock.now
 
-    def excuse(self) -> None:
-        """The cluster need not serve: all its servers are stopped."""
-        self._acknowledged_at = None
+    def excuse(self, *, for_s: float | None = None) -> None:
+        """The cluster need not serve for so long, or until it is expected to again."""
+        if for_s is None:
+            self._acknowledged_at = None
+        else:
+            self._excused_until = self._simulation.clock.now + for_s
 
     def look(self, servers: Sequence[GuardedProcess]) -> None:
         """Judge the present pause, and send the next write to one of these servers if it is due."""
         now = self._simulation.clock.now
         if self._acknowledged_at is None:
             return
-        if now - self._acknowledged_at > self._pause_max_s:
+        if now - max(self._acknowledged_at, self._excused_until) > self._pause_max_s:
             violated(
                 Invariant.AVAILABILITY, f"no write for {self._pause_max_s:g} s; {describe_votes(self._simulation)}"
             )
@@ -62,12 +66,12 @@ class Availability:
                 self.expect()
 
 
-def why_votes_are_wrong(simulation: Simulation) -> str:
-    """Why the votes are not those of a cluster at rest, or ""."""
+def why_votes_are_wrong(simulation: Simulation, failed: Set[str] = frozenset()) -> str:
+    """Why the votes are not those of a cluster at rest, or "".  failed: servers that run, but count as dead."""
     if not simulation.leaders():
         return "nobody leads"
     policy, voters = simulation.weather.policy, leader_of(simulation.servers).configuration.voters
-    running = {id_ for id_, process in simulation.processes.items() if process.is_alive}
+    running = {id_ for id_, process in simulation.processes.items() if process.is_alive} - failed
     if voters - running and len(voters) > policy.voters_min:
         return "dead servers vote"
     if len(voters & running) != min(len(running), policy.voters_max):

@@ -88,6 +88,12 @@ class SimGossip(Net):
         self._simulation.prudence.trouble([id_])
         self._servers[id_].start()
 
+    def tag(self, id_: str, tags: dict[str, str]) -> None:
+        """Give a running server other tags, which it keeps over a restart."""
+        server = self._servers[id_]
+        server.tags = tags
+        server.call(server.core.retag, tags)
+
     def begin(self, id_: str) -> None:
         """A process starts, and its gossip in a moment."""
         self._simulation.prudence.trouble([id_])

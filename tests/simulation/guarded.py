@@ -348,6 +348,11 @@ class GuardedProcess(Process):
             self.server.conduct.transfer(self.local_now(), target)
             self.wake()
 
+    def probe_disks(self) -> None:
+        """Append an empty entry, if it leads an idle cluster."""
+        self.server.core.probe_disks(self.local_now())
+        self.wake()
+
     def abdicate(self) -> None:
         """Lead no longer."""
         if self.is_up:

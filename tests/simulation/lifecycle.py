@@ -48,14 +48,18 @@ class Lifecycle:
 
     def why_not_ready(self) -> str:
         """The checks of `/ready` that fail; "" for a server that is ready."""
-        process = self._process
-        if not process.is_up:
+        if not self._process.is_up:
             return "it does not answer"
+        report = self.health()
+        return "" if report["ready"] else "; ".join(check["detail"] for check in report["checks"] if not check["ok"])
+
+    def health(self) -> dict[str, Any]:
+        """The answer to `health` of a server that is up."""
+        process = self._process
         identity = SimpleNamespace(id=process.id, name=process.id, cluster_id=CLUSTER_ID)
         server: Any = SimpleNamespace(identity=identity, system=_SOUND_RUNTIME, is_starting=False)
         members = MembersView(self._gossip.seen_by(process.id), process.id)
-        report = health_report(server, process.status(), members, self._readiness.why_wait)
-        return "" if report["ready"] else "; ".join(check["detail"] for check in report["checks"] if not check["ok"])
+        return health_report(server, process.status(), members, self._readiness.why_wait)
 
     def terminate(self, end: Callable[[], None], *, leaves: bool) -> None:
         """Take SIGTERM, and call `end` when the process would exit."""

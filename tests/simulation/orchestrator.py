@@ -2,7 +2,8 @@
 
 The platform starts processes, asks their probes and sends signals.  It knows nothing of leaders or votes, and takes its
 next step as soon as the probe allows.  The servers have the product's own timing.  Network and disks are well, so every
-long pause is the product's fault (availability.py).  The judge of all runs looks on as well.
+long pause is the product's fault (availability.py).  The judge of all runs looks on as well.  Some runs end
+with hung disks or a lost zone (outages.py).
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from tests.simulation.availability import WRITER, Availability, describe_votes, 
 from tests.simulation.guarded import GuardedProcess
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.lifecycle import Lifecycle
+from tests.simulation.outages import Outages
 from tests.simulation.prudence import ExactPrudence
 from tests.simulation.simulation import Simulation
 from tests.simulation.trace import SILENT, Trace
@@ -99,6 +101,7 @@ class PlatformRun(Simulation):
                 self._pass(self._choices.uniform(0.0, 2 * self.weather.policy.lost_s))
             self._await_ready(self._group)
         self._await(Invariant.VOTES, partial(why_votes_are_wrong, self))
+        Outages(self, self._stream("outages")).strike()
 
     def _calm(self) -> None:
         """Replaced servers stay away; the others have to agree and serve."""

@@ -64,6 +64,8 @@ class Reconciling:
         now, members = process.local_now(), simulation.gossip.seen_by(process.id)
         decision = self._planner.plan(now, members, view, self.notices.stopping(now, members))
         self.reasons = decision.reasons
+        if decision.needs_probe:
+            process.probe_disks()
         if decision.change is None:
             self._look_in(WAITING_PASS_S if decision.look_again else PASS_EVERY_S)
         else:

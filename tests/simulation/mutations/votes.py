@@ -8,6 +8,7 @@ from unittest.mock import patch
 from attrs import evolve
 
 from actors.raft.messages import ServerView
+from actors.raft.stalled_peers import StalledPeers
 from actors.reconciler import plan, readiness
 from actors.reconciler.plan import Cluster, Policy, Proposals
 from actors.reconciler.readiness import Readiness
@@ -88,3 +89,21 @@ def a_fifth_vote_is_added_beside_a_silent_voter() -> Patch:
 def a_stop_takes_the_quorum_along() -> Patch:
     """the third of five voters ends at once, although the two dead ones could lose their votes"""
     return patch.object(Handover, "_may_save_quorum", return_value=False)
+
+
+@MUTATIONS.row(14, scenario="platform")
+def a_hung_disk_keeps_its_vote() -> Patch:
+    """a voter that answers has not failed, however far it stays behind"""
+    return patch.object(StalledPeers, "look", return_value=False)
+
+
+@MUTATIONS.row(15, scenario="platform")
+def votes_ignore_zones() -> Patch:
+    """the plan takes all servers for those of one zone"""
+    return patch.object(Cluster, "zone", return_value="")
+
+
+@MUTATIONS.row(14, story="actors/reconciler/test_plan_stalled.py::test_a_leave_waits_for_the_disks_that_stay")
+def an_idle_cluster_trusts_every_disk() -> Patch:
+    """votes change without a sign of life from the disks (the platform's cluster is never idle)"""
+    return patch.object(Cluster, "unproven", return_value=[])

@@ -65,6 +65,7 @@ class Host:
         self.peers = tuple(peers)
         self.expect = expect
         self.app = ""
+        self.tags: dict[str, str] = {}
         self.disk = Disk()
         self.disk.cluster_id = cluster_id
         self.replays = False
@@ -94,7 +95,7 @@ class Host:
         first = self.disk.incarnation + 1
         self.disk.incarnation += RESERVE
         clock, self.disk.clock = self.disk.clock, self.disk.clock + CLOCK_RESERVE
-        own = Claim(id=self.id, name=self.name, address=self.address, tags={}, incarnation=first, lamport=0)
+        own = Claim(id=self.id, name=self.name, address=self.address, tags=self.tags, incarnation=first, lamport=0)
         self.core = self.make_core(own, clock, tuple(self.disk.members.values()))
         self.is_up, self.is_paused = True, False
         self._run += 1

@@ -58,6 +58,8 @@ class Stage:
     members: dict[str, Member] = field(init=False)
     silent: set[str] = field(factory=set)
     """Servers that do not answer the leader."""
+    stalled: set[str] = field(factory=set)
+    """Servers that answer, but do not store."""
     now: float = NOW
     index: int = 7
     changes: list[str] = field(factory=list)
@@ -87,8 +89,22 @@ class Stage:
     def become(self, status: str, *ids: str) -> None:
         """These members have another status."""
         for id_ in ids:
-            self.members[id_] = member(id_, status)
+            self.members[id_] = replace(member(id_, status), tags=self.members[id_].tags if id_ in self.members else {})
             (self.silent.discard if status == "alive" else self.silent.add)(id_)
+
+    def tag(self, **zones: str) -> None:
+        """Put servers into zones: ``x="ab"`` tags a and b with the zone x."""
+        for zone, ids in zones.items():
+            for id_ in ids:
+                self.members[id_] = replace(self.members[id_], tags={"zone": zone})
+
+    def run(self, seconds: float = LATER_S) -> list[str]:
+        """A pass or more each second; returns the changes."""
+        changes = self.settle()
+        for _ in range(int(seconds)):
+            self.wait(1.0)
+            changes += self.settle()
+        return changes
 
     def plan(self) -> Decision:
         """One pass."""
@@ -99,7 +115,9 @@ class Stage:
     def view(self) -> RaftView:
         """Raft's side."""
         servers = [
-            ServerView(s.id, s.name, s.address, s.voter, COMMIT, inf if s.id in self.silent else 0.0)
+            ServerView(
+                s.id, s.name, s.address, s.voter, COMMIT, inf if s.id in self.silent else 0.0, s.id in self.stalled
+            )
             for s in self.configuration.servers
         ]
         return RaftView(LEADER, True, True, self.index, COMMIT, servers)
@@ -135,7 +153,7 @@ class Stage:
     @property
     def has_quorum(self) -> bool:
         """Whether a majority of the voters is up."""
-        return self.configuration.is_quorum(i for i in self.configuration.voters if i not in self.silent)
+        return self.configuration.is_quorum(i for i in self.configuration.voters if i not in self.silent | self.stalled)
 
     @property
     def voting(self) -> str:

@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from actors.raft.configuration import Beginning, Configuration, decode_beginning
 from actors.raft.entries import configuration_of, is_configuration
+from storage.levels import LEVEL
 from tests.unit.actors.raft.core_harness import Stage
 
 
@@ -27,7 +28,7 @@ def founded(level: int, *, recovered: bool = False) -> Stage:
 
 def test_only_the_first_leader_after_a_recovery_begins_a_history() -> None:
     """Neither the next configuration nor the next leader repeats it."""
-    stage = founded(3, recovered=True)
+    stage = founded(LEVEL, recovered=True)
     stage["s0"].core.changes.wall_us = lambda: 77
     stage.elect("s0")
     assert stage.change("s0", "add_standby", "s3") == ""
@@ -62,3 +63,12 @@ def test_they_do_not_wait_long_for_a_dead_founder() -> None:
     stage.pass_time(1.5)
 
     assert not stage["s0"].core.changes.awaits_first_level
+
+
+def test_a_rise_above_level_3_keeps_the_lease_ids() -> None:
+    """Only the entry that brings level 3 seeds them."""
+    stage = founded(3)
+    stage.elect("s0")
+    stage.pass_time(0.5)
+
+    assert [(one.level, bool(one.lease_seed)) for one in beginnings(stage)] == [(3, True), (LEVEL, False)]

@@ -50,7 +50,7 @@ from actors.gossip.messages import (
 from actors.keyring.messages import KeysList, KeysStep
 from actors.leaving import LeaveError
 from actors.persistence import PersistenceStatusRequest
-from actors.raft.differences import Verify
+from actors.raft.differences import Keep, Verify
 from actors.raft.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
 from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
@@ -193,6 +193,7 @@ class Operations:
             "raft.remove": (RemoveServer, partial(self._ask, "reconciler")),
             "raft.snapshot": (TakeSnapshot, partial(self._ask, "raft")),
             "verify": (Verify, partial(self._ask, "raft")),
+            "replicas.keep": (Keep, partial(self._ask, "raft")),
             "backup": (BackupRequest, self._backup),
             "backup.done": (NoArguments, self._backup_done),
             "actors.list": (NoArguments, _report(server.system.actors)),
@@ -368,6 +369,13 @@ class Operations:
         return {key: answer[key] for key in ("name", "tags", "incarnation")}
 
     async def _leave(self, _arguments: NoArguments, _timeout_s: float) -> Any:
+        raft = await _or_none(self._raft())
+        if raft and raft.get("has_last_copy"):
+            raise OperationError(
+                Code.REFUSED,
+                "cannot leave: replicas differ, and no other server has this one's store, which may be the right one; "
+                "see `replicas diff`, and decide with `replicas keep NAME` first",
+            )
         return await self._server.leave()
 
     async def _force_leave(self, request: ForceLeave, timeout_s: float) -> Any:

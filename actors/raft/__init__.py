@@ -13,6 +13,7 @@
 - configuration.py, membership_changes.py: which servers take part, and changing it
 - snapshots.py: snapshots between servers; snapshot_tasks.py: making, restoring and sending them beside the turns
 - comparison.py, differences.py: comparing replicas; its messages, and which servers differ
+- witnesses.py: which copies count against another, and the dispute when too few do
 - recovery.py: when a majority is lost for good
 - state.py, messages.py, status.py: what the parts share, what servers say, what people see
 - backups.py: frozen views of the store

@@ -20,7 +20,7 @@ from actors.raft.backups import Views
 from actors.raft.comparison import Comparison
 from actors.raft.configuration import Configuration, Server
 from actors.raft.core import RaftCore
-from actors.raft.differences import Compare, CompareWanted, Digests, RefillWanted, Verdict, Verify
+from actors.raft.differences import Compare, CompareWanted, Digests, Keep, RefillWanted, Verdict, Verify
 from actors.raft.disk import RETRY_S, Disk
 from actors.raft.loading import Loading
 from actors.raft.messages import (
@@ -440,6 +440,11 @@ class RaftActor(Actor):
     @handles(Verify)
     def _on_verify(self, msg: Verify, sender: Sender) -> None:
         self._comparison.verify(lambda report: self.context.reply(sender, Json(report)))
+        self._drive_comparison()
+
+    @handles(Keep)
+    def _on_keep(self, msg: Keep, sender: Sender) -> None:
+        self._comparison.keep(msg.name, lambda report: self.context.reply(sender, Json(report)))
         self._drive_comparison()
 
     @handles(TakeSnapshot)

@@ -4,11 +4,14 @@
    applied beyond it. Nothing is written to the log.
 2. Each round compares the results of the entries since the last one. Some also compare the state, a chunk a step, and
    so seldom that this takes ``STATE_SHARE`` of the time.
-3. A store that a majority outvotes goes into quarantine (state.py), and asks the leader for a snapshot. A leader whose
-   own state is in doubt refills no server.
-4. Without a majority, and for a program's own state machine, a difference is only reported.
+3. A store that a majority with enough witnesses (witnesses.py) outvotes goes into quarantine (state.py), and asks the
+   leader for a snapshot. A leader whose own state is in doubt refills no server.
+4. Otherwise stores are in dispute, and none is replaced until witnesses or an operator decide. For a program's own
+   state machine a difference is only reported.
 5. A difference stands until the server's state is found equal to the majority's.
 6. Nothing is compared below level 3: earlier releases do not know the messages.
+7. A leader of 0.3.0 takes every server for a witness. So its verdict puts no store into quarantine here, and a store
+   that came as a snapshot tells it nothing until the others have been found equal.
 """
 
 from collections.abc import Callable
@@ -19,6 +22,7 @@ from attrs import define, field
 from msgspec.structs import replace
 
 from actors.raft.applier import Applier
+from actors.raft.configuration import Dispute
 from actors.raft.core import RaftCore
 from actors.raft.differences import (
     Compare,
@@ -28,9 +32,11 @@ from actors.raft.differences import (
     RefillWanted,
     Verdict,
     differing,
-    majority_of,
+    holders_of,
+    right_value,
     unequal_results,
 )
+from actors.raft.witnesses import Lineage, describe, dispute_after
 from storage.digests import StateDigest
 from storage.state_machine import fault_of
 from transport.telemetry.logs import logger
@@ -144,6 +150,7 @@ class _Round:
     began: float
     reports: list[Report]
     awaited: set[str]
+    is_decisive: bool
     answers: dict[str, Digests] = field(factory=dict)
     deadline: float = inf
 
@@ -153,11 +160,14 @@ class _Leadership:
     """What the leader of one term keeps."""
 
     term: int
+    dispute: Dispute | None
     rounds: int = 0
     round: _Round | None = None
     next_round_at: float = -inf
     reports: list[Report] = field(factory=list)
     """The callbacks that wait for the next round."""
+    is_decision_due: bool = False
+    """Whether an operator has chosen this server's store, which the next round carries out."""
     answered: dict[str, int] = field(factory=dict)
     """By server: the index of the last round that it answered."""
     state_index: int = 0
@@ -197,6 +207,9 @@ class Comparison:
         self._is_compared = False
         """Whether this server has heard the verdict on the last comparison of the state."""
         self._next_request_at = -inf
+        self._asked_as = Lineage()
+        """The lineage of the copy that the digester works on: a snapshot may arrive meanwhile."""
+        self._restored_index = 0
         self.digester = Digester(applier, now, self._answer, inf if heals else core.state.timing.election_min_s / 2)
         self.differences: dict[str, Difference] = {}
         self.agreed_index = 0
@@ -210,6 +223,7 @@ class Comparison:
         if leadership := self._lead():
             self._end_round(leadership)
         if leadership := self._lead():
+            self._core.changes.record(leadership.dispute)
             self._begin_round(leadership)
         else:
             self._request()
@@ -239,6 +253,7 @@ class Comparison:
         """The state machine was replaced by that of a snapshot: no verdict on the old one counts."""
         self.digester.drop()
         self._is_compared, self._next_request_at = False, -inf
+        self._restored_index = self._state.freshness.applied_index
         if self._state.quarantine.is_refilled:
             self._state.quarantine.end()
             _log.warning("the store is refilled from the leader's snapshot, and this server serves again")
@@ -253,24 +268,66 @@ class Comparison:
         else:
             report(_NOT_LEADER)
 
+    def keep(self, name: str, report: Report) -> None:
+        """End a dispute: every store that differs from that of this server, which has this name, is refilled."""
+        leadership = self._lead()
+        if leadership is None or name != self._state.configuration.name_of(self._state.self_id):
+            report({"ok": False, "reason": f"{name} does not lead, so it cannot refill the others: try again"})
+        elif leadership.dispute is None:
+            report({"ok": False, "reason": "no stores are in dispute, so there is nothing to decide: see `verify`"})
+        else:
+            # A round ends only when its entries are committed, which may need a server that was left behind.
+            for peer in self._spared():
+                self._core.sender.overruled.add(peer)
+                lost = {peer: Difference(leadership.dispute.where, is_outvoted=True)}
+                self._send(peer, Verdict(leadership.term, 0, lost, [peer], self.agreed_index, [], is_decided=True))
+            leadership.is_decision_due = True
+            self.verify(report)
+
     # --- what it says ---------------------------------------------------------------------------------------------
 
     def status(self) -> dict[str, Any]:
         """The fields for `status`."""
+        dispute, me = self._state.dispute, self._state.self_id
+        servers = {server.id for server in self._state.configuration.servers}
         return {
             "compared_index": self.agreed_index,
             "differences": self.lines() if self.needs_operator else [],
             "quarantine": self._state.quarantine.why,
+            "doubt": self.doubt,
+            "sides": [[party.name for party in side] for side in dispute.sides] if dispute else [],
+            "has_last_copy": dispute is not None and dispute.side_of(me) & servers == {me},
         }
+
+    @property
+    def doubt(self) -> str:
+        """Why this server's copy may be wrong; "" if nothing speaks against it. In a dispute every copy may be."""
+        if dispute := self._state.dispute:
+            return describe(dispute, self._state.configuration)
+        own = self.differences.get(self._state.self_id)
+        return self._line(own) if own else self._state.quarantine.why
 
     def lines(self) -> list[str]:
         """The known differences, for people."""
-        return [*map(self._line, dict.fromkeys(self.differences.values()))]
+        differences = dict.fromkeys(self.differences.values())
+        if self._state.dispute:
+            spared = map(self._state.configuration.name_of, self._spared())
+            return [
+                self.doubt,
+                *(self._line(one) for one in differences if one.is_outvoted),
+                *(f"{name} cannot catch up until then: a snapshot would replace its store" for name in spared),
+            ]
+        return [*map(self._line, differences)]
 
     @property
     def needs_operator(self) -> bool:
         """Whether there is a difference that no refill will end."""
-        return any(not (self._heals and one.is_outvoted) for one in self.differences.values())
+        is_disputed = self._state.dispute is not None
+        return is_disputed or any(not (self._heals and one.is_outvoted) for one in self.differences.values())
+
+    def _spared(self) -> list[str]:
+        """The servers that this leader leaves behind rather than replace their stores."""
+        return [*filter(self._core.sender.spares, self._core.leader.progress)] if self._state.engine.is_leader else []
 
     def _line(self, difference: Difference) -> str:
         servers = (server for server, one in self.differences.items() if one == difference)
@@ -285,13 +342,21 @@ class Comparison:
         self._next_request_at = self._now() + (PATIENCE_S if question.with_state else 0.0)
         state = self._state
         is_unverified = not state.engine.is_leader and state.verified_index < state.engine.commit
-        if state.quarantine.why or self._core.is_halted or is_unverified:
+        self._asked_as = state.lineage
+        if state.quarantine.why or self._core.is_halted or is_unverified or self._would_count_twice(question):
             self.digester.drop()
             self._answer(Digests(question.term, question.round))
         else:
             self.digester.begin(question)
 
+    def _would_count_twice(self, question: Compare) -> bool:
+        """Whether a leader of 0.3.0 could outvote a store with this copy and its ancestor (rule 7)."""
+        if question.counts_witnesses or not self._heals or len(self._state.configuration.servers) <= 2:
+            return False
+        return bool(self._state.lineage.origin) and not 0 < self._restored_index <= self.agreed_index
+
     def _answer(self, digests: Digests) -> None:
+        digests = replace(digests, lineage=self._asked_as)
         if leadership := self._lead():
             self._on_digests(leadership, self._state.self_id, digests)
         elif self._state.leader and not self._state.engine.is_leader:
@@ -299,6 +364,9 @@ class Comparison:
 
     def _on_verdict(self, verdict: Verdict) -> None:
         known = self.lines()
+        if verdict.equals is None and self._heals:
+            verdict = self._as_dispute(verdict)
+        self._state.heard_dispute = verdict.dispute
         self.differences, self.agreed_index = verdict.differences, verdict.agreed_index
         self._next_request_at = -inf
         for line in self.lines():
@@ -306,19 +374,38 @@ class Comparison:
                 _log.error("%s", line)
         if known and not self.differences:
             _log.info("the replicas agree again")
-        question, me = self.digester.question, self._state.self_id
-        if question is None or (question.term, question.round) != (verdict.term, verdict.round):
+        state, question, me = self._state, self.digester.question, self._state.self_id
+        if question is not None and (question.term, question.round) == (verdict.term, verdict.round):
+            has_answered = self.digester.index < 0 and self.digester.due_at == inf
+            self._is_compared |= question.with_state and has_answered
+            self.digester.drop()
+            for equals in verdict.equals or ():
+                if equals.get(me) == state.lineage.origin:
+                    state.lineage = state.lineage.met(equals, state.configuration)
+        elif not verdict.is_decided:
             return
-        has_answered = self.digester.index < 0 and self.digester.due_at == inf
-        self._is_compared |= question.with_state and has_answered
-        self.digester.drop()
-        if self._heals and me in verdict.outvoted:
+        if self._heals and me in verdict.outvoted and not state.quarantine.why:
+            right = "the one that an operator has kept" if verdict.is_decided else "the majority's"
             why = (
-                f"this server's store differs from the majority's in {verdict.differences[me].where}: it answers no "
+                f"this server's store differs from {right} in {verdict.differences[me].where}: it answers no "
                 "reads and does not lead until the leader has refilled it"
             )
             _log.critical("%s", why)
             self._core.quarantine(self._now(), why)
+
+    def _as_dispute(self, verdict: Verdict) -> Verdict:
+        """What counts here of a verdict of 0.3.0 (rule 7). It names no sides, so each server is taken for one."""
+        state, own = self._state, verdict.differences.get(self._state.self_id)
+        if own is None:
+            return verdict
+        unsettled = {server for server, one in verdict.differences.items() if not one.is_outvoted}
+        sides = {server: server.encode() for server in {state.self_id, state.leader or state.self_id, *unsettled}}
+        return replace(
+            verdict,
+            differences=verdict.differences | {state.self_id: Difference(own.where, is_outvoted=False)},
+            outvoted=[],
+            dispute=dispute_after(None, sides, (), state.configuration, own.where),
+        )
 
     def _request(self) -> None:
         state = self._state
@@ -342,7 +429,7 @@ class Comparison:
             for report in old.reports + (old.round.reports if old.round else []):
                 report(_NOT_LEADER)
         if leads and self._leadership is None:
-            self._leadership = _Leadership(state.engine.term)
+            self._leadership = _Leadership(state.engine.term, state.dispute)
         return self._leadership
 
     def _heard(self) -> list[str]:
@@ -354,7 +441,7 @@ class Comparison:
         if leadership.reports or leadership.is_state_urgent:
             return True
         has_changed = self._state.journal.last_index > leadership.state_index
-        period_s = STATE_S if has_changed or self.differences else IDLE_STATE_S
+        period_s = STATE_S if has_changed or self.differences or leadership.dispute else IDLE_STATE_S
         is_due = leadership.is_state_wanted or self._now() >= leadership.state_at + period_s
         return is_due and self._now() >= self.digester.rested_at
 
@@ -371,9 +458,9 @@ class Comparison:
         if not (peers or leadership.reports or self.differences) or (after == index and not with_state):
             return
         leadership.rounds += 1
-        question = Compare(leadership.term, leadership.rounds, after, index, with_state)
-        leadership.round = _Round(question, self._now(), leadership.reports, {*peers})
-        leadership.reports, leadership.is_state_urgent = [], False
+        question = Compare(leadership.term, leadership.rounds, after, index, with_state, counts_witnesses=True)
+        leadership.round = _Round(question, self._now(), leadership.reports, {*peers}, leadership.is_decision_due)
+        leadership.reports, leadership.is_state_urgent, leadership.is_decision_due = [], False, False
         for peer in peers:
             self._send(peer, question)
         self._on_compare(question)
@@ -397,7 +484,11 @@ class Comparison:
             return
         if self._now() < round_.deadline and not round_.awaited.isdisjoint(self._heard()):
             return
-        question, verdict = round_.question, self._judge(round_)
+        question, verdict = round_.question, self._judge(round_, leadership.dispute)
+        if round_.is_decisive and leadership.dispute and round_.answers[self._state.self_id].state:
+            verdict = self._decide(round_, verdict, leadership.dispute)
+        leadership.dispute = verdict.dispute
+        self._core.changes.record(verdict.dispute)
         leadership.round, leadership.next_round_at = None, self._now() + ROUND_S
         if question.with_state:
             leadership.state_index, leadership.state_at, leadership.is_state_wanted = question.index, self._now(), False
@@ -408,30 +499,53 @@ class Comparison:
                 self._send(peer, verdict)
             self._on_verdict(verdict)
         for report in round_.reports:
-            report(self._report(round_))
+            report(_UNDECIDED if round_.is_decisive and verdict.dispute else self._report(round_))
 
-    def _judge(self, round_: _Round) -> Verdict:
+    def _judge(self, round_: _Round, dispute: Dispute | None) -> Verdict:
         question, configuration = round_.question, self._state.configuration
         states = {server: answer.state for server, answer in round_.answers.items() if answer.state}
         since = f" (it was equal at entry {self.agreed_index})" if self.agreed_index else ""
         unequal = unequal_results(round_.answers, question.index)
         compared = [(f"the results of entry {index}", checksums) for index, checksums in unequal]
-        compared.append((f"the state at entry {question.index}{since}", states))
-        right = majority_of(states, configuration)
+        in_state = f"the state at entry {question.index}{since}"
+        compared.append((in_state, states))
+        lineages = {server: answer.lineage for server, answer in round_.answers.items() if answer.lineage}
+        right = right_value(states, lineages, configuration)
         cleared = {server for server, digest in states.items() if digest == right}
         differences = {server: one for server, one in self.differences.items() if server not in cleared}
         outvoted = set()
         for where, values in compared:
-            for server, found in differing(values, configuration, where).items():
+            for server, found in differing(values, lineages, configuration, where).items():
                 if found.is_outvoted:
                     outvoted.add(server)
                 elif self._heals and server in cleared:
                     continue  # too few servers know that entry's results, and the state has settled it
                 # The first place stays: all later ones may follow from it.
                 differences[server] = Difference(differences.get(server, found).where, found.is_outvoted)
+        if self._heals:
+            first = next((one.where for one in differences.values() if not one.is_outvoted), in_state)
+            dispute = dispute_after(dispute, states, outvoted, configuration, first)
+        if dispute:
+            differences |= {party.id: Difference(dispute.where, False) for side in dispute.sides for party in side}
         differences = {server: one for server, one in differences.items() if configuration.get(server)}
         agreed_index = question.index if right and not differences else self.agreed_index
-        return Verdict(question.term, question.round, differences, sorted(outvoted & differences.keys()), agreed_index)
+        groups = holders_of(states).values()
+        equals = [{server: lineages[server].origin for server in group if server in lineages} for group in groups]
+        losers = sorted(outvoted & differences.keys())
+        return Verdict(question.term, question.round, differences, losers, agreed_index, equals, dispute)
+
+    def _decide(self, round_: _Round, verdict: Verdict, dispute: Dispute) -> Verdict:
+        """The verdict of a round in which this server's store is right by an operator's word."""
+        me = self._state.self_id
+        states = {server: answer.state for server, answer in round_.answers.items() if answer.state}
+        losers = [
+            server
+            for server in self._state.peers
+            if (states[server] != states[me] if server in states else dispute.opposes(server, me))
+        ]
+        _log.warning("an operator keeps this server's store: those that differ from it are refilled")
+        differences = dict.fromkeys(losers, Difference(dispute.where, is_outvoted=True))
+        return replace(verdict, differences=differences, outvoted=losers, dispute=None, is_decided=True)
 
     def _report(self, round_: _Round) -> dict[str, Any]:
         servers = []
@@ -446,7 +560,7 @@ class Comparison:
         self._core.leader.progress[peer].is_in_quarantine = True
         if not leadership.state_index:
             leadership.is_state_urgent |= leadership.round is None
-        elif state.self_id not in self.differences:
+        elif not (state.self_id in self.differences or leadership.dispute):
             # An older snapshot is not of the state that was compared.
             index = max(index, leadership.refills.setdefault(peer, leadership.state_index))
             if state.snapshot is None or state.snapshot.index < index:
@@ -460,4 +574,5 @@ class Comparison:
         return leadership.refills.pop(peer, None) is not None
 
 
+_UNDECIDED: Final = {"ok": False, "reason": "the leader could not read its own store: see its log"}
 _NOT_LEADER: Final = {"ok": False, "reason": "the leader changed while the replicas were compared: try again"}

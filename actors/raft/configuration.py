@@ -33,6 +33,30 @@ class Server(Struct, frozen=True):
     voter: bool
 
 
+class Party(Struct, frozen=True, array_like=True, order=True):
+    """A server in a dispute. It has its name here, since it may leave the configuration."""
+
+    name: str
+    id: str
+
+
+class Dispute(Struct, frozen=True):
+    """Stores differ, and it is not known which is right (witnesses.py). Servers of one side have equal stores."""
+
+    where: str
+    sides: tuple[tuple[Party, ...], ...]
+
+    def side_of(self, server_id: str) -> set[str]:
+        """The ids of this server's side; none if it was not compared."""
+        sides = ({party.id for party in side} for side in self.sides)
+        return next((side for side in sides if server_id in side), set())
+
+    def opposes(self, server_id: str, other_id: str) -> bool:
+        """Whether a server is on a side, and the other is not on the same."""
+        side = self.side_of(server_id)
+        return bool(side) and other_id not in side
+
+
 class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
     """The servers of a cluster, ordered by id, and its level."""
 
@@ -41,6 +65,8 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
     """Which commands and fields are in use (storage/levels.py)."""
     recovered: bool = False
     """Whether `recover` has made it, and no leader has begun a new history since (recovery.py)."""
+    dispute: Dispute | None = None
+    """From level 4 on. It is here to outlast restarts and leaders, and to reach new servers."""
 
     @cached_property
     def voters(self) -> frozenset[str]:

@@ -40,6 +40,7 @@ from actors.raft.stalled_peers import StalledPeers
 from actors.raft.state import Outbox, Quarantine, RaftState, Random
 from actors.raft.stuck_disk import StuckDisk
 from actors.raft.transfer import Transfer
+from actors.raft.witnesses import loaded_lineage
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
 from storage.levels import LEVEL
@@ -136,6 +137,7 @@ class RaftCore:
             self.restore = self.state.snapshot = snapshot = loaded.snapshot.without_chunks()
             self.state.configurations.restart(snapshot.index, Configuration.decode(snapshot.configuration))
             self.applied_index = snapshot.index
+        self.state.lineage = loaded_lineage(loaded.snapshot, loaded.hard_state.term)
         if loaded.quarantine:
             self.restore, self.state.quarantine = None, Quarantine(loaded.quarantine, self.applied_index)
         self.state.configurations.append(journal.entries(self.applied_index + 1, journal.last_index))

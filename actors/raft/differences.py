@@ -4,20 +4,25 @@ from collections.abc import Iterator, Mapping
 
 from msgspec import Struct
 
-from actors.raft.configuration import Configuration
+from actors.raft.configuration import Configuration, Dispute
+from actors.raft.witnesses import Lineage, is_refuted
 from storage.digests import CHECKSUM_BYTES
 from transport.wire import message
 
 
 @message("raft.compare")
 class Compare(Struct, frozen=True, array_like=True):
-    """The leader asks for the results of the entries behind ``after`` up to ``index``, and maybe the state there."""
+    """The leader asks for the results of the entries behind ``after`` up to ``index``, and maybe the state there.
+
+    counts_witnesses: a leader of 0.3.0 counts servers instead.
+    """
 
     term: int
     round: int
     after: int
     index: int
     with_state: bool
+    counts_witnesses: bool = False
 
 
 @message("raft.digests")
@@ -28,6 +33,7 @@ class Digests(Struct, frozen=True, array_like=True):
     round: int
     results: bytes = b""
     state: bytes = b""
+    lineage: Lineage | None = None
 
 
 class Difference(Struct, frozen=True):
@@ -41,7 +47,8 @@ class Difference(Struct, frozen=True):
 class Verdict(Struct, frozen=True, array_like=True):
     """The end of a round: all known differences by server id, and the servers that this round has outvoted.
 
-    agreed_index: where the states were last found equal.
+    agreed_index: where the states were last found equal. equals: the servers with equal states in this round, each
+    with the origin of its copy; None from a leader of 0.3.0. is_decided: an operator has chosen the leader's store.
     """
 
     term: int
@@ -49,6 +56,9 @@ class Verdict(Struct, frozen=True, array_like=True):
     differences: dict[str, Difference]
     outvoted: list[str]
     agreed_index: int
+    equals: list[dict[str, str]] | None = None
+    dispute: Dispute | None = None
+    is_decided: bool = False
 
 
 @message("raft.compare_wanted")
@@ -71,6 +81,13 @@ class Verify(Struct, frozen=True, forbid_unknown_fields=True):
     """Ask the leader to compare the replicas now; answered with ``Json``."""
 
 
+@message("raft.keep")
+class Keep(Struct, frozen=True, forbid_unknown_fields=True):
+    """Ask the leader, which has this name, to end a dispute in favour of its own store; answered with ``Json``."""
+
+    name: str
+
+
 def majority_of(values: Mapping[str, bytes], configuration: Configuration) -> bytes | None:
     """The value that a majority of the voters has, and most of these servers: a lone voter outvotes no standby."""
     for value in set(values.values()):
@@ -80,11 +97,32 @@ def majority_of(values: Mapping[str, bytes], configuration: Configuration) -> by
     return None
 
 
-def differing(values: Mapping[str, bytes], configuration: Configuration, where: str) -> dict[str, Difference]:
-    """The servers whose value is not the majority's; all of them if the values differ and none has a majority."""
+def holders_of(values: Mapping[str, bytes]) -> dict[bytes, list[str]]:
+    """The servers by their value."""
+    holders: dict[bytes, list[str]] = {}
+    for server, value in values.items():
+        holders.setdefault(value, []).append(server)
+    return holders
+
+
+def right_value(
+    values: Mapping[str, bytes], lineages: Mapping[str, Lineage], configuration: Configuration
+) -> bytes | None:
+    """The majority's value, if its witnesses refute every other."""
+    right, holders = majority_of(values, configuration), holders_of(values)
+    if right is None:
+        return None
+    majority = holders.pop(right)
+    return right if all(is_refuted(others, majority, lineages) for others in holders.values()) else None
+
+
+def differing(
+    values: Mapping[str, bytes], lineages: Mapping[str, Lineage], configuration: Configuration, where: str
+) -> dict[str, Difference]:
+    """The servers whose value is not the right one; all of them if the values differ and none is known to be right."""
     if len(set(values.values())) <= 1:
         return {}
-    right = majority_of(values, configuration)
+    right = right_value(values, lineages, configuration)
     return {server: Difference(where, right is not None) for server, value in values.items() if value != right}
 
 

@@ -20,13 +20,23 @@ The reconciler says which change is wanted; here is whether it may be made now. 
 from collections.abc import Callable
 from math import inf
 
-from actors.raft.configuration import HISTORIES_FROM_LEVEL, Beginning, ChangeRefusedError, Configuration, Server
+from msgspec.structs import replace
+
+from actors.raft.configuration import (
+    HISTORIES_FROM_LEVEL,
+    Beginning,
+    ChangeRefusedError,
+    Configuration,
+    Dispute,
+    Server,
+)
 from actors.raft.entries import encode_configuration
 from actors.raft.journal import FRESH_ANCHOR_INDEX
 from actors.raft.leader import Leader
 from actors.raft.messages import Configure
 from actors.raft.state import RaftState
 from actors.raft.transfer import Transfer
+from actors.raft.witnesses import STORED_FROM_LEVEL
 from transport.telemetry.logs import logger
 
 FOUNDING_S = 1.0
@@ -78,12 +88,18 @@ class MembershipChanges:
             self._append(self._raised(state.configuration.level, level))
             _log.info("the cluster is at level %d from now on: every server knows it", level)
 
+    def record(self, dispute: Dispute | None) -> None:
+        """Put a dispute, or its end, into the configuration, unless no change may be made now."""
+        configuration = self._state.configuration
+        if configuration.level >= STORED_FROM_LEVEL and configuration.dispute != dispute and not self._why_not_now():
+            self._append(replace(configuration, dispute=dispute))
+
     def won(self) -> None:
         """This server leads now, and the no-op of its term is in the log."""
         state = self._state
         configuration = state.configuration
         if configuration.recovered:
-            self._fill_no_op(Beginning(configuration.servers, configuration.level, recovered_us=self.wall_us()))
+            self._fill_no_op(replace(self._beginning(configuration.level), recovered_us=self.wall_us()))
         elif state.configurations.latest_index <= FRESH_ANCHOR_INDEX and (state.peers or configuration.level > 1):
             self._fill_no_op(self._raised(1, configuration.level))
             self._founding_until = state.now + FOUNDING_S
@@ -91,7 +107,11 @@ class MembershipChanges:
     def _raised(self, before: int, level: int) -> Configuration:
         # A server's id is random.
         seed = f"{self._state.self_id} {self.wall_us()}" if before < HISTORIES_FROM_LEVEL <= level else ""
-        return Beginning(self._state.configuration.servers, level, lease_seed=seed)
+        return replace(self._beginning(level), lease_seed=seed)
+
+    def _beginning(self, level: int) -> Beginning:
+        configuration = self._state.configuration
+        return Beginning(configuration.servers, level, dispute=configuration.dispute)
 
     def _fill_no_op(self, configuration: Configuration) -> None:
         state = self._state

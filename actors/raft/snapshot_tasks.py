@@ -16,6 +16,7 @@ from actors.raft.messages import (
     SnapshotChunk,
     Tick,
 )
+from actors.raft.witnesses import label
 from actors.runtime.actor import AskError, Context, Sender
 from storage.backup.restorable_machine import RestorableMachine, StagingMachine
 from storage.disk.raft_messages import (
@@ -299,12 +300,13 @@ class SnapshotMaker:
             return
         self._is_under_way = True
         self._old_at = self._context.now() + DAY_S
-        self._context.spawn(self._make(self._applier.applied, view, self._store_bytes()), name="snapshot")
+        state, index = self._core.state, self._applier.applied
+        configuration = label(state.configurations.at(index), state.lineage)
+        self._context.spawn(self._make(index, configuration, view, self._store_bytes()), name="snapshot")
 
-    async def _make(self, index: int, view: Iterator[bytes], store_bytes: int) -> None:
+    async def _make(self, index: int, configuration: bytes, view: Iterator[bytes], store_bytes: int) -> None:
         covered, self._applier.bytes_since_snapshot = self._applier.bytes_since_snapshot, 0
         term = self._core.state.journal.term_at(index)
-        configuration = self._core.state.configurations.at(index).encode()
         persistence = self._context.ref("persistence")
         count = size = 0
         while True:

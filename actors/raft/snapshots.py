@@ -15,6 +15,8 @@ hands each one to the journal as it arrives. The engine's own dumps, pickled and
    the snapshot it began with, also when there is a newer one: else a large state would never arrive anywhere.
 5. A peer that is silent for ``ABANDON_AFTER_S`` is sent nothing more until it is heard again.
 6. A store in quarantine (state.py) is replaced also by a snapshot below the commit index. The log behind it stays.
+7. In a dispute (witnesses.py) no snapshot replaces the store of another side: it may be the only good one. That server
+   stays behind until the dispute ends. It refuses such a snapshot too, since a leader of 0.3.0 would send it.
 """
 
 import zlib
@@ -27,6 +29,7 @@ from actors.raft.configuration import Configuration
 from actors.raft.leader import Leader
 from actors.raft.messages import LevelChunk, SnapshotChunk, SnapshotReply
 from actors.raft.state import RaftState
+from actors.raft.witnesses import label, received_lineage
 from storage.disk.raft_messages import SnapshotSave
 from storage.disk.snapshot_table import SnapshotSource, Staging
 
@@ -70,6 +73,8 @@ class SnapshotSender:
         self.outgoing: dict[str, _Outgoing] = {}
         """The transfers in progress, by peer."""
         self._due: list[tuple[str, SnapshotChunk]] = []
+        self.overruled: set[str] = set()
+        """Peers against which an operator has decided a dispute. Its end may not be committed without them."""
 
     @property
     def in_use(self) -> set[int]:
@@ -86,20 +91,27 @@ class SnapshotSender:
     def clear(self) -> None:
         """Drop all transfers, because this server no longer leads."""
         self.outgoing.clear()
+        self.overruled.clear()
         self._due.clear()
 
     def flush(self) -> None:
         """Begin what is needed and resend what is stuck."""
         state = self._state
         for peer in self._leader.progress:
-            is_behind_log = state.engine.next_index[peer] <= state.journal.anchor_index
-            if is_behind_log and peer not in self.outgoing and state.snapshot is not None and self._is_heard(peer):
+            is_due = self._is_behind_log(peer) and not self.spares(peer)
+            if is_due and peer not in self.outgoing and state.snapshot is not None and self._is_heard(peer):
                 self.outgoing[peer] = _Outgoing(state.snapshot, state.now)
                 self._leader.progress[peer].has_snapshot_pending = True
                 self._send_window(peer)
         for peer in list(self.outgoing):
             if peer not in self._leader.progress:
                 self._abandon(peer)
+
+    def spares(self, peer: str) -> bool:
+        """Whether a peer needs a snapshot, and gets none since its store may be the right one."""
+        dispute = self._state.dispute
+        is_opposed = dispute is not None and dispute.opposes(peer, self._state.self_id)
+        return is_opposed and peer not in self.overruled and self._is_behind_log(peer)
 
     def refill(self, peer: str) -> None:
         """Send the snapshot to a peer in quarantine. It gets entries meanwhile, since a majority may need it."""
@@ -130,6 +142,7 @@ class SnapshotSender:
         outgoing.wanted = reply.next_offset
         if reply.installed:
             del self.outgoing[peer]
+            self.overruled.discard(peer)
             progress.has_snapshot_pending = False
             self._state.engine.acknowledge(peer, reply.index)
             self._state.engine.rewind(peer, reply.index + 1)
@@ -176,6 +189,9 @@ class SnapshotSender:
         if progress is not None:
             progress.has_snapshot_pending = False
 
+    def _is_behind_log(self, peer: str) -> bool:
+        return self._state.engine.next_index[peer] <= self._state.journal.anchor_index
+
     def _is_heard(self, peer: str) -> bool:
         progress = self._leader.progress.get(peer)
         return progress is not None and self._state.now - progress.last_ack < ABANDON_AFTER_S
@@ -204,7 +220,7 @@ class SnapshotReceiver:
             # All that it holds is committed here: our log equals the leader's up to its index.
             self._answer(leader, chunk, installed=True)
             return None
-        if self._is_late(chunk) or not _is_sound(chunk):
+        if self._is_late(chunk) or not _is_sound(chunk) or self._is_contested(leader):
             return None
         source = SnapshotSource(leader, chunk.index, chunk.snapshot_term, chunk.total)
         if source != self._source:
@@ -214,6 +230,7 @@ class SnapshotReceiver:
         if self._wanted < chunk.total:
             self._answer(leader, chunk, installed=False)
             return None
+        state.lineage = received_lineage(leader, chunk.term, chunk.index, chunk.configuration)
         snapshot = self._whole(chunk)
         self._begin(None)
         self._install(snapshot)
@@ -225,7 +242,7 @@ class SnapshotReceiver:
         return SnapshotSave(
             index=last.index,
             term=last.snapshot_term,
-            configuration=last.configuration,
+            configuration=label(Configuration.decode(last.configuration), self._state.lineage),
             chunks=[],
             keep_from=last.index,
             keep_from_term=last.snapshot_term,
@@ -247,6 +264,11 @@ class SnapshotReceiver:
         if self._source is None or self._source.index <= index:
             self._begin(None)
             self._state.journal.unstage()
+
+    def _is_contested(self, leader: str) -> bool:
+        # Not by the configuration: that of a server which is behind may hold a dispute that has ended.
+        state, dispute = self._state, self._state.heard_dispute
+        return dispute is not None and dispute.opposes(state.self_id, leader) and not state.quarantine.why
 
     def _is_late(self, chunk: SnapshotChunk) -> bool:
         """Whether it is of a snapshot that this term's leader sent before the one that is arriving."""

@@ -8,9 +8,10 @@ from typing import Protocol
 from attrs import define, field
 
 from actors.config import RaftTiming
-from actors.raft.configuration import Configuration, ConfigurationLog
+from actors.raft.configuration import Configuration, ConfigurationLog, Dispute
 from actors.raft.engine import Engine
 from actors.raft.journal import Journal
+from actors.raft.witnesses import Lineage
 from storage.disk.raft_messages import SnapshotSave
 
 
@@ -210,6 +211,14 @@ class RaftState:
     divergence: Divergence = field(factory=Divergence)
     freshness: Freshness = field(factory=Freshness)
     quarantine: Quarantine = field(factory=Quarantine)
+    lineage: Lineage = field(factory=Lineage)
+    heard_dispute: Dispute | None = None
+    """The dispute in the last verdict. The configuration has it later, and below level 4 never."""
+
+    @property
+    def dispute(self) -> Dispute | None:
+        """The dispute about the stores that stands, as far as this server knows."""
+        return self.heard_dispute or self.configuration.dispute
 
     @property
     def why_no_reads(self) -> str:

@@ -49,6 +49,8 @@ class Ledger:
     etcd: EtcdBook = field(factory=EtcdBook)
     states: dict[int, int] = field(factory=dict)
     """By index: a checksum of the state there, as far as somebody made a snapshot."""
+    has_damage: bool = False
+    """Whether the run has damaged a store on purpose, so that states may differ (bad_memory.py)."""
     acknowledged: set[bytes] = field(factory=set)
     rejected: set[bytes] = field(factory=set)
     """Commands whose clients were told that they are certainly not applied, nor will be."""
@@ -137,7 +139,7 @@ class Ledger:
 
     def snapshot(self, server_id: str, index: int, state: int) -> None:
         """A server has frozen or restored the state at an index."""
-        if self.states.setdefault(index, state) != state:
+        if self.states.setdefault(index, state) != state and not self.has_damage:
             violated(Invariant.STATE_MACHINE_SAFETY, f"{server_id} has another state at {index} than who froze it")
 
     def restored(self, server_id: str, snapshot: SnapshotSave, state: int) -> None:
@@ -148,7 +150,7 @@ class Ledger:
             self.snapshot(server_id, snapshot.index, state)
         changes = [e for i, e in self.committed.items() if i <= snapshot.index and is_configuration(e[0])]
         last = max(changes, key=lambda entry: entry[1], default=None)
-        if last and snapshot.configuration != Configuration.decode(configuration_of(last[0])).encode():
+        if last and Configuration.decode(snapshot.configuration) != Configuration.decode(configuration_of(last[0])):
             violated(Invariant.ONE_CHANGE, f"the snapshot at {snapshot.index} has another configuration than the log")
 
     # --- clients --------------------------------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from actors.raft.messages import SnapshotChunk
 from actors.raft.proposals import Proposals, Repeats
 from actors.raft.snapshot_tasks import TAIL_BYTES_MAX
 from actors.raft.turn import LogClock, Turn
+from actors.raft.witnesses import label
 from storage.digests import compared_state_of
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
@@ -252,7 +253,7 @@ class SimServer:
             return None
         if self.is_restoring or index != self.core.applied_index or (last is not None and last.index >= index):
             return None
-        term, configuration = state.journal.term_at(index), state.configurations.at(index).encode()
+        term, configuration = state.journal.term_at(index), label(state.configurations.at(index), state.lineage)
         machine = self.applier.machine
         return FrozenState(index, term, configuration, snapshot_of(machine), compared_state_of(machine))
 

@@ -53,6 +53,7 @@ def test_arguments_of_operations_keep_their_names() -> None:
         "raft.snapshot": "only_if_used=",
         "raft.transfer": "name=",
         "raft.remove": "name=",
+        "replicas.keep": "name",
         "actors.kill": "target",
         "keys.step": "member stage new proof",
         "event.send": "name payload= coalesce=",

@@ -47,7 +47,8 @@ class Comparing:
         if process.server.running is not self._core:
             return
         self._comparison.tick()
-        if self._comparison.differences and not self.expects_differences:
+        is_expected = self.expects_differences or self._simulation.judge.ledger.has_damage
+        if self._comparison.differences and not is_expected:
             violated(Invariant.STATE_MACHINE_SAFETY, f"{process.id} says: {self._comparison.lines()}")
         if quarantine.is_evidence_due:
             self._simulation.count("store quarantined")

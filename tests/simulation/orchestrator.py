@@ -20,6 +20,7 @@ from actors.config import NodeConfig
 from actors.gossip.config import LAN
 from actors.reconciler.plan import Policy
 from actors.runtime.actor import Sender
+from tests.simulation import bad_memory
 from tests.simulation.availability import WRITER, Availability, describe_votes, why_votes_are_wrong
 from tests.simulation.guarded import GuardedProcess
 from tests.simulation.invariants import Invariant, violated
@@ -102,6 +103,7 @@ class PlatformRun(Simulation):
             self._await_ready(self._group)
         self._await(Invariant.VOTES, partial(why_votes_are_wrong, self))
         Outages(self, self._stream("outages")).strike()
+        bad_memory.maybe_strike(self)
 
     def _calm(self) -> None:
         """Replaced servers stay away; the others have to agree and serve."""

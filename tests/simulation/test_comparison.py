@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
 from typing import Any
 from unittest import mock
 
 import pytest
 from attrs import evolve
+from msgspec.structs import replace
 
-from actors.raft import comparison
+from actors.gateway.requests import PROPOSE
+from actors.gossip.member import Status
+from actors.raft import comparison, differences
 from actors.raft.applier import Applier
-from actors.raft.differences import Compare
+from actors.raft.differences import Compare, Verdict
 from actors.raft.messages import Read, TimeoutNow
 from actors.raft.turn import answer_local
 from storage.envelope import RAW
-from storage.kv.protocol import get
+from storage.kv.protocol import get, put
 from storage.kv.records import first_head
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
+from tests.simulation.bad_memory import FLIPPED, GOOD, balance_of, flip, write_balance
 from tests.simulation.comparing import Comparing
-from tests.simulation.guarded import GuardedProcess
+from tests.simulation.guarded import NOBODY, GuardedProcess
 from tests.simulation.simulation import Simulation
 from tests.simulation.test_slow_links import CALM
 from tests.simulation.weather import Weather
-from transport.protocol import LINEARIZABLE, STALE
+from transport.protocol import LINEARIZABLE, STALE, Request, encode_payload
 
 DAMAGE: dict[str, Callable[[Any], object]] = {
     "key": lambda machine: machine.inner.keyspace.records.put(b"ghost", first_head(1) + b"boo"),
@@ -154,6 +160,179 @@ def test_a_programs_own_state_is_reported_until_it_agrees_again(simulation: Simu
     machine.inner.keyspace.records.delete(b"ghost")
     until(simulation, lambda: not any(said(one)["differences"] for one in processes))
     assert (processes[0].leads, simulation.counts["store quarantined"]) == (True, 0)
+
+
+def run_for(simulation: Simulation, seconds: float) -> None:
+    """Let time pass."""
+    simulation.clock.run_until(simulation.clock.now + seconds)
+
+
+def cut_log_behind(simulation: Simulation, absent: GuardedProcess) -> None:
+    """Stop a server, and go on until the leader's log begins after that server's end."""
+    absent.crash(0, is_torn=False)
+    run_for(simulation, 2)
+    leader, end = ranked(simulation)[0], absent.server.disk.state.last_index
+    until(simulation, lambda: leader.server.applied > end + 2)
+    until(simulation, lambda: leader.take_snapshot(1) or leader.server.core.state.journal.anchor_index > end)
+
+
+def catch_up_by_snapshot(simulation: Simulation, absent: GuardedProcess) -> None:
+    """A server gets the leader's copy."""
+    cut_log_behind(simulation, absent)
+    restored = simulation.counts["snapshot restored, a leader's"]
+    absent.start()
+    until(simulation, lambda: simulation.counts["snapshot restored, a leader's"] > restored)
+
+
+def with_balance(simulation: Simulation) -> list[GuardedProcess]:
+    """The processes, once all have the key in which a bit will flip. Only one key is written from now on."""
+    simulation.is_stormy = False
+    run_for(simulation, 3)
+
+    def write(number: int) -> None:
+        for leader in ranked(simulation)[:1]:
+            leader.do(
+                partial(leader.request, NOBODY, Request(1, PROPOSE, encode_payload([put("n", b"%d" % number)]), 500))
+            )
+        simulation.clock.later(0.3, partial(write, number + 1))
+
+    write(0)
+    write_balance(ranked(simulation)[0])
+    until(simulation, lambda: all(balance_of(one) == GOOD for one in ranked(simulation)))
+    return ranked(simulation)
+
+
+def dispute(simulation: Simulation) -> list[GuardedProcess]:
+    """The damaged leader, the server with the good copy, and one that has caught up from the leader."""
+    bad, good, heir = with_balance(simulation)
+    heir.crash(0, is_torn=False)
+    flip(bad)
+    catch_up_by_snapshot(simulation, heir)
+    until(simulation, lambda: all(sorted(map(len, said(one)["sides"])) == [1, 2] for one in (bad, good, heir)))
+    return [bad, good, heir]
+
+
+def keep(process: GuardedProcess) -> list[dict[str, Any]]:
+    """An operator chooses the store of this leader; the answer will be in the list."""
+    answers: list[dict[str, Any]] = []
+    assert process.server.comparison is not None
+    process.server.comparison.keep(f"name-{process.id}", answers.append)
+    return answers
+
+
+def test_a_copy_and_its_descendant_outvote_nobody_across_restarts_and_leaders(simulation: Simulation) -> None:
+    """Until an operator decides, which mends both."""
+    processes = bad, good, heir = dispute(simulation)
+    for process in processes:
+        process.crash(0, is_torn=False)
+    for process in processes:
+        process.start()
+    for leader in (heir, bad, good):
+        until(simulation, partial(lambda one: ranked(simulation)[0].transfer(one.id) or one.leads, leader))
+        run_for(simulation, 2 * comparison.STATE_S)
+        assert [*map(balance_of, processes)] == [FLIPPED, GOOD, FLIPPED]
+        assert [(bool(said(one)["doubt"]), said(one)["has_last_copy"]) for one in (bad, good)] == [(1, 0), (1, 1)]
+    assert not simulation.counts["store quarantined"]
+    keep(good)
+    until(
+        simulation, lambda: all(one.is_up and balance_of(one) == GOOD and not said(one)["doubt"] for one in processes)
+    )
+
+
+def test_the_doubt_outlasts_the_server_that_disagreed(simulation: Simulation) -> None:
+    """The others agree with each other, also after a restart, and that proves nothing."""
+    bad, good, heir = dispute(simulation)
+    good.crash(0, is_torn=False)
+    simulation.gossip.announce(good.id, Status.LEFT)
+    until(simulation, lambda: bad.change("remove", good.id) and not bad.server.configuration.get(good.id))
+    run_for(simulation, 1)
+    for process in (bad, heir):
+        process.restart_raft(0.0)
+    run_for(simulation, 3 * comparison.STATE_S)
+    assert f"the copy of name-{good.id} has left the cluster" in said(heir)["differences"][0]
+    keep(ranked(simulation)[0])
+    until(simulation, lambda: not (said(bad)["doubt"] or said(heir)["doubt"]))
+    assert not simulation.counts["store quarantined"]
+
+
+def test_a_catch_up_spares_the_other_side_until_an_operator_decides(simulation: Simulation) -> None:
+    """The decision works also when nothing can be committed without the server that was left behind."""
+    bad, good, heir = dispute(simulation)
+    cut_log_behind(simulation, good)
+    good.start()
+    run_for(simulation, 3 * comparison.STATE_S)
+    assert balance_of(good) == GOOD
+    assert f"name-{good.id} cannot catch up" in said(bad)["differences"][-1]
+    heir.crash(0, is_torn=False)
+    run_for(simulation, 1)
+    answers = keep(bad)
+    until(simulation, lambda: answers and good.is_up and balance_of(good) == FLIPPED and not said(bad)["doubt"])
+    assert simulation.counts["store quarantined"]
+
+
+def test_servers_that_all_came_from_snapshots_repair_one_of_them(simulation: Simulation) -> None:
+    """They have been equal since, and remember that over a restart."""
+    processes = with_balance(simulation)
+    for process in processes:
+        catch_up_by_snapshot(simulation, process)
+        run_for(simulation, comparison.STATE_S)
+    assert all(one.server.core.state.lineage.origin for one in processes)
+    victim = ranked(simulation)[1]
+    flip(victim)
+    applied = victim.server.applied
+    until(simulation, lambda: victim.server.applied > applied)
+    victim.server.snapshot(simulation.clock.now, 100)
+    victim.wake()
+    run_for(simulation, 0.1)
+    victim.restart_raft(0.0)
+    until(simulation, lambda: victim.server.disk.quarantine)
+    until(simulation, lambda: victim.is_up and balance_of(victim) == GOOD)
+
+
+def as_of_0_3_0(process: GuardedProcess) -> AbstractContextManager[Any]:
+    """A server sends what release 0.3.0 does, and leaders count servers."""
+    comparing: Any = process.server.comparison
+    send = comparing._send
+
+    def old(peer: str, message: object) -> None:
+        if isinstance(message, Compare):
+            message = replace(message, counts_witnesses=False)
+        elif isinstance(message, Verdict):
+            message = replace(message, equals=None, dispute=None)
+        send(peer, message)
+
+    stack = ExitStack()
+    stack.enter_context(mock.patch.object(comparing, "_send", old))
+    stack.enter_context(mock.patch.object(differences, "is_refuted", return_value=True))
+    stack.enter_context(mock.patch.object(process.server.core.changes, "record"))
+    stack.enter_context(mock.patch.object(process.server.core.sender, "spares", return_value=False))
+    return stack
+
+
+def test_a_descendant_gives_a_leader_of_0_3_0_no_majority(simulation: Simulation) -> None:
+    """So it outvotes no server, of whichever release."""
+    bad, good, heir = with_balance(simulation)
+    with as_of_0_3_0(bad):
+        heir.crash(0, is_torn=False)
+        flip(bad)
+        catch_up_by_snapshot(simulation, heir)
+        run_for(simulation, 3 * comparison.STATE_S)
+        assert bad.server.comparison is not None
+        assert not bad.server.comparison.differences[good.id].is_outvoted
+
+
+def test_a_leader_of_0_3_0_replaces_no_store_of_this_release(simulation: Simulation) -> None:
+    """Neither by its verdict, nor by a snapshot afterwards."""
+    bad, good, heir = with_balance(simulation)
+    with as_of_0_3_0(bad):
+        flip(bad)
+        flip(heir)
+        until(simulation, lambda: said(good)["differences"])
+        simulation.network.cut({(bad.id, good.id)})
+        until(simulation, lambda: bad.take_snapshot(1) or bad.server.log[0][1] > good.server.log[-1][1])
+        simulation.network.heal()
+        run_for(simulation, 3 * comparison.STATE_S)
+        assert (balance_of(good), simulation.counts["store quarantined"]) == (GOOD, 0)
 
 
 def test_a_costly_state_is_compared_seldom() -> None:

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from actors.raft import snapshots
+from actors.raft import differences, snapshots
 from actors.raft.core import RaftCore, Terms
 from actors.raft.engine import Engine
 from actors.raft.journal import FRESH_ANCHOR_INDEX, Journal
@@ -129,3 +129,9 @@ def a_restart_discards_the_log_behind_a_snapshot() -> Patch:
         original(self, replace(loaded, entries=entries), incarnation)
 
     return patch.object(Journal, "__init__", begin)
+
+
+@MUTATIONS.row(16, scenario="platform", seed=2)
+def a_copy_and_its_descendant_are_two_witnesses() -> Patch:
+    """a damaged store and the one that was filled from its snapshot outvote the only good one"""
+    return patch.object(differences, "is_refuted", lambda holders, majority, lineages: True)

@@ -1,0 +1,140 @@
+"""A bit flips in one store while the platform replaces servers: no good copy may be overwritten.
+
+It follows the other steps of a run, and has random numbers of its own.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final
+
+from actors.gateway.requests import PROPOSE
+from actors.raft.comparison import STATE_S
+from storage.kv.protocol import put
+from storage.kv.records import value_of
+from tests.simulation.guarded import NOBODY, GuardedProcess
+from tests.simulation.invariants import Invariant, violated
+from transport.protocol import Request, encode_payload
+
+if TYPE_CHECKING:
+    from tests.simulation.orchestrator import PlatformRun
+
+RUNS_SHARE: Final = 0.3
+SPARES: Final = 5
+"""The most servers that it starts."""
+KEY: Final = b"balance"
+GOOD: Final = b"EUR 100"
+FLIPPED: Final = b"EUR 900"
+LOOK_EVERY_S: Final = 0.05
+
+
+def write_balance(process: GuardedProcess) -> None:
+    """Put the key in which a bit flips."""
+    process.request(NOBODY, Request(1, PROPOSE, encode_payload([put(KEY.decode(), GOOD)]), 2_000))
+
+
+def balance_of(process: GuardedProcess) -> bytes | None:
+    """The value in a server's store; None while it has none."""
+    record = _records(process).get(KEY)
+    return record and value_of(record)
+
+
+def flip(process: GuardedProcess) -> None:
+    """Flip one bit of the value in a server's memory."""
+    process.simulation.judge.ledger.has_damage = True
+    _records(process).put(KEY, _records(process).get(KEY).replace(GOOD, FLIPPED))
+
+
+def _records(process: GuardedProcess) -> Any:
+    machine: Any = process.server.applier.machine
+    return machine.inner.keyspace.records
+
+
+def maybe_strike(run: PlatformRun) -> None:
+    """Take the step in a share of the runs."""
+    rng = run._stream("bad memory")
+    if rng.random() < RUNS_SHARE and len(run._unused) >= SPARES:
+        BadMemory(run, rng).strike()
+
+
+class BadMemory:
+    """The step, and its check."""
+
+    def __init__(self, run: PlatformRun, rng: random.Random) -> None:
+        self._run = run
+        self._rng = rng
+        self._group = run._group
+
+    def strike(self) -> None:
+        """Of three servers one is replaced, one is damaged, and one has the only good copy."""
+        run, rng = self._run, self._rng
+        run._scale_to(3)
+        run._begin("a flipped bit during replacements")
+        run.is_stormy = False  # clients would read the damage
+        run._pass(STATE_S)
+        write_balance(self._leader())
+        self._await("not all have the key", lambda: all(balance_of(one) == GOOD for one in self._group))
+        others = [one for one in self._group if not one.leads]
+        dead, good, bad = *rng.sample(others, 2), self._leader()
+        if rng.random() < 0.2:
+            good, bad = bad, good
+        run._stop([dead], kills=run._may_kill)
+        flip(bad)
+        self._guard(good)
+        run._pass(rng.choice((0.0, 0.0, 2 * STATE_S)))
+        self._add_from_snapshot()
+        self._await("nobody doubts the stores", lambda: good.server.core.state.dispute is not None)
+        for _ in range(rng.randrange(3)):
+            rng.choice((self._change_leader, self._restart_another, self._replace_another))(good)
+        run._pass(STATE_S)
+        self._decide_for(good)
+
+    def _guard(self, good: GuardedProcess) -> None:
+        """Watch over a good copy to the end of the run."""
+        if good.server.disk.quarantine or balance_of(good) == FLIPPED:
+            violated(Invariant.GOOD_COPY, f"{good.id} had the good copy, and a damaged one replaces it")
+        self._run.clock.later(LOOK_EVERY_S, lambda: self._guard(good))
+
+    def _add_from_snapshot(self) -> None:
+        self._leader().take_snapshot(tail=1)
+        self._run._pass(0.5)
+        self._run._add(1)
+
+    def _another(self, good: GuardedProcess) -> GuardedProcess:
+        return self._rng.choice([one for one in self._group if one is not good])
+
+    def _change_leader(self, good: GuardedProcess) -> None:
+        self._leader().transfer(self._another(good).id)
+        self._run._pass(1.0)
+
+    def _restart_another(self, good: GuardedProcess) -> None:
+        self._another(good).restart_raft(0.0)
+        self._run._pass(3.0)
+
+    def _replace_another(self, good: GuardedProcess) -> None:
+        old = self._another(good)
+        self._add_from_snapshot()
+        self._run._stop([old])
+
+    def _decide_for(self, good: GuardedProcess) -> None:
+        """Act as an operator does, until all stores are right."""
+
+        def is_mended() -> bool:
+            if not good.leads:
+                for leader in self._run.leaders():
+                    leader.transfer(good.id)
+            elif good.server.core.state.dispute and good.server.comparison:
+                good.server.comparison.keep(f"name-{good.id}", lambda _: None)
+            self._run._pass(1.0)
+            is_doubted = any(one.is_up and one.server.core.state.dispute for one in self._group)
+            return not is_doubted and all(balance_of(one) == GOOD for one in self._group)
+
+        self._await("the decision has not mended all stores", is_mended)
+
+    def _leader(self) -> GuardedProcess:
+        self._await("nobody leads", lambda: any(one.leads for one in self._group))
+        return next(one for one in self._group if one.leads)
+
+    def _await(self, fault: str, holds: Callable[[], bool]) -> None:
+        self._run._await(Invariant.CONVERGENCE, lambda: "" if holds() else fault)

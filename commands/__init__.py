@@ -15,7 +15,7 @@ Commands for a running server:
 - status.py: `status`, `health`, `info` and `rtt`
 - join_leave.py: `join`, `leave` and `force-leave`
 - members.py, tags.py, events.py, raft.py, actors.py, keys.py: members, events, Raft, actors and cluster keys
-- kv.py, verify.py: the key-value store, and comparing its replicas
+- kv.py, verify.py, replicas.py: the key-value store, comparing its replicas, and choosing among them
 - backups/: `backup` and `restore`
 - move/: `move` copies a running etcd into Quorate, or back
 - locks.py, lock_guardian.py: `lock`, `elect` and `lease`, and the process between `lock` and its command

@@ -176,7 +176,7 @@ def list_keys(
         remote.show(items, str)
     else:
         report = {"items": items, "next": page.next or None, "revision": page.revision, **age}
-        remote.show(_for_format(remote, report), _page_view)
+        remote.show(for_format(remote, report), _page_view)
     if page.next:
         order = "--reverse " if reverse else ""
         say(f"there are more: {order}--start {shell_quoted(page.next)} shows them", err=True)
@@ -223,7 +223,7 @@ def transact(remote: Remote, file: BinaryIO) -> None:
     if fault is not None:
         raise QuorateError(fault.message)
     report = answer_report(propose(remote, command, store.Answered))
-    remote.show(_for_format(remote, report), _txn_view)
+    remote.show(for_format(remote, report), _txn_view)
     if not report["succeeded"]:
         raise click.exceptions.Exit(1)
 
@@ -247,7 +247,7 @@ def watch_keys(remote: Remote, prefix: str, exact: bool, after: int | None) -> N
 async def _watch(remote: Remote, prefix: str, *, exact: bool, after: int | None) -> None:
     async with remote.cluster_client() as client:
         async for update in await client.kv.watch(prefix, prefix=not exact, after=after):
-            remote.show_row(_for_format(remote, update_report(update.revision, update.changes)), _update_view)
+            remote.show_row(for_format(remote, update_report(update.revision, update.changes)), _update_view)
 
 
 @kv.command()
@@ -351,7 +351,7 @@ def _print_raw(value: bytes) -> None:
 # --- tables -----------------------------------------------------------------------------------------------------------
 
 
-def _for_format(remote: Remote, report: Any) -> Any:
+def for_format(remote: Remote, report: Any) -> Any:
     """The report, with values cut short if it becomes a table: escaping a whole one can take a second."""
     return _cut(report) if remote.form == "table" else report
 
@@ -365,19 +365,20 @@ def _cut(report: Any) -> Any:
     return {name: _cut(one) for name, one in report.items() if name not in values} | values
 
 
-def _value_view(item: dict[str, Any]) -> str:
+def value_view(item: dict[str, Any]) -> str:
+    """The value of a key's report, shortened for a table."""
     text = str(item["value"]) if "value" in item else f"base64:{item['value_base64']}"
     return text if len(text) <= SHOWN_CHARS_MAX else text[: SHOWN_CHARS_MAX - 3] + "..."
 
 
 def _page_view(page: dict[str, Any]) -> str:
-    rows = [(item["key"], item["revision"], _value_view(item)) for item in page["items"]]
+    rows = [(item["key"], item["revision"], value_view(item)) for item in page["items"]]
     return table(("KEY", "REVISION", "VALUE"), rows) if rows else "no keys"
 
 
 def _update_view(report: dict[str, Any]) -> str:
     return "\n".join(
-        f"{report['revision']} {one['key']} " + ("deleted" if "deleted" in one else f"= {_value_view(one)}")
+        f"{report['revision']} {one['key']} " + ("deleted" if "deleted" in one else f"= {value_view(one)}")
         for one in report["changes"]
     )
 
@@ -391,5 +392,5 @@ def _txn_view(report: dict[str, Any]) -> str:
 
 def _result_view(result: dict[str, Any] | bool | None) -> str:
     if isinstance(result, dict):
-        return f"{result['key']} = {_value_view(result)} (revision {result['revision']})"
+        return f"{result['key']} = {value_view(result)} (revision {result['revision']})"
     return {True: "deleted", False: "did not exist", None: "-"}[result]

@@ -30,6 +30,7 @@ COMMANDS: Final = {
     "status": "status",
     "health": "status",
     "verify": "verify",
+    "replicas": "replicas",
     "members": "members",
     "rtt": "status",
     "tags": "tags",

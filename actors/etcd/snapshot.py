@@ -52,9 +52,10 @@ class Snapshots:
         await self._catch_up()
         view = secrets.randbits(63)
         page = await self._page(caller, view, "")
-        cluster_id = (await self._backend.ask("status", {}))["cluster_id"]
+        status = await self._backend.ask("status", {})
+        head = Head(page.revision, status["cluster_id"], time.time(), __version__, doubt=status.get("doubt", ""))
         header, file = ResponseHeader(revision=page.revision), _Unsent()
-        writer = BackupWriter(file, Head(page.revision, cluster_id, time.time(), __version__), with_digest=True)
+        writer = BackupWriter(file, head, with_digest=True)
         while True:
             writer.add(page.pairs, page.ttls_ms, page.heads)
             start = page.next

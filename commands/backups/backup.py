@@ -13,6 +13,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from errno import EINVAL, ENOLCK, ENOSYS, ENOTSUP
+from functools import partial
 from pathlib import Path
 from threading import Event
 from typing import Any, Final
@@ -125,10 +126,11 @@ def _add(source: Source, folder: Path, keep: int | None) -> dict[str, Any]:
             unfinished.unlink()
         written = _write(source, str(folder / _DRAFT))
         cluster_id, when = written.head.cluster_id, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(written.head.made_at))
-        path = (folder / _DRAFT).replace(folder / _name(when, cluster_id, source))
+        name = partial(_name, cluster_id=cluster_id, source=source, is_in_doubt=bool(written.head.doubt))
+        path = (folder / _DRAFT).replace(folder / name(when))
         sync(folder)
         # Only this cluster's: a new, empty cluster at the old address must not push out the backups that it needs.
-        others = sorted(set(folder.glob(_name(_ANY_TIME, cluster_id, source))) - {path}, reverse=True)
+        others = sorted(set(folder.glob(name(_ANY_TIME))) - {path}, reverse=True)
         for old in others[keep - 1 :] if keep else ():
             old.unlink()
     return report_of(str(path), written)
@@ -177,15 +179,18 @@ def _locked(folder: Path) -> Iterator[None]:
         raise BackupError(f"cannot keep backups in {folder}: {error.strerror or error}") from None
 
 
-def _name(when: str, cluster_id: str, source: Source) -> str:
-    """Stale backups are a series of their own: those of a server that is cut off must not push out better ones."""
-    return f"quorate-{when}-{cluster_id[:8]}{'-stale' if source.is_stale else ''}.backup"
+def _name(when: str, cluster_id: str, source: Source, *, is_in_doubt: bool = False) -> str:
+    """Marked backups are series of their own: those of a cut-off or damaged server must not push out better ones."""
+    return (
+        f"quorate-{when}-{cluster_id[:8]}{'-stale' if source.is_stale else ''}{'-doubt' if is_in_doubt else ''}.backup"
+    )
 
 
 def report_of(file: str, content: BackupReader | BackupWriter) -> dict[str, Any]:
     """What `backup` and `restore` print as JSON."""
     sizes = {"keys": content.keys, "bytes": content.bytes} | ({"app": content.head.app} if content.head.app else {})
     marks = {"stale": to_builtins(content.head.stale)} if content.head.stale else {}
+    marks |= {"doubt": content.head.doubt} if content.head.doubt else {}
     return {"file": file, **sizes, "revision": content.head.revision, "cluster_id": content.head.cluster_id, **marks}
 
 
@@ -193,6 +198,8 @@ def warn_of_marks(head: Head) -> None:
     """Say on stderr what the marks of a backup mean, a line for each."""
     if head.stale:
         say(_what_it_may_lack(head.stale), err=True)
+    if head.doubt:
+        say(f"the backup is in doubt, and may have wrong values. Its server said: {escaped(head.doubt)}", err=True)
 
 
 def _what_it_may_lack(stale: Staleness) -> str:

@@ -136,9 +136,11 @@ class Source:
         if self._of_state and app == STORE:
             raise BackupError("--state needs a program's own state machine, on a server of release 0.3 or later")
         stale = _staleness(client, status) if self.is_stale else None
+        # A server of 0.3.0 tells only of differences that no refill will end.
+        doubt = status.get("doubt", "; ".join(status.get("differences", ())))
         if self._of_state or (self._of_state is None and not status.get("has_keys", True)):
             first = state_page(client, view, "", is_stale=self.is_stale)
-            head = Head(first.index, cluster_id, time.time(), __version__, app, first.time_ms, stale)
+            head = Head(first.index, cluster_id, time.time(), __version__, app, first.time_ms, stale, doubt)
             self._writer = BackupWriter(file, head)
             _copy_state(client, view, first, self._writer, progress)
             return self._writer
@@ -146,7 +148,8 @@ class Source:
         if self._writer is None:
             self.knows_leases = True
             page = self._first_page(client, view)
-            self._writer = BackupWriter(file, Head(page.revision, cluster_id, time.time(), __version__, stale=stale))
+            head = Head(page.revision, cluster_id, time.time(), __version__, stale=stale, doubt=doubt)
+            self._writer = BackupWriter(file, head)
         elif cluster_id != self._writer.head.cluster_id:
             raise NotFound("a server of another cluster has taken the address of this one's")
         else:

@@ -88,7 +88,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The replicas of {{ $labels.job }} differ"
-          description: No refill will end it. `quorate verify` names the servers. See docs/recovery.md.
+          description: No refill will end it. `quorate replicas diff` shows the keys. See docs/recovery.md.
 
       - alert: QuorateStoreInQuarantine
         expr: quorate_replica_quarantined == 1

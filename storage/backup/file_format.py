@@ -86,6 +86,8 @@ class Head(msgspec.Struct, tag="head", array_like=True, frozen=True, omit_defaul
     """The class whose state this is; "" for keys."""
     time_ms: int = 0
     stale: Staleness | None = None
+    doubt: str = ""
+    """Why the copy that was read may be damaged, as its server said; "" if nothing spoke against it."""
 
 
 class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):

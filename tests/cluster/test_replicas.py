@@ -1,4 +1,4 @@
-"""Real servers whose stores differ: `verify`, the quarantine, the evidence and the refill."""
+"""Real servers whose stores differ: `verify`, the quarantine, the evidence, the refill, and an operator's decision."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ import pytest
 from storage.disk.data_check import check_files
 from storage.disk.quarantine import begin_quarantine
 from tests.cluster.test_divergence import get
-from tests.support.bad_memory import BAD_MEMORY, FRAGILE
+from tests.support.bad_memory import BAD_MEMORY, FRAGILE, with_bad_memory_of
 from tests.support.cluster import Cluster
+from tests.support.command import run
+from tests.support.pages import commands
 from tests.support.server import Server
 from tests.support.waiting import wait_until
 from transport.client.errors import ClientError, Diverged
@@ -19,13 +21,14 @@ from transport.client.errors import ClientError, Diverged
 pytestmark = pytest.mark.cluster
 
 
-def with_bad_memory(cluster: Cluster, count: int) -> Server:
-    """Form a cluster whose founder stores a wrong value; returns that server."""
+def with_bad_memory(cluster: Cluster, count: int, release: tuple[str, str] | None = None) -> Server:
+    """Form a cluster, of this or an earlier release, whose founder stores a wrong value; returns that server."""
     cluster.may_differ = True
     for _ in range(count):
-        cluster.add()
+        server = cluster.add()
+        server.program = release or server.program
     bad = cluster.servers[0]
-    bad.program = BAD_MEMORY
+    bad.program = with_bad_memory_of(release) if release else BAD_MEMORY
     for server in cluster.servers:
         server.start()
     for server in cluster.servers:
@@ -34,6 +37,18 @@ def with_bad_memory(cluster: Cluster, count: int) -> Server:
         cluster.agree()
     bad.put("k", FRAGILE)
     return bad
+
+
+def add_from_snapshot(cluster: Cluster, source: Server) -> Server:
+    """Start a server that gets this one's copy."""
+    for number in range(1100):  # more than the log keeps
+        source.put("other", str(number))
+    wait_until("it leads", lambda: cluster.leader() is source or not source.cli("raft", "transfer", source.name))
+    source.ask("raft.snapshot")
+    heir = cluster.add()
+    heir.start()
+    cluster.agree()
+    return heir
 
 
 def test_a_store_that_differs_is_kept_as_evidence_and_refilled(cluster: Cluster) -> None:
@@ -60,6 +75,63 @@ def test_two_servers_that_differ_tell_and_serve_on(cluster: Cluster) -> None:
         assert "no majority agrees among s0, s1" in server.refuses(5, "health").out
         assert (server.cli("health", "--ready").code, get(server, "/health")[0]) == (0, 200)
     assert (bad.get_stale("k").answer, cluster.servers[1].get_stale("k").answer) == (b"broken", FRAGILE)
+
+
+@pytest.mark.long
+def test_a_replacement_outvotes_nobody_and_an_operator_decides(cluster: Cluster, tmp_path: Path) -> None:
+    """It came from the damaged leader's snapshot. The doubt is in backups, and outlasts a restart of all."""
+    bad = with_bad_memory(cluster, 2)
+    good = cluster.servers[1]
+    heir = add_from_snapshot(cluster, bad)
+    good.wait_status("the heir has a side", lambda said: said["sides"] == [["s0", "s2"], ["s1"]])
+    for server in cluster.servers:
+        server.stop()
+    bad.program = good.program
+    for server in cluster.servers:
+        server.start()
+    cluster.agree()
+    heir.refuses(5, "verify")
+
+    (key,) = json.loads(heir.refuses(5, "replicas", "diff", "--format", "json").out)["keys"]
+    assert (key["key"], [row["value"] for row in key["servers"]]) == ("k", ["broken", "fragile", "broken"])
+    assert heir.cli("replicas", "diff", "other").code == 0
+    assert "no other server has this one's store" in good.refuses(1, "leave").error
+    assert "no server named s9" in good.refuses(1, "replicas", "keep", "s9").error
+    made = heir.cli("backup", str(tmp_path / "backups"), "--keep", "1")
+    (doubted,) = (tmp_path / "backups").glob("*-doubt.backup")
+    assert "the backup is in doubt" in made.err
+
+    assert commands("docs/recovery.md", "Choose a store") == ["quorate replicas diff", "quorate replicas keep s1"]
+    assert "k    s1      1         fragile" in heir.refuses(5, "replicas", "diff").out
+    assert "refilling s0, s2" in heir.cli("replicas", "keep", "s1").out
+    heir.wait_log("action=replicas.keep outcome=ok")
+    wait_until("all agree", lambda: good.cli("verify").code == 0)
+    assert [server.get_stale("k").answer for server in cluster.servers] == [FRAGILE] * 3
+    assert [bool(server.status()["evidence"]) for server in cluster.servers] == [True, False, True]
+    assert "nothing is decided" in good.refuses(1, "replicas", "keep", bad.name).error
+    assert not good.cli("backup", str(tmp_path / "backups"), "--keep", "1").err
+    assert "the backup is in doubt" in run("check", str(doubted)).err
+    assert "the backup is in doubt" in good.cli("restore", str(doubted), "--replace").err
+
+
+@pytest.mark.long
+def test_a_replacement_gives_a_damaged_leader_of_0_3_0_no_majority(cluster: Cluster, previous: tuple[str, str]) -> None:
+    """The good store is on that release too. Once it is upgraded, an operator can keep it."""
+    bad = with_bad_memory(cluster, 2, previous)
+    good = cluster.servers[1]
+    heir = add_from_snapshot(cluster, bad)
+    assert bad.status()["version"] == "0.3.0"
+    assert "no majority agrees among s0, s1" in heir.refuses(5, "verify").error
+    assert "upgrade it first" in heir.refuses(1, "replicas", "keep", good.name).error
+    assert good.get_stale("k").answer == FRAGILE
+    good.stop()
+    good.program = heir.program
+    good.start()
+    cluster.agree()
+    good.wait_status("it knows of the dispute", lambda said: bool(said["sides"]))
+    assert "refilling s0, s2" in heir.cli("replicas", "keep", good.name).out
+    wait_until("all agree", lambda: good.cli("verify").code == 0)
+    assert heir.get_stale("k").answer == FRAGILE
 
 
 @pytest.mark.long

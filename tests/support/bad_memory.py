@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from pathlib import Path
 from unittest import mock
 
 from cli import main
@@ -11,6 +12,13 @@ from storage.kv.keyspace import Keyspace
 FRAGILE = b"fragile"
 BAD_MEMORY = (sys.executable, "-mtests.support.bad_memory")
 """For `Server.program`."""
+
+
+def with_bad_memory_of(release: tuple[str, str]) -> tuple[str, ...]:
+    """The same for an earlier release, given its command line."""
+    python, cli = release
+    return "env", f"PYTHONPATH={Path(cli).parent}", python, "-P", __file__
+
 
 _put = Keyspace.put
 

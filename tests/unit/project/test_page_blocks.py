@@ -142,7 +142,11 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Tests": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
         "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
-    "docs/recovery.md": {"A majority is lost": [RECOVERY] * 2, "Undo a recovery": [RECOVERY]},
+    "docs/recovery.md": {
+        "A majority is lost": [RECOVERY] * 2,
+        "Undo a recovery": [RECOVERY],
+        "Choose a store": ["cluster/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"],
+    },
     "docs/reference-config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
     "docs/reference-http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
     "docs/replicated.md": {

@@ -1,0 +1,193 @@
+"""The command `replicas`: see in which keys the servers' stores differ, and choose one store."""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections.abc import Container, Iterator, Mapping
+from contextlib import ExitStack, suppress
+from itertools import groupby, islice
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+from msgspec.structs import replace
+
+from actors.console.views import table
+from commands.common.groups import Group
+from commands.common.option_types import NON_EMPTY
+from commands.common.printing import say
+from commands.common.remote import Remote, remote_command
+from commands.kv import PREFIX, answer_of, for_format, value_view
+from commands.status import UnhealthyError
+from storage.kv import protocol as store
+from storage.kv.json_codec import pair_report
+from storage.kv.keys import key_bytes
+from transport.client.errors import ClientError
+from transport.errors import QuorateError
+
+if TYPE_CHECKING:
+    from transport.client.one_server import OneServerClient
+
+LOOKS_MAX: Final = 5
+LOOK_PAUSE_S: Final = 0.1
+"""A write reaches the servers one after another.  A difference that stays the same for so long is not of that kind."""
+POLL_S: Final = 0.2
+
+Held = dict[str, store.Found | None]
+"""What each server has of one key, by the server's name."""
+
+
+@click.group(cls=Group, no_args_is_help=True)
+def replicas() -> None:
+    """Examine stores that differ, and choose one."""
+
+
+@replicas.command()
+@click.argument("prefix", type=PREFIX, default="")
+@click.option("--limit", type=click.IntRange(min=1), default=100, show_default=True, help="The most keys to show.")
+@remote_command()
+def diff(remote: Remote, prefix: str, limit: int) -> None:
+    """Show the keys that differ between the servers, among those that begin with PREFIX.
+
+    It reads each server's own copy at that server's address, with the rights of --key.  The exit code is 5 if keys
+    differ, and 1 if none does but a server could not be read.
+    """
+    with ExitStack() as stack:
+        clients, unread = _connect(remote, prefix, stack)
+        behind = [name for name, client in clients.items() if not client.call("status")["caught_up"]]
+        found = [*islice(_differing(clients, behind, prefix), limit + 1)]
+    keys = [{"key": key, "servers": [_row(name, one) for name, one in held.items()]} for key, held in found[:limit]]
+    report = {"keys": keys, "has_more": len(found) > limit, "compared": [*clients], "behind": behind, "unread": unread}
+    remote.show(for_format(remote, report), _diff_view)
+    for name in behind:
+        say(f"{name} is behind: later writes are left out, but it may have keys that were deleted since", err=True)
+    for name, why in unread.items():
+        say(f"{name} could not be read: {why}", err=True)
+    if found:
+        more = "; there are more, which a higher --limit shows" if len(found) > limit else ""
+        raise UnhealthyError(f"the servers differ in these keys{more}")
+    if unread:
+        raise QuorateError(f"no key differs among {', '.join(clients)}, but not all servers could be read")
+
+
+@replicas.command()
+@click.argument("name", type=NON_EMPTY)
+@remote_command(timeout_s=120.0)
+def keep(remote: Remote, name: str) -> None:
+    """Decide that the store of the server NAME is right, when the servers cannot.
+
+    NAME becomes the leader.  Every server with another store keeps its files as evidence, and is refilled from NAME.
+    """
+    peers = remote.ask("raft.peers")
+    chosen = next((peer for peer in peers if peer["name"] == name), None)
+    if chosen is None:
+        raise QuorateError(f"there is no server named {name}: `raft peers` lists them")
+    status = replace(remote, address=chosen["address"]).ask("status")
+    if "sides" not in status:
+        raise QuorateError(f"nothing is decided, since {name} runs release {status['version']}: upgrade it first")
+    if not status["sides"]:
+        raise QuorateError(f"nothing is decided, since {name} knows of no stores in dispute: see `verify`")
+    if chosen["role"] != "leader":
+        _make_leader(remote, name)
+    report = remote.ask("replicas.keep", {"name": name})
+    refilled = [server["name"] for server in report["servers"] if server["result"] == "differs"]
+    remote.show({"kept": name, "refilled": refilled}, _keep_view)
+
+
+def _connect(remote: Remote, prefix: str, stack: ExitStack) -> tuple[dict[str, OneServerClient], dict[str, str]]:
+    """A client of each server that can be read, and why the others cannot, by name."""
+    clients: dict[str, OneServerClient] = {}
+    faults: dict[str, ClientError] = {}
+    for peer in sorted(remote.ask("raft.peers"), key=lambda peer: peer["name"]):
+        try:
+            client = stack.enter_context(replace(remote, address=peer["address"]).client())
+            # A failed server's address may belong to its replacement.
+            if client.call("status")["id"] == peer["id"]:
+                _page(client, prefix, "", limit=1)
+                clients[peer["name"]] = client
+        except ClientError as error:
+            faults[peer["name"]] = error
+    if faults and not clients:
+        raise next(iter(faults.values()))
+    return clients, {name: str(error) for name, error in faults.items()}
+
+
+def _differing(
+    clients: Mapping[str, OneServerClient], behind: Container[str], prefix: str
+) -> Iterator[tuple[str, Held]]:
+    """The keys that differ, in order.  Only a page of each server is in memory."""
+    merged = heapq.merge(*(_listed(name, client, prefix) for name, client in clients.items()))
+    for _, group in groupby(merged, key=lambda row: row[0]):
+        rows = [*group]
+        key = rows[0][2].key
+        if len(rows) == len(clients) and len({found.value for _, _, found in rows}) == 1:
+            continue
+        if held := _look_again(clients, behind, key):
+            yield key, held
+
+
+def _listed(name: str, client: OneServerClient, prefix: str) -> Iterator[tuple[bytes, str, store.Found]]:
+    page = _page(client, prefix, "")
+    while True:
+        yield from ((key_bytes(found.key), name, found) for found in page.items)
+        if not page.next:
+            return
+        page = _page(client, prefix, page.next)
+
+
+def _look_again(clients: Mapping[str, OneServerClient], behind: Container[str], key: str) -> Held | None:
+    """What the servers have of a key, unless they differ only by writes that are on their way."""
+    before: Held | None = None
+    for _ in range(LOOKS_MAX):
+        pages = {name: _page(client, key, "", limit=1) for name, client in clients.items()}
+        held = {name: next((one for one in page.items if one.key == key), None) for name, page in pages.items()}
+        changed_at = max((one.revision for one in held.values() if one), default=0)
+        due = [one for name, one in held.items() if name not in behind or pages[name].revision >= changed_at]
+        if len({one.value if one else None for one in due}) == 1:
+            return None
+        versions = {(one.revision, one.value) for one in held.values() if one}
+        has_two_values_at_one_revision = len(dict(versions)) < len(versions)
+        if has_two_values_at_one_revision or held == before:
+            return held
+        before = held
+        time.sleep(LOOK_PAUSE_S)
+    return None
+
+
+def _page(client: OneServerClient, prefix: str, start: str, limit: int = store.LIST_LIMIT_MAX) -> store.Page:
+    return answer_of(client.read_stale(store.list_keys(prefix, start, limit)).answer, store.Page)
+
+
+def _row(name: str, found: store.Found | None) -> dict[str, Any]:
+    fields = {field: value for field, value in pair_report(found).items() if field != "key"} if found else {}
+    return {"name": name, "exists": found is not None, **fields}
+
+
+def _make_leader(remote: Remote, name: str) -> None:
+    try:
+        remote.ask("raft.transfer", {"name": name})
+    except ClientError as error:
+        raise QuorateError(
+            f"nothing is decided, since {name} has not become the leader: {error}. If it is a standby or is behind, "
+            "keep another server, and then put the values right that `replicas diff` shows"
+        ) from None
+    deadline = time.monotonic() + remote.timeout_s
+    while time.monotonic() < deadline:
+        with suppress(ClientError):
+            if remote.ask("status")["leader"]:
+                return
+        time.sleep(POLL_S)
+
+
+def _diff_view(report: dict[str, Any]) -> str:
+    rows = [
+        (one["key"], row["name"], row.get("revision"), value_view(row) if row["exists"] else "(no such key)")
+        for one in report["keys"]
+        for row in one["servers"]
+    ]
+    return table(("KEY", "SERVER", "REVISION", "VALUE"), rows) if rows else "no key differs"
+
+
+def _keep_view(answer: dict[str, Any]) -> str:
+    refilled = f"; refilling {', '.join(answer['refilled'])}" if answer["refilled"] else ""
+    return f"the store of {answer['kept']} is kept{refilled}"

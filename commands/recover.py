@@ -1,33 +1,46 @@
 """The command `recover`: make a new cluster of the servers that are left when a majority is lost for good.
 
-The new configuration is made in actors/raft/recovery.py, and written in storage/disk/recovery.py.
+The new configuration is made in actors/raft/recovery.py, and written in storage/disk/recovery.py.  A server that
+runs does both itself (actors/server/survivor.py).
 """
 
 from __future__ import annotations
 
 import os
 import sys
+import time
+from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Any, Final
 
 import click
+from click.core import ParameterSource
+from msgspec import convert
 
 from actors.gossip.member import Status
-from actors.raft.recovery import Recovery, RecoveryError, names, plan_recovery
+from actors.raft.configuration import HISTORIES_FROM_LEVEL
+from actors.raft.recovery import Peer, Recovery, RecoveryError, Standing, names, plan_recovery
 from commands.common.environment import environment
-from commands.common.option_types import FOLDER, TEXT
-from commands.common.printing import say_lines
+from commands.common.option_types import FILE, FOLDER, TEXT
+from commands.common.printing import plain, say_lines
+from commands.common.remote import Remote
 from commands.start import DEFAULTS
 from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from storage.disk.raft_messages import RaftLoaded
-from storage.disk.recovery import Recovered, Stopped, UnsoundError, recovered_server, stopped_server
+from storage.disk.recovery import Recovered, Stopped, UnsoundError, recovered_server, stamp_now, stopped_server
 from storage.disk.serf_db import KnownMember
-from storage.errors import DataDirError
+from storage.errors import DataDirError, InUseError
 from transport.address import parse_address
+from transport.client.errors import BadRequest, ClientError, OutcomeUnknown
 from transport.client.one_server import login_name
+from transport.errors import QuorateError
 from transport.telemetry.audit import OK, REFUSED, UNKNOWN, Change, logfmt
 
-_STAMP = "%Y%m%d-%H%M%S"
+ASK_TIMEOUT_S: Final = 30.0
+"""The server asks all others before it answers, and reads its whole log."""
+RESTART_S: Final = 300.0
+"""How long a running server may take to copy its files, and to load them again."""
 
 
 @click.command()
@@ -48,17 +61,43 @@ _STAMP = "%Y%m%d-%H%M%S"
     help="A server of the new cluster, with its address if that has changed.  Can be given several times.  "
     "[default: this server alone]",
 )
+@click.option(
+    "--address",
+    type=TEXT,
+    metavar="HOST:PORT",
+    help="Recover the running server at this address, without stopping its process.  It takes the role operate.",
+)
+@click.option(
+    "--key",
+    "key_file",
+    type=FILE,
+    envvar=environment("--key"),
+    show_envvar=True,
+    help="With --address: the key file of the cluster, or a client's key file.",
+)
 @click.option("--undo", is_flag=True, help="Undo the last recovery: put back the data from before it.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def recover(data_dir: Path, servers: tuple[str, ...], undo: bool, yes: bool) -> None:
+def recover(
+    data_dir: Path, servers: tuple[str, ...], address: str | None, key_file: Path | None, undo: bool, yes: bool
+) -> None:
     """Make a new cluster when a majority is lost for good.
 
-    If the lost servers can be started again, start them instead.  Otherwise stop this server and run this command.  It
-    makes a new cluster of this server and those of --server, with all data of this one.  Data that only the lost
-    servers had is lost, and entries that were not committed yet are committed.
+    If the lost servers can be started again, start them instead.  Otherwise this command makes a new cluster with all
+    data of one server.  Data that only the lost servers had is lost, and entries that were not committed yet are
+    committed.
+
+    With --address that server keeps running.  It refuses if it finds a quorum or a server with a later log, and empty
+    servers that wait for it then join it.  With --data-dir it has to be stopped, and --server can keep several servers.
 
     A copy of the old data stays in the directory, and --undo puts it back.
     """
+    if address is not None:
+        # Variables of the environment choose neither way: those of the server are usually set.
+        has_folder = click.get_current_context().get_parameter_source("data_dir") is ParameterSource.COMMANDLINE
+        if has_folder or servers or undo:
+            raise click.UsageError("--data-dir, --server and --undo are for a stopped server: leave --address out")
+        _recover_running(Remote(address, key_file, ASK_TIMEOUT_S, "table"), yes)
+        return
     if undo and servers:
         raise click.UsageError("--undo takes no --server")
     survivors = read_survivors(servers)
@@ -71,6 +110,11 @@ def recover(data_dir: Path, servers: tuple[str, ...], undo: bool, yes: bool) -> 
         else:
             _recover(data_dir.absolute(), survivors, yes)
         outcome = OK
+    except InUseError as error:
+        outcome = REFUSED
+        if undo:
+            raise
+        raise InUseError(f"{error}. To recover a server while it runs, give its --address instead") from None
     except (DataDirError, RecoveryError, UnsoundError):
         outcome = REFUSED
         raise
@@ -96,7 +140,7 @@ def _recover(data_dir: Path, survivors: dict[str, str], yes: bool) -> None:
         recovery = plan_recovery(stopped.raft, stopped.serf.id, survivors)
         say_lines(_plan(stopped, recovery))
         _confirm("Recover?", yes)
-        copy = stopped.back_up(datetime.now(UTC).strftime(_STAMP))
+        copy = stopped.back_up(stamp_now())
         others = [
             KnownMember(server.id, server.name, server.address, Status.FAILED, incarnation=0)
             for server in recovery.configuration.servers
@@ -110,7 +154,7 @@ def _undo(data_dir: Path, yes: bool) -> None:
     with recovered_server(data_dir) as recovered:
         say_lines(_undo_plan(recovered))
         _confirm("Undo the recovery?", yes)
-        kept = recovered.undo(datetime.now(UTC).strftime(_STAMP))
+        kept = recovered.undo(stamp_now())
     say_lines(
         f"done; the data of the recovered cluster is in {kept}\n"
         "Undo the recovery on every other server of that cluster, before any of them is started."
@@ -132,7 +176,11 @@ def _undo_plan(recovered: Recovered) -> str:
 def _end(raft: RaftLoaded) -> str:
     last = raft.anchor_index + len(raft.entries)
     last_term = raft.entries[-1][2] if raft.entries else raft.anchor_term
-    return f"ends at entry {last} of term {last_term}; committed up to {raft.commit} at least"
+    return _log_line(last, last_term, raft.commit)
+
+
+def _log_line(last: int, last_term: int, commit: int) -> str:
+    return f"ends at entry {last} of term {last_term}; committed up to {commit} at least"
 
 
 def read_survivors(servers: tuple[str, ...]) -> dict[str, str]:
@@ -160,7 +208,7 @@ def _plan(stopped: Stopped, recovery: Recovery) -> str:
             f"old cluster  {raft.cluster_id}",
             f"new cluster  {recovery.cluster_id}, voters: {names(recovery.configuration.servers)}",
             f"given up     {names(recovery.lost)}",
-            f"revisions    {_revisions(recovery)}",
+            f"revisions    {_revisions(recovery.configuration.level)}",
             "Entries that are not committed yet will be committed.  If several servers are left, recover the one whose",
             "log ends last: with the highest term, then the highest entry.  Never do this while a majority of the old",
             "cluster can still be started.",
@@ -168,12 +216,11 @@ def _plan(stopped: Stopped, recovery: Recovery) -> str:
     )
 
 
-def _revisions(recovery: Recovery) -> str:
-    if recovery.configuration.recovered:
+def _revisions(level: int) -> str:
+    if level >= HISTORIES_FROM_LEVEL:
         return f"go on from the leader's clock, which must be right; here it is {datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
     return (
-        f"and lease ids may repeat, since the cluster is at level {recovery.configuration.level}: stop its clients, "
-        "and see docs/recovery.md"
+        f"and lease ids may repeat, since the cluster is at level {level}: stop its clients, and see docs/recovery.md"
     )
 
 
@@ -195,3 +242,59 @@ def _outlook(stopped: Stopped, recovery: Recovery, copy: Path) -> str:
     lines.append("Start this server with its usual command line.")
     lines.append(f"New servers, and those given up, join with an empty --data-dir and --peer {address}.")
     return "\n".join(lines)
+
+
+# --- a running server -------------------------------------------------------------------------------------------------
+
+
+def _recover_running(remote: Remote, yes: bool) -> None:
+    try:
+        plan = plain(remote.ask("recover.plan"))
+    except BadRequest:
+        raise RecoveryError(
+            f"the server at {remote.address} is of a release before 0.4, and cannot be recovered while it runs: save "
+            "its data with `backup --consistency stale`, or stop it and give its --data-dir"
+        ) from None
+    own = convert(plan["own"], Standing)
+    say_lines(_running_plan(own, plan))
+    _confirm("Recover?", yes)
+    remote.ask("recover.begin", {"cluster_id": own.cluster_id, "last_index": own.last_index})
+    status = plain(_await_recovery(remote, own))
+    lines = [f"done; {own.node} leads cluster {status['cluster_id']}, and keeps its old data in {status['data_dir']}"]
+    if plan["empty"]:
+        lines.append(f"The empty servers join it by themselves: {', '.join(plan['empty'])}.")
+    lines.append(f"New servers, and those given up, join with an empty --data-dir and --peer {own.address}.")
+    say_lines("\n".join(lines))
+
+
+def _running_plan(own: Standing, plan: dict[str, Any]) -> str:
+    behind = ", ".join(plan["left_behind"])
+    return "\n".join(
+        [
+            f"server       {own.node} ({own.id[:8]}) at {own.address}, which goes on as the only voter",
+            f"its log      {_log_line(own.last_index, own.last_term or 0, own.commit_index)}",
+            f"old cluster  {own.cluster_id}",
+            f"given up     {names(convert(plan['lost'], list[Peer]))}",
+            *([f"still run    {behind}, with no later log: they will need an empty --data-dir"] if behind else []),
+            f"revisions    {_revisions(own.level)}",
+            "Entries that are not committed yet will be committed.  No quorum answers this server, but one may live",
+            "behind a broken network.  Never do this while a majority of the old cluster runs or can still be started.",
+        ]
+    )
+
+
+def _await_recovery(remote: Remote, own: Standing) -> Any:
+    """The server's status, once it leads the new cluster."""
+    deadline = time.monotonic() + RESTART_S
+    while time.monotonic() < deadline:
+        time.sleep(0.1)
+        status = None
+        with suppress(ClientError):  # Its actors are starting again.
+            status = remote.ask("status")
+        if status is None or status.get("recovering"):
+            continue
+        if status["cluster_id"] == own.cluster_id or status["id"] != own.id:
+            raise QuorateError(f"{own.node} was not recovered: {status.get('recovery_fault') or 'its process ended'}")
+        if status["quorum"] and status["caught_up"]:
+            return status
+    raise OutcomeUnknown(f"{own.node} does not lead after {RESTART_S:g} s: see its log, and `status`")

@@ -19,6 +19,10 @@ class DataDirError(StorageError):
     """The data directory cannot be used: not writable, not a directory, or in use by another server."""
 
 
+class InUseError(DataDirError):
+    """Another process has locked the data directory."""
+
+
 class OtherAppError(DataDirError):
     """The data directory holds what another state machine has made."""
 

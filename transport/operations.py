@@ -73,6 +73,8 @@ OPERATIONS: Final = {
     "raft.snapshot": Operation("operate", is_audited=True),
     "verify": Operation("operate", "leader", is_repeatable=True, is_audited=True),  # every server reads its whole state
     "replicas.keep": Operation("operate", "leader", needs_all_keys=True, is_audited=True),
+    "recover.plan": Operation("operate", is_repeatable=True, is_audited=True),
+    "recover.begin": Operation("operate", is_audited=True),
     "actors.kill": Operation("operate", is_audited=True),
     "keys.step": Operation("operate", is_repeatable=True, is_audited=True),
     "fault.cut": Operation("operate", is_audited=True),

@@ -110,6 +110,8 @@ def status_view(status: Row) -> str:
             ("leader", status["leader"] or "none"),
             ("term", status["term"]),
             ("quorum", _quorum(status)),
+            *([("why", status["why_no_quorum"])] if status.get("why_no_quorum") else ()),
+            *([("recovery", f"FAILED: {status['recovery_fault']}")] if status.get("recovery_fault") else ()),
             ("voters", ", ".join(status["voters"])),
             ("standbys", ", ".join(status["standbys"])),
             ("members", ", ".join(f"{count} {state}" for state, count in members.items())),

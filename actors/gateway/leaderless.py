@@ -1,4 +1,4 @@
-"""Why no leader can be reached: a line for clients, made of what gossip and Raft know of the missing servers.
+"""Why no leader can be reached: a line for errors, `health` and `status`, made of what gossip and Raft know.
 
 Requests that fail together share one question to each of the two actors.
 """
@@ -9,15 +9,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from msgspec.structs import replace
 
+from actors.gossip.member import Status
 from actors.gossip.messages import GossipStatusRequest, MembersRequest
 from actors.raft.messages import RaftStatusRequest
 from actors.runtime.actor import AskError
 from transport.util.text import counted
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Mapping, Sequence
 
     from actors.gateway.requests import Answer
+    from actors.gossip.member import Member
     from actors.identity import Identity
     from actors.runtime.actor import Context
 
@@ -26,6 +28,8 @@ ASK_TIMEOUT_S: Final = 0.15
 
 SHOWN_MAX: Final = 3
 """At most so many servers are named."""
+
+_ADVICE: Final = "start the missing servers on their data, or if a majority is lost for good, run `recover --address`"
 
 
 class Leaderless:
@@ -61,8 +65,38 @@ class Leaderless:
             view = await self._context.ref("gossip").ask(MembersRequest(), timeout_s=ASK_TIMEOUT_S)
         except AskError as error:
             return f"{self._identity.name} cannot say why ({error})"
-        statuses = {member.id: str(member.status) for member in view.members}
-        return why_leaderless(self._identity.name, raft.value, statuses)
+        return why_no_quorum(self._identity.name, raft.value, view.members)
+
+
+def why_no_quorum(name: str, raft: Mapping[str, Any], members: Sequence[Member]) -> str:
+    """The reason of a server that has joined a cluster, and what to try."""
+    alive = [member for member in members if member.status == Status.ALIVE]
+    if not any(peer["voter"] for peer in raft["peers"]):
+        return _why_empty(name, raft, members)
+    statuses = {member.id: str(member.status) for member in members}
+    known = {peer["id"] for peer in raft["peers"]}
+    newcomers = {place for member in alive if member.id not in known for place in (member.name, member.address)}
+    for peer in raft["peers"]:
+        if statuses.get(peer["id"]) != Status.ALIVE and newcomers & {peer["name"], peer["address"]}:
+            statuses[peer["id"]] = "replaced by a new server, which has no vote"
+    return why_leaderless(name, raft, statuses)
+
+
+def _why_empty(name: str, raft: Mapping[str, Any], members: Sequence[Member]) -> str:
+    """A server without a log knows no voters.  Only a leader can add it."""
+    if raft["storage_error"]:
+        return f"{name} has no data yet, and its disk takes no writes ({raft['storage_error']})"
+    others = [f"{one.name} at {one.address}" for one in members if one.status == Status.ALIVE and one.name != name]
+    ask = f"see `status` at {_some(others)}" if others else "no other member is alive"
+    return (
+        f"{name} has no data yet, and waits for a leader to add it; if this lasts, the cluster has no quorum or cannot "
+        f"reach it: {ask}; {_ADVICE} on a server that has data"
+    )
+
+
+def _some(texts: Sequence[str]) -> str:
+    more = f" and {len(texts) - SHOWN_MAX} more" if len(texts) > SHOWN_MAX else ""
+    return f"{', '.join(texts[:SHOWN_MAX])}{more}"
 
 
 def why_unjoined(name: str, gossip: Mapping[str, Any]) -> str:
@@ -83,10 +117,9 @@ def why_leaderless(name: str, raft: Mapping[str, Any], statuses: Mapping[str, st
     quorum = len(voters) // 2 + 1
     there = f"{len(voters) - len(missing)} of {counted(len(voters), 'voter')} can be reached"
     named = [f"{peer['name']} at {peer['address']} ({statuses.get(peer['id'], 'unknown')})" for peer in missing]
-    more = f" and {len(named) - SHOWN_MAX} more" if len(named) > SHOWN_MAX else ""
-    gone = f"; missing: {', '.join(named[:SHOWN_MAX])}{more}" if named else ""
+    gone = f"; missing: {_some(named)}" if named else ""
     if len(voters) - len(missing) < quorum:
-        return f"{there} and a quorum takes {quorum}{gone}{disk}"
+        return f"{there} and a quorum takes {quorum}{gone}{disk}; {_ADVICE}"
     # A server that cannot write neither stands for election nor votes.
     outlook = "" if disk else ": an election may be under way, try again"
     return f"{there}, which is a quorum{outlook}{gone}{disk}"

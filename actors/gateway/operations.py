@@ -125,6 +125,13 @@ class ReportArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     replace: bool = False
 
 
+class RecoverArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The log whose recovery the operator has confirmed."""
+
+    cluster_id: str
+    last_index: int
+
+
 class CutArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A server's address, and which of its frames are dropped."""
 
@@ -196,6 +203,8 @@ class Operations:
             "replicas.keep": (Keep, partial(self._ask, "raft")),
             "backup": (BackupRequest, self._backup),
             "backup.done": (NoArguments, self._backup_done),
+            "recover.plan": (NoArguments, self._recover_plan),
+            "recover.begin": (RecoverArguments, self._recover_begin),
             "actors.list": (NoArguments, _report(server.system.actors)),
             "actors.tree": (NoArguments, _report(server.system.tree)),
             "actors.mailboxes": (NoArguments, _report(server.system.mailboxes)),
@@ -404,6 +413,13 @@ class Operations:
     async def _backup_done(self, _arguments: NoArguments, _timeout_s: float) -> Any:
         """Record a finished backup.  Only the command knows whether the pages have reached a disk."""
         self._backed_up_at = time.time()
+        return {}
+
+    async def _recover_plan(self, _arguments: NoArguments, _timeout_s: float) -> Any:
+        return await self._server.survivor.examine()
+
+    async def _recover_begin(self, confirmed: RecoverArguments, _timeout_s: float) -> Any:
+        await self._server.survivor.recover(confirmed.cluster_id, confirmed.last_index)
         return {}
 
     async def _actors_kill(self, arguments: KillArguments, _timeout_s: float) -> Any:

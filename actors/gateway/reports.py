@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import asdict
 
 from actors.gateway.histogram import BOUNDS_S
+from actors.gateway.leaderless import why_no_quorum, why_unjoined
 from actors.gossip.member import Status
 from actors.reconciler.zones import TAG, UNTAGGED, vital_zones, zone_of
 from quorate.version import __version__
@@ -56,6 +57,7 @@ Raft = Mapping[str, Any]
 def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping[str, Any]) -> Json:
     """The answer to `status`: this server, its view of the cluster, and the servers that it wants to join."""
     identity = server.identity
+    unjoined = why_unjoined(identity.name, gossip)
     counts = Counter(str(member.status) for member in view.members)
     return {
         "cluster_id": identity.cluster_id,
@@ -63,6 +65,7 @@ def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping
         "id": identity.id,
         "address": identity.address,
         **{key: value for key, value in raft.items() if key != "peers"},
+        "why_no_quorum": _why_no_quorum(identity, raft, view) if identity.cluster_id else unjoined,
         "members": dict(sorted(counts.items())),
         "join_state": gossip["join_state"],
         "seeking": gossip["seeking"],
@@ -72,6 +75,8 @@ def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping
         "http_tokens_fault": server.tokens.fault if server.tokens else "",
         "tls": _tls(server),
         "starting": server.is_starting,
+        "recovering": server.survivor.is_recovering,
+        "recovery_fault": server.survivor.fault,
         "monitor_port": server.config.monitor_port or None,
         "data_dir": str(server.config.data_dir.absolute()),
         "uptime_s": round(server.uptime_s(), 3),
@@ -220,7 +225,8 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
     a member, is in the Raft configuration, has applied nearly all committed entries, and waits for no vote.  `why_wait`
     is from its `Readiness` (actors/reconciler/readiness.py).  An argument is None where its actor does not answer.
     """
-    healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft)]
+    why = _why_no_quorum(server.identity, raft, view) if raft and view else ""
+    healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft, why)]
     ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
     if server.is_starting:
         ready.append(_check("started", ok=False, detail="this server does not listen at all its ports yet"))
@@ -364,13 +370,13 @@ def _loop_check(lag_s: float) -> Json:
     return _check("loop", lag_s <= LOOP_LAG_MAX_S, f"the event loop is {lag_s * 1000:.0f} ms late")
 
 
-def _raft_checks(raft: Raft | None) -> list[Json]:
+def _raft_checks(raft: Raft | None, why_none: str) -> list[Json]:
     if raft is None:
         return [_check("raft", ok=False, detail="the raft actor does not answer")]
     leader = str(raft["leader"] or "")
     return [
         _check("leader", bool(leader), f"{leader} leads in term {raft['term']}" if leader else "no leader is known"),
-        _quorum_check(raft),
+        _quorum_check(raft, why_none),
         _disk_check(raft),
         _check("history", not raft["divergence"], str(raft["divergence"] or "no leader contradicts what is committed")),
         *([_check("replica", ok=False, detail=raft["quarantine"])] if raft.get("quarantine") else ()),
@@ -384,11 +390,18 @@ def _disk_check(raft: Raft) -> Json:
     return _check("disk", not raft["storage_error"], str(raft["storage_error"] or "raft.db takes writes"))
 
 
-def _quorum_check(raft: Raft) -> Json:
+def _why_no_quorum(identity: Identity, raft: Raft, view: MembersView) -> str:
+    if not identity.cluster_id:
+        return f"{identity.name} has not joined a cluster yet: `status` says what its peers answer"
+    return "" if raft["quorum"] else why_no_quorum(identity.name, raft, view.members)
+
+
+def _quorum_check(raft: Raft, why_none: str) -> Json:
+    because = f": {why_none}" if why_none else ""
     if not raft["voters"]:
-        return _check("quorum", ok=False, detail="this server is in no Raft configuration, so it knows no voters")
+        return _check("quorum", ok=False, detail=f"this server is in no Raft configuration{because}")
     quorum = bool(raft["quorum"])
-    return _check("quorum", quorum, f"{'a' if quorum else 'no'} majority of the voters answers")
+    return _check("quorum", quorum, f"{'a' if quorum else 'no'} majority of the voters answers{because}")
 
 
 def _member_check(view: MembersView | None) -> Json:

@@ -56,6 +56,19 @@ class Faults(Protocol):
         """Make an actor fail as if its code had raised; unlike a kill it counts towards the restart intensity."""
 
 
+class Survivor(Protocol):
+    """A server's part in a recovery; `actors.server.survivor.Survivor` has it."""
+
+    is_recovering: bool
+    fault: str
+
+    async def examine(self) -> dict[str, Any]:
+        """What a recovery here would do.  Raises QuorateError if it must not be done."""
+
+    async def recover(self, cluster_id: str, last_index: int) -> None:
+        """Begin it, if the log is still that one.  All actors restart after this returns.  Raises QuorateError."""
+
+
 class Server(Protocol):
     """One whole server."""
 
@@ -74,6 +87,10 @@ class Server(Protocol):
     @property
     def faults(self) -> Faults | None:
         """Its fault hooks, None when they are off."""
+
+    @property
+    def survivor(self) -> Survivor:
+        """Its part in a recovery."""
 
     @property
     def logs(self) -> LogTap:

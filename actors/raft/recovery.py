@@ -12,7 +12,12 @@ Whether to recover at all only an operator can know (commands/recover.py). Rules
    several survivors the one whose log is furthest is elected, as if there had been an election among them before.
 4. From level 3 on the configuration is marked as recovered, and the first leader begins a new history of the store
    (membership_changes.py). That takes the time, which cannot be in this entry: survivors must write the same bytes.
+
+A server that runs can ask the others first (actors/server/survivor.py).  Their silence proves nothing, but an answer
+can prove the operator wrong: `why_not_recover`.
 """
+
+from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
@@ -30,6 +35,7 @@ from actors.raft.configuration import (
     checked,
 )
 from actors.raft.entries import encode_configuration
+from actors.raft.journal import FRESH_ANCHOR_INDEX
 from storage.disk.raft_messages import RaftLoaded
 from transport.errors import QuorateError
 
@@ -54,9 +60,10 @@ class Recovery(Struct, frozen=True):
     lost: tuple[Server, ...]
 
 
-def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str]) -> Recovery:
+def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str], *, own_address: str = "") -> Recovery:
     """Plan to go on with these servers: name to new address, "" for the old one; without any, with this one alone.
 
+    own_address: the new address of this one, if it goes on alone.
     Raises RecoveryError.
     """
     configuration = _configuration(loaded)
@@ -66,7 +73,7 @@ def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str])
         raise RecoveryError(
             f"this server is not in the Raft configuration that its log holds ({known}): recover one that is"
         )
-    survivors = survivors or {own.name: ""}
+    survivors = survivors or {own.name: own_address}
     if own.name not in survivors:
         raise RecoveryError(
             f"this is the directory of {own.name}: name it among the servers, or run this in another one's"
@@ -111,6 +118,131 @@ def _server(configuration: Configuration, name: str, address: str) -> Server:
     return replace(server, voter=True, address=address or server.address)
 
 
-def names(servers: Iterable[Server]) -> str:
+def names(servers: Iterable[Server | Peer]) -> str:
     """Servers with their addresses, by name, for people."""
     return ", ".join(sorted(f"{server.name} ({server.address})" for server in servers)) or "none"
+
+
+# --- the evidence of a running survivor -------------------------------------------------------------------------------
+
+
+class Standing(Struct, frozen=True):
+    """What a recovery reads in a server's `status`.  Earlier releases lack the fields that have a default."""
+
+    node: str
+    id: str
+    address: str
+    cluster_id: str
+    leader: str
+    quorum: bool
+    term: int
+    commit_index: int
+    last_index: int
+    last_term: int | None = None
+    level: int = 1
+    recovering: bool = False
+    quarantine: str = ""
+    storage_error: str = ""
+    disk_stuck_s: float = 0.0
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether it has never stored an entry."""
+        return self.last_index <= FRESH_ANCHOR_INDEX
+
+    @property
+    def was_recovered(self) -> bool:
+        """Whether its cluster was made by a recovery."""
+        return self.term >= TERMS
+
+    def is_ahead_of(self, other: Standing) -> bool:
+        """Whether its log ends later.  Where a release does not tell the last term, the index has to do."""
+        if self.last_term is None or other.last_term is None:
+            return self.last_index > other.last_index
+        return (self.last_term, self.last_index) > (other.last_term, other.last_index)
+
+
+class Peer(Struct, frozen=True):
+    """A server of the survivor's configuration, with its status in gossip: a row of `raft peers`."""
+
+    name: str
+    id: str
+    address: str
+    role: str
+    voter: bool
+    status: str | None
+
+
+class Evidence(Struct, frozen=True):
+    """What a survivor knows.  answers: of the others, by address.  silent: where something listens and says nothing."""
+
+    own: Standing
+    peers: list[Peer]
+    answers: dict[str, Standing]
+    silent: set[str]
+
+
+def why_not_recover(evidence: Evidence) -> str:
+    """Why a running server must not be recovered, and what to do instead; "" if nothing speaks against it."""
+    return _life(evidence) or _better_survivor(evidence) or _unfitness(evidence) or _doubt(evidence)
+
+
+def _life(evidence: Evidence) -> str:
+    """A cluster that serves, or is about to."""
+    own, ids = evidence.own, {peer.id for peer in evidence.peers}
+    if own.quorum:
+        return f"its cluster has a quorum, and {own.leader} leads it"
+    for other in evidence.answers.values():
+        who = f"{other.node} at {other.address}"
+        if other.cluster_id == own.cluster_id and other.quorum:
+            return f"{who} has a quorum, and {other.leader} leads it: mend the network between them"
+        if other.recovering or (other.cluster_id != own.cluster_id and other.id in ids and other.was_recovered):
+            return f"{who} is recovered instead: join it with an empty --data-dir"
+        if other.quorum:
+            return f"{who} serves another cluster, {other.cluster_id}: stop its servers first, or there would be two"
+    voters = {peer.id for peer in evidence.peers if peer.voter}
+    living = {one.id: one.node for one in (own, *evidence.answers.values()) if one.id in voters}
+    if len(living) > len(voters) // 2:
+        return f"a majority of the voters runs ({', '.join(sorted(living.values()))}): `health` says what they lack"
+    return ""
+
+
+def _better_survivor(evidence: Evidence) -> str:
+    best = own = evidence.own
+    for other in evidence.answers.values():
+        if other.cluster_id == own.cluster_id and other.is_ahead_of(best):
+            best = other
+    if best is own:
+        return ""
+    if own.is_empty:
+        return f"it has no data, and {best.node} has: run `recover --address {best.address}`"
+    return (
+        f"{best.node} has a later log, up to entry {best.last_index} against {own.last_index}: run `recover --address "
+        f"{best.address}`, or stop {best.node} to give its entries up"
+    )
+
+
+def _unfitness(evidence: Evidence) -> str:
+    own = evidence.own
+    if all(peer.id != own.id for peer in evidence.peers):
+        return "it is in no Raft configuration, as an empty server is: recover a server that has the data"
+    if own.quarantine:
+        return f"its store differed from the majority's ({own.quarantine}): recover another server"
+    if own.storage_error or own.disk_stuck_s:
+        return "its disk takes no writes: mend that, or save its data with `backup --consistency stale`"
+    return ""
+
+
+def _doubt(evidence: Evidence) -> str:
+    """A server that shows life, and does not tell what it has."""
+    for peer in evidence.peers:
+        if peer.id == evidence.own.id or any(one.id == peer.id for one in evidence.answers.values()):
+            continue
+        if peer.address in evidence.silent:
+            return (
+                f"something listens at {peer.address} and does not answer: {peer.name} may be starting, paused or "
+                "busy. Wait for it, or stop it"
+            )
+        if peer.status == "alive" and peer.address not in evidence.answers:
+            return f"gossip still takes {peer.name} for alive: try again when `members` shows that it has failed"
+    return ""

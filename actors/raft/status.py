@@ -33,6 +33,7 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> dict[str, Any]:
         "applied_index": applier.applied,
         "caught_up": state.now - core.leader.fresh_at() <= BEHIND_MAX_S,
         "last_index": state.journal.last_index,
+        "last_term": state.journal.last_term,
         "durable_index": state.journal.durable_index,
         "snapshot_index": state.snapshot.index if state.snapshot else 0,
         "snapshot_arriving": core.receiver.progress,

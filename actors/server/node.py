@@ -16,6 +16,7 @@ import random
 import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
+from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
@@ -61,6 +62,7 @@ if TYPE_CHECKING:
     from actors.http.certificates import Certificates
     from actors.runtime.actor import Ref
     from actors.runtime.supervisor import Supervisor
+    from actors.server.survivor import Survivor
 
 EXIT_OK = 0
 EXIT_GAVE_UP = 70
@@ -104,6 +106,11 @@ class Node:
         self.is_starting = False
         """Whether a start has begun and not ended yet; HTTP comes last."""
         self._is_open = False
+        self._restarting = asyncio.Lock()
+        """Held while the actors are stopped and started again for a recovery."""
+        self._survivor: Survivor | None = None
+        self._on_recovered: Callable[[str, str], None] = lambda _old, _new: None
+        """Called with both cluster ids, before the new cluster is served here."""
         self._started_at = boot_time()
         self._machine = machine or (load_app(config.app) if config.app else None)
         self._app = app_name(self._machine) if self._machine else STORE
@@ -114,6 +121,7 @@ class Node:
                 f"etcd's API needs the key-value store, and this server runs {self._app}: leave --etcd out"
             )
         self._data_dir: DataDir
+        self._file_key: ClusterKey | None = None
         self._keyring: Keyring
         self._wiring: Wiring
         self._supervisors: list[Supervisor] = []
@@ -148,28 +156,14 @@ class Node:
         self._exit = asyncio.get_running_loop().create_future()
         self._gave_up = ""
         self._is_forked = False
-        key = load_cluster(config.key_file) if config.key_file else None
+        self._restarting = asyncio.Lock()
+        key = self._file_key = load_cluster(config.key_file) if config.key_file else None
         self._data_dir = DataDir.open(config.data_dir)
         self._is_open = self.is_starting = True
         try:
             self.logs.open()
-            found_cluster = self._load_identity(key)
-            self.system = System(
-                server_id=lambda: self.identity.id,
-                address=lambda: self.identity.address,
-                rng=random.Random(),
-            )
-            self._wiring = Wiring(
-                server=self,
-                system=self.system,
-                data_dir=self._data_dir,
-                keyring=self._keyring,
-                app=self._app,
-                machine=self._machine,
-                process=Process(self.system.loop_lag_s, self._fail),
-                on_escalate=self._give_up,
-            )
-            await self._start_actors(found_cluster)
+            await self._run(self._load_identity(key))
+            self.survivor.start()
         except BaseException as error:
             was_stopped = not self._is_open
             await self.stop()
@@ -179,6 +173,25 @@ class Node:
             raise
         finally:
             self.is_starting = False
+
+    async def _run(self, found_cluster: bool) -> None:
+        """Make the actors, and start them."""
+        self.system = System(
+            server_id=lambda: self.identity.id,
+            address=lambda: self.identity.address,
+            rng=random.Random(),
+        )
+        self._wiring = Wiring(
+            server=self,
+            system=self.system,
+            data_dir=self._data_dir,
+            keyring=self._keyring,
+            app=self._app,
+            machine=self._machine,
+            process=Process(self.system.loop_lag_s, self._fail),
+            on_escalate=self._give_up,
+        )
+        await self._start_actors(found_cluster)
 
     def _load_identity(self, key: ClusterKey | None) -> bool:
         """Read identity, members and keys from the data directory; returns whether this server founds a cluster."""
@@ -231,16 +244,22 @@ class Node:
             return
         self._is_open = False
         try:
-            if not self.is_starting and not self._gave_up and self._failure is None:
-                await Stopping(self.system, self.identity, self.config).run()
+            async with self._restarting:
+                if self._supervisors and not self.is_starting and not self._gave_up and self._failure is None:
+                    await Stopping(self.system, self.identity, self.config).run()
         finally:
-            for supervisor in self._supervisors:
-                await supervisor.stop()
-            self._supervisors.clear()
-            if hasattr(self, "system"):
-                self.system.close()
+            if self._survivor is not None:
+                self._survivor.cancel()
+            await self._stop_actors()
             self._data_dir.close()
             self.logs.close()
+
+    async def _stop_actors(self) -> None:
+        for supervisor in self._supervisors:
+            await supervisor.stop()
+        self._supervisors.clear()
+        if hasattr(self, "system"):
+            self.system.close()
 
     def forked(self) -> None:
         """Called in a forked child: detach this copy, so that nothing in the child touches the parent's server."""
@@ -358,7 +377,9 @@ class Node:
         """Wait for another leader or entries after `applied`, at most `_LOOK_S`; returns whether this node runs."""
         from actors.raft.messages import AwaitChange
 
-        if self._is_open:
+        if self._is_open and self._restarting.locked():
+            await asyncio.sleep(_LOOK_S)
+        elif self._is_open:
             self._gateway()  # It raises if this node has given up.
             try:
                 await self.system.ref("raft", owner="node").ask(AwaitChange(applied, _LOOK_S), timeout_s=_LOOK_S)
@@ -378,9 +399,62 @@ class Node:
             raise Unreachable("this node does not run: await start() first")
         if self._gave_up:
             raise Unreachable(f"this node gave up: {self._gave_up}; mend that, then stop() it and start() it again")
+        if self._restarting.locked():
+            raise Unreachable("this node is starting again for a recovery: try again in a moment")
         return self.system.ref("gateway", owner="node")
 
+    # --- for a recovery (survivor.py) ---
+
+    def _key(self) -> ClusterKey | None:
+        return self._keyring.ring.used if self._keyring.ring else None
+
+    async def _ask(self, op: str) -> Any:
+        return await self._requests.send(op, {}, None)
+
+    def _check_files(self) -> None:
+        self._data_dir.check_log()
+
+    async def _restart(self, rewrite: Callable[[Path], None]) -> None:
+        """Stop all actors, rewrite the files, and start the actors again, also if `rewrite` raises.
+
+        The directory stays locked, and `wait` goes on waiting.
+        """
+        async with self._restarting:
+            if not self._is_open:
+                raise QuorateError("this node was stopped")
+            await Stopping(self.system, self.identity, self.config).pause()
+            await self._stop_actors()
+            try:
+                await asyncio.wrap_future(self._data_dir.begin_change(rewrite))
+            finally:
+                if self._is_open:
+                    await self._resume()
+
+    async def _resume(self) -> None:
+        before, self.is_starting = self.identity.cluster_id, True
+        try:
+            found_cluster = self._load_identity(self._file_key)
+            if self.identity.cluster_id != before:
+                self._on_recovered(before, self.identity.cluster_id)
+            await self._run(found_cluster)
+        except BaseException as error:
+            if self._is_open:
+                self._give_up(f"it cannot start again: {error}")
+            await self._stop_actors()
+            raise
+        finally:
+            self.is_starting = False
+
     # --- for the gateway (actors/gateway/server_interface.py) ---
+
+    @property
+    def survivor(self) -> Survivor:
+        """This server's part in a recovery."""
+        # Imported late, like Raft, whose rules it has.
+        from actors.server.survivor import Survivor
+
+        self._survivor = self._survivor or Survivor(self)
+        return self._survivor
 
     @property
     def faults(self) -> LinkFaults | None:

@@ -68,6 +68,10 @@ class Stopping:
             await self._try("the snapshot", self._snapshot(), end - LAST_HANDOVER_S)
         await self._try("the last handover", self._hand_over(), end)
 
+    async def pause(self) -> None:
+        """Only answer the open requests: the actors start again at once."""
+        await self._try("answering clients", self._answer(), asyncio.get_running_loop().time() + LIMIT_S)
+
     async def _try(self, what: str, step: Coroutine[Any, Any, None], until: float) -> None:
         """Run a step until it ends or its time is up; never raises."""
         try:

@@ -51,10 +51,11 @@ def import_rest() -> tuple[ModuleType, ...]:
     from actors.keyring import actor as keyring
     from actors.raft import actor as raft
     from actors.reconciler import actor as reconciler
+    from actors.server import survivor
     from storage import sessions
     from storage.kv import store
 
-    return console, events, gateway, keyring, raft, reconciler, store, sessions
+    return console, events, gateway, keyring, raft, reconciler, survivor, store, sessions
 
 
 def import_http() -> ModuleType:

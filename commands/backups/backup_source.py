@@ -194,7 +194,7 @@ class Source:
 
 def _staleness(client: OneServerClient, status: dict[str, Any]) -> Staleness:
     """What a server's copy may lack.  It is asked before the copy is read, which can only be newer."""
-    if not status["applied_index"] or not status["voters"]:
+    if status["applied_index"] <= 1:  # the index of an empty log
         raise NotFound(f"{status['node']} has no data yet: give the --address of a server that has, as `status` shows")
     _, applied, age_ms = client.call("read", [[], STALE])
     return Staleness(status["node"], age_s(age_ms), max(0, status["last_index"] - applied))

@@ -110,7 +110,7 @@ class Hosted:
 
 
 class _HostedClient(Client):
-    """A client whose errors say why this host's server is down."""
+    """A client whose errors say why this host's server is down, and which follows that server through a recovery."""
 
     def __init__(self, worker: Worker, **options: Any) -> None:
         super().__init__(_address(worker.config), **options)
@@ -118,6 +118,9 @@ class _HostedClient(Client):
 
     def _trouble(self) -> str:
         return "; ".join(filter(None, (self._worker.failure, super()._trouble())))
+
+    def _successor(self, cluster_id: str) -> str:
+        return self._worker.recovered_as(cluster_id)
 
 
 def _address(config: NodeConfig) -> str:

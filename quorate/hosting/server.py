@@ -17,7 +17,7 @@ from actors.config import NodeConfig
 from actors.server.node import Node
 from commands.common.log_setup import configure_logs
 from commands.common.trace_setup import configure_traces
-from quorate.hosting.folder import ERROR, LEFT, Flag, Folder, Locks
+from quorate.hosting.folder import ERROR, LEFT, RECOVERED, Flag, Folder, Locks
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.open_files import raise_open_files
@@ -60,6 +60,7 @@ def main(descriptor: int, settings: str) -> None:
 class _Server:
     def __init__(self, config: NodeConfig, locks: Locks) -> None:
         self._node = Node(config)
+        self._node._on_recovered = self._note_recovery
         self._folder = Folder(config.data_dir)
         self._locks = locks
         self._signalled_at = inf
@@ -99,6 +100,10 @@ class _Server:
                 self._locks.take(Flag.READY)
                 return
         self._locks.free(Flag.READY)
+
+    def _note_recovery(self, old: str, new: str) -> None:
+        """Tell the workers' clients, which would take the new cluster for a stranger."""
+        self._folder.write(RECOVERED, f"{self._folder.read(RECOVERED)}{old}\n{new}\n")
 
     def _on_stop_signal(self) -> None:
         _log.info("got a signal: stopping after the last worker, or in %g s", DRAIN_S)

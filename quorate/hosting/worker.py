@@ -18,7 +18,7 @@ from typing import Final
 from attrs import asdict
 
 from actors.config import ConfigError, NodeConfig
-from quorate.hosting.folder import ERROR, LEFT, MANAGER, SETTINGS, Flag, Folder, Locks
+from quorate.hosting.folder import ERROR, LEFT, MANAGER, RECOVERED, SETTINGS, Flag, Folder, Locks
 from quorate.hosting.manager import find_manager
 from storage.disk.data_dir import make_folder
 from transport.errors import QuorateError
@@ -109,6 +109,11 @@ class Worker:
     def is_ready(self) -> bool:
         """Whether the server says that it is ready."""
         return self._is_watching and self._locks.is_taken(Flag.READY)
+
+    def recovered_as(self, cluster_id: str) -> str:
+        """The cluster that the server has moved to from this one by a recovery; "" if it has not."""
+        ids = self._folder.read(RECOVERED).split()
+        return ids[-1] if cluster_id in ids and cluster_id != ids[-1] else ""
 
     def forked(self) -> None:
         """In a child: watch the server too, since the parent may end first."""

@@ -14,9 +14,11 @@ from __future__ import annotations
 import fcntl
 import os
 import secrets
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from errno import EDQUOT, ENOSPC, EROFS
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -29,7 +31,7 @@ from storage.disk.raft_db import RaftDb
 from storage.disk.serf_db import FILE_NAME as SERF_DB
 from storage.disk.serf_db import SerfDb, SerfState
 from storage.disk.sqlite_file import can_give_back, rewrite, sync
-from storage.errors import CorruptFile, DataDirError, OtherAppError, StorageError
+from storage.errors import CorruptFile, DataDirError, InUseError, OtherAppError, StorageError
 from transport.telemetry.logs import logger
 from transport.util.forks import cover, tell_forks
 
@@ -90,7 +92,7 @@ def _lock(folder: Path) -> int:
         holder = _holder_and_advice(descriptor)
         if not _has_locked(descriptor):  # the process that had it may have ended meanwhile
             os.close(descriptor)
-            raise DataDirError(f"data directory {folder} is in use by {holder}, or name another directory")
+            raise InUseError(f"data directory {folder} is in use by {holder}, or name another directory")
     os.ftruncate(descriptor, 0)
     os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
     return descriptor
@@ -256,6 +258,23 @@ class DataDir:
             if db is not None:
                 db.look()
         self._lock.look()
+
+    def check_log(self) -> None:
+        """Read all of raft.db while it is in use, as a start would. Blocks. Raises StorageError."""
+        self.thread.wait()
+        self.look()
+        for fault in (self._raft or self.open_raft()).faults():
+            raise CorruptFile(self.path / RAFT_DB, fault)
+
+    def begin_change(self, change: Callable[[Path], None]) -> Future[None]:
+        """Close the files, and call `change` with the directory in the disk's thread, for which `close` waits."""
+        self.close_files()
+        ended: Future[None] = Future()
+        ended.set_running_or_notify_cancel()
+        self.thread.start(
+            partial(change, self.path), lambda error: ended.set_exception(error) if error else ended.set_result(None)
+        )
+        return ended
 
     def close_files(self) -> None:
         """Close both files, once the thread has ended its call."""

@@ -219,6 +219,7 @@ class RaftDb:
         state = self._state
         anchor, last = (state.anchor_index, state.anchor_term), (state.last_index, state.last_term)
         with errors_of(self._path):
+            self._file.connection.execute("PRAGMA shrink_memory")  # or a file in use is read from SQLite's cache
             try:
                 self._check_log(self._log.load(anchor, last))
             except CorruptFile as error:
@@ -334,6 +335,15 @@ class RaftDb:
             entries = [(data, state.last_index + 1, term)]
             state = state.appended(entries)
             self._log.append(entries)
+            put_state(self._file.connection, state)
+        self._state = state
+
+    def forget_cluster(self) -> None:
+        """Belong to no cluster, which only a server without a log may; raises as ``write``."""
+        state = fresh_state(self.server_id)
+        if self._state.last_index != state.last_index:
+            raise InvalidWriteError(f"a log up to entry {self._state.last_index} cannot move to another cluster")
+        with self._file.transaction():
             put_state(self._file.connection, state)
         self._state = state
 

@@ -1,4 +1,4 @@
-"""Writes a recovery (actors/raft/recovery.py) into the data directory of a stopped server, and undoes one.
+"""Writes a recovery (actors/raft/recovery.py) into a data directory that no actor uses, and undoes one.
 
 Both files are copied first. raft.db is written first, in one transaction. A crash before serf.db leaves two files of
 two clusters, which no server starts with: the copy is whole then, and the recovery can be undone and done again.
@@ -10,6 +10,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from datetime import UTC, datetime
 from errno import EEXIST
 from pathlib import Path
 
@@ -58,6 +59,15 @@ class Stopped:
         with closing(SerfDb(self.path / SERF_DB)) as serf:
             serf.write(SerfWrite(cluster_id=cluster_id, left=False, upsert=kept, remove=sorted(gone)))
 
+    def write_or_undo(self, cluster_id: str, term: int, entry: bytes) -> None:
+        """Back up, and write the recovery of this server alone.  After a failure it can start as it was."""
+        copy = self.back_up(stamp_now())
+        try:
+            self.write(cluster_id, term, entry, [])
+        except StorageError:
+            Recovered(self.path, copy, self.raft).put_back()
+            raise
+
 
 @frozen
 class Recovered:
@@ -70,6 +80,11 @@ class Recovered:
     def undo(self, stamp: str) -> Path:
         """Put the copy back; returns a folder with the files that it replaces. Raises StorageError."""
         kept = _copy_files(self.path, self.path / f"{UNDO_PREFIX}{stamp}")
+        self.put_back()
+        return kept
+
+    def put_back(self) -> None:
+        """Replace the files by those of the copy, and remove that. Raises StorageError."""
         try:
             for name in _FILES:
                 draft = self.path / "copy.new"
@@ -85,7 +100,11 @@ class Recovered:
             raise StorageError(
                 f"cannot put back what is in {self.copy}: {error.strerror or error}; do it again when that is mended"
             ) from error
-        return kept
+
+
+def stamp_now() -> str:
+    """The time, for the name of a copy."""
+    return datetime.now(UTC).strftime("%Y%m%d-%H%M%S")
 
 
 @contextmanager
@@ -147,19 +166,36 @@ def stopped_server(path: Path) -> Iterator[Stopped]:
     if missing:
         raise DataDirError(f"{path} is no data directory of a server: it holds no {' and no '.join(missing)}")
     with locked(path):
-        findings = check_files(path).findings
-        if findings:
-            undo = "; if a recovery was interrupted here, undo it first, with --undo" if _copies(path) else ""
-            raise UnsoundError(
-                f"{path} is damaged ({findings[0].file}: {findings[0].what}): a cluster made of it would be too. "
-                f"Recover another server{undo}"
-            )
-        if read_quarantine(path):
-            raise UnsoundError(
-                f"the store in {path} differed from the majority's. Recover another server; if there is none, remove "
-                f"{path / QUARANTINE_FILE} to accept this store"
-            )
-        yield _read(path)
+        yield read_sound(path)
+
+
+def read_sound(path: Path) -> Stopped:
+    """Check and read a data directory that the caller has locked. Raises UnsoundError or StorageError."""
+    findings = check_files(path).findings
+    if findings:
+        undo = "; if a recovery was interrupted here, undo it first, with --undo" if _copies(path) else ""
+        raise UnsoundError(
+            f"{path} is damaged ({findings[0].file}: {findings[0].what}): a cluster made of it would be too. "
+            f"Recover another server{undo}"
+        )
+    if read_quarantine(path):
+        raise UnsoundError(
+            f"the store in {path} differed from the majority's. Recover another server; if there is none, remove "
+            f"{path / QUARANTINE_FILE} to accept this store"
+        )
+    return _read(path)
+
+
+def move_empty_server(path: Path, cluster_id: str, member: KnownMember) -> None:
+    """Make a server without a log, whose directory the caller has locked, look for a member of another cluster.
+
+    raft.db forgets its cluster first, so the files belong together after a crash at any point. Raises StorageError.
+    """
+    with closing(RaftDb(path / RAFT_DB)) as raft:
+        raft.forget_cluster()
+    with closing(SerfDb(path / SERF_DB)) as serf:
+        gone = sorted(one.id for one in serf.load().members if one.id != member.id)
+        serf.write(SerfWrite(cluster_id=cluster_id, upsert=[member], remove=gone))
 
 
 def _read(path: Path) -> Stopped:

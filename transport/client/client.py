@@ -416,6 +416,25 @@ class Client:
             why = f"the cluster was replaced, as by a restore or a recovery ({said[0]})"
             self._calls.end(ClusterReplaced(f"{why}: restart the program, or make a new client"))
 
+    def _successor(self, cluster_id: str) -> str:
+        """The cluster to go on with in place of this one.  Only a client that has a server of its own can know one."""
+        return ""
+
+    def _follow_recovery(self) -> None:
+        """Begin anew in the cluster that has succeeded this client's.  Nothing of the old one is sent there."""
+        is_refused = any(link.other_cluster for link in self._links.values())
+        if not is_refused or not (successor := self._successor(self._calls.origin.cluster_id)):
+            return
+        self._calls.end(ClusterReplaced("the cluster was recovered, and may lack its latest writes: read again"))
+        self._calls.origin, self._calls.session, self._calls.session_trouble = of_cluster(successor), None, None
+        self._leader, self._followers, self._preferred = "", [], ""
+        # On new connections, since refusals may still be under way on these.
+        for address in [*self._links]:
+            self._close_link(address)
+        self._up.clear()
+        for seed in self._seeds:
+            self._open_link(seed)
+
     def _check_key_soon(self) -> None:
         """If no server lets this client in, find out whether one ever will."""
         if self._up.is_set() or self._key_check is not None:
@@ -473,6 +492,7 @@ class Client:
             for address in sorted(lively, key=lambda address: address == self._preferred):
                 if await self._learn_from(address):
                     break
+            self._follow_recovery()
             await asyncio.sleep(REFRESH_PAUSE_S)
 
     async def _learn_from(self, address: str) -> bool:

@@ -77,8 +77,7 @@ function showVerdict(health, status) {
   const { alive, voters } = livingVoters();
   const needed = Math.floor(voters / 2) + 1;
   if (status && !status.quorum) {
-    const why = `${alive} of ${counted(voters, "voter")} ${alive === 1 ? "is" : "are"} alive`;
-    notice("bad", "No quorum", `${why}. Writes and linearizable reads need ${needed}.`);
+    notice("bad", "No quorum", `${status.why_no_quorum}.`);
   } else if (!health.healthy) {
     notice("bad", "Unhealthy", sentence(failing));
   } else if (health.other_clusters?.length) {
@@ -161,7 +160,7 @@ function showStatus(status, requests) {
     role: status.role,
     leader: status.leader || "none",
     term: count(status.term),
-    voters: `${voters}, majority ${Math.floor(voters / 2) + 1}${status.standbys.length ? `, ${counted(status.standbys.length, "standby")}` : ""}`,
+    voters: !voters ? "none known yet" : `${voters}, majority ${Math.floor(voters / 2) + 1}${status.standbys.length ? `, ${counted(status.standbys.length, "standby")}` : ""}`,
     commit: count(status.commit_index),
     applied: behind > 0 ? `${count(status.applied_index)} (${count(behind)} behind)` : count(status.applied_index),
     members: members.join(", "),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from itertools import count
+from types import SimpleNamespace
 from typing import Any, Self
 
 from actors.config import NodeConfig
@@ -287,6 +288,11 @@ class Server:
     def logs(self) -> LogTap:
         """Of a logger of its own."""
         return self._logs
+
+    @property
+    def survivor(self) -> Any:
+        """No recovery is played."""
+        return SimpleNamespace(is_recovering=False, fault="")
 
     @property
     def tls(self) -> None:

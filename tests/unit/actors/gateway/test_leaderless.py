@@ -21,14 +21,16 @@ def raft(voters: int, standbys: int = 0) -> dict[str, Any]:
     }
 
 
+ADVICE = "start the missing servers on their data, or if a majority is lost for good, run `recover --address`"
+ONE_IN_THREE = "1 of 3 voters can be reached and a quorum takes 2"
 TWO_IN_THREE = "2 of 3 voters can be reached, which is a quorum: an election may be under way, try again"
 
 
 @pytest.mark.parametrize(
     ("voters", "alive", "line"),
     [
-        (3, "a", "1 of 3 voters can be reached and a quorum takes 2; missing: b at b:1 (unknown), c at c:1 (unknown)"),
-        (1, "", "0 of 1 voter can be reached and a quorum takes 1; missing: a at a:1 (unknown)"),
+        (3, "a", f"{ONE_IN_THREE}; missing: b at b:1 (unknown), c at c:1 (unknown); {ADVICE}"),
+        (1, "", f"0 of 1 voter can be reached and a quorum takes 1; missing: a at a:1 (unknown); {ADVICE}"),
         (3, "ab", f"{TWO_IN_THREE}; missing: c at c:1 (unknown)"),
         (3, "abc", TWO_IN_THREE.replace("2 of 3", "3 of 3")),
     ],
@@ -40,7 +42,9 @@ def test_the_voters_that_are_missing_are_named(voters: int, alive: str, line: st
 
 def test_a_long_list_is_cut() -> None:
     """One line, however many servers there are."""
-    assert why_leaderless("a", raft(7), {"a": "alive", "b": "alive"}).endswith("e at e:1 (unknown) and 2 more")
+    assert why_leaderless("a", raft(7), {"a": "alive", "b": "alive"}).endswith(
+        f"e at e:1 (unknown) and 2 more; {ADVICE}"
+    )
 
 
 def test_a_disk_that_takes_no_writes_is_named() -> None:
@@ -52,7 +56,7 @@ def test_a_disk_that_takes_no_writes_is_named() -> None:
         "(raft.db: database or disk is full)"
     )
     assert why_leaderless("a", full, {"a": "alive"}).endswith(
-        "; the disk of a takes no writes (raft.db: database or disk is full)"
+        f"; the disk of a takes no writes (raft.db: database or disk is full); {ADVICE}"
     )
 
 
@@ -60,7 +64,7 @@ def test_what_gossip_thinks_of_them() -> None:
     """A failed server is to be started, one that left is gone for good; a suspect may come back."""
     line = why_leaderless("a", raft(3), {"a": "alive", "b": "failed", "c": "suspect"})
 
-    assert line.endswith("missing: b at b:1 (failed), c at c:1 (suspect)")
+    assert line.endswith(f"missing: b at b:1 (failed), c at c:1 (suspect); {ADVICE}")
 
 
 def test_a_server_that_has_joined_nobody() -> None:

@@ -1,0 +1,226 @@
+"""`recover --address`: a survivor makes a new cluster without ending its process, unless it knows better."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from quorate import ClientError, ClusterReplaced, Node, NodeConfig, NotFound, SyncClient, hosted
+from storage.disk.quarantine import QUARANTINE_FILE
+from storage.kv.protocol import put
+from tests.support.cluster import Cluster
+from tests.support.command import Outcome, run
+from tests.support.guests import APP, Guests
+from tests.support.server import HOST, Server
+from tests.support.waiting import DEADLINE_S, wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
+
+
+@pytest.fixture
+def keyed(tmp_path: Path) -> Iterator[Cluster]:
+    """A cluster with a key, without servers yet."""
+    assert run("keys", "generate", str(tmp_path / "key")).code == 0
+    cluster = Cluster(tmp_path, key=tmp_path / "key")
+    yield cluster
+    cluster.close()
+
+
+def lose(*servers: Server) -> None:
+    """Kill servers, and delete their disks."""
+    for server in servers:
+        server.kill()
+    for server in servers:
+        shutil.rmtree(server.data_dir)
+
+
+def refusal(server: Server, words: str) -> None:
+    """Wait until a server refuses its recovery for this reason.  It must not agree meanwhile."""
+
+    def refuses() -> bool:
+        outcome = server.cli("recover", "--yes")
+        assert outcome.code != 0, outcome
+        return words in outcome.err
+
+    wait_until(f"{server} refuses, since {words}", refuses)
+
+
+def recover(address: str, *options: str) -> Outcome:
+    """Recover a server, once it has noticed that the others are gone."""
+    line = "recover", "--address", address, *options
+    wait_until("it would recover", lambda: "confirm with --yes" in run(*line).err)
+    return run(*line, "--yes")
+
+
+def wait_empty(server: Server) -> None:
+    """Wait until a replacement has joined the old cluster, in which nobody can add it."""
+    server.wait_status("it waits", lambda status: "has no data yet" in status["why_no_quorum"])
+
+
+def test_a_running_survivor_is_recovered_and_its_replacements_join(keyed: Cluster, tmp_path: Path) -> None:
+    """Every server says what is the matter.  It takes the role operate, is audited, and can be undone."""
+    survivor, *replaced = keyed.form(3).servers
+    survivor.put("seat", "ann")
+    keyed.same_state()
+    old = survivor.status()["cluster_id"]
+    lose(*replaced)
+    for server in replaced:
+        server.start()
+    for server in replaced:
+        wait_empty(server)
+    pids = [server.pid for server in keyed.servers]
+    for words in ("status",), ("health",), ("kv", "get", "seat", "--timeout", "1"):
+        waiting = replaced[0].cli(*words)
+        assert "s1 has no data yet, and waits for a leader" in waiting.out + waiting.err
+        assert f"s0 at {survivor.address}" in waiting.out + waiting.err
+    survivor.wait_status("it explains", lambda status: status["why_no_quorum"].count("replaced by a new server") == 2)
+    assert "recover --address" in survivor.cli("health").out
+    assert "give its --address" in run("recover", "--data-dir", str(survivor.data_dir)).error
+    refusal(replaced[0], f"recover --address {survivor.address}")
+    for role in ("write", "operate"):
+        run("keys", "generate", str(tmp_path / role), "--client-of", str(keyed.key), "--role", role)
+    line = "recover", "--yes", "--address", survivor.address, "--key", str(tmp_path / "write")
+    assert "may write, not operate" in run(*line).error
+
+    done = recover(survivor.address, "--key", str(tmp_path / "operate"))
+
+    assert done.code == 0, done
+    assert "join it by themselves: s1, s2" in done.out
+    keyed.agree()
+    assert [server.pid for server in keyed.servers] == pids
+    assert [server.get("seat") for server in keyed.servers] == [b"ann"] * 3
+    assert replaced[0].status()["cluster_id"] != old
+    assert "action=recover.begin outcome=ok who=key:operate" in survivor.log_text()
+    assert "action=recover outcome=ok" in survivor.log_text()
+    assert "action=recover.follow outcome=ok" in replaced[0].log_text()
+    wait_until("no warning is left", lambda: all(one.cli("health").code == 0 for one in keyed.servers))
+    survivor.kill()
+    replaced[0].put("seat", "bob")
+    assert old in run("recover", "--undo", "--yes", "--data-dir", str(survivor.data_dir)).out
+
+
+def test_a_living_majority_forbids_it(cluster: Cluster) -> None:
+    """Also one that this server is cut off from, and one that only stands still."""
+    server, *others = cluster.form(3).servers
+    refusal(server, "its cluster has a quorum")
+    cluster.isolate(server)
+    refusal(server, "mend the network between them")
+    for other in others:
+        other.pause()
+    refusal(server, "does not answer")
+    assert not [*server.data_dir.glob("before-recovery-*")]
+
+
+def test_only_the_best_of_two_survivors_is_recovered(cluster: Cluster) -> None:
+    """Its last entry was never committed, and is kept.  The other survivor's data is left alone."""
+    cluster.form(4)
+    best, (behind, *lost) = cluster.leader(), cluster.followers()
+    cluster.isolate(behind)
+    best.put("acknowledged", "1")
+    for server in lost:
+        server.pause()
+    with suppress(ClientError), best.client() as client:
+        client.propose(put("stored", b"2"), timeout_s=0.5)
+    lose(*lost)
+    refusal(behind, f"{best.name} has a later log")
+
+    assert f"still run    {behind.name}" in recover(best.address).out
+
+    assert (best.get("acknowledged"), best.get("stored")) == (b"1", b"2")
+    refusal(behind, f"{best.name} at {best.address} is recovered instead")
+    assert behind.status()["cluster_id"] != best.status()["cluster_id"]
+
+
+def test_a_recovery_that_fails_leaves_the_server_running(cluster: Cluster) -> None:
+    """The refusal comes only after its actors have stopped."""
+    survivor, lost = cluster.form(2).servers
+    survivor.put("seat", "ann")
+    cluster.same_state()
+    lose(lost)
+    old, mark = survivor.status()["cluster_id"], survivor.data_dir / QUARANTINE_FILE
+    mark.write_text("it differed")
+
+    assert "s0 was not recovered: the store in" in recover(survivor.address).error
+
+    assert survivor.status()["cluster_id"] == old
+    assert "action=recover outcome=refused" in survivor.log_text()
+
+
+def test_a_survivor_with_damaged_files_keeps_its_memory(cluster: Cluster, tmp_path: Path) -> None:
+    """It would not start again, so it does not stop, and can still be backed up."""
+    survivor, lost = cluster.form(2).servers
+    survivor.put("seat", "a passenger")
+    cluster.same_state()
+    lose(lost)
+    for path in survivor.data_dir.glob("raft.db*"):
+        content = path.read_bytes()
+        with path.open("r+b") as file:
+            for found in re.finditer(b"a passenger", content):
+                file.seek(found.start())
+                file.write(b"A")
+
+    assert "raft.db" in recover(survivor.address).error
+
+    assert survivor.cli("backup", str(tmp_path / "backup"), "--consistency", "stale").code == 0
+    assert survivor.get_stale("seat").answer == b"a passenger"
+
+
+async def test_a_program_with_a_node_goes_on(cluster: Cluster) -> None:
+    """It keeps its own state machine, its watch and its `wait`."""
+    lost = cluster.add(*APP)
+    lost.start()
+    address = f"{HOST}:{cluster.port(1)}"
+    config = NodeConfig(data_dir=cluster.folder / "node", name="node", bind=address, peers=(lost.address,))
+    async with Node(config, Guests) as node, asyncio.timeout(3 * DEADLINE_S):
+        await asyncio.to_thread(lost.wait_status, "both vote", lambda status: len(status["voters"]) == 2)
+        assert await node.propose(b"ann") == b"1"
+
+        async def leads_alone() -> None:
+            async for status in node.watch_status():
+                if status.has_quorum and len(status.members) == 1:
+                    return
+            raise AssertionError("the watch has ended")
+
+        watching, ending = asyncio.create_task(leads_alone()), asyncio.create_task(node.wait())
+        lose(lost)
+        assert (await asyncio.to_thread(recover, address)).code == 0
+        await watching
+        assert await node.propose(b"bob") == b"2"
+        assert not ending.done()
+        node.request_stop()
+        assert await ending == 0
+
+
+def test_hosted_programs_go_on_with_their_clients(cluster: Cluster) -> None:
+    """On the survivor, and on an empty replacement.  A lease of before cannot be renewed."""
+    lost = cluster.add()
+    lost.start()
+    first, second = (f"{HOST}:{cluster.port(index)}" for index in (1, 2))
+
+    def books(client: SyncClient, seat: str) -> bool:
+        with suppress(ClusterReplaced):
+            return client.kv.put(seat, "bob") > 0
+        return False
+
+    host = hosted(NodeConfig(data_dir=cluster.folder / "a", name="a", bind=first, peers=(lost.address,)))
+    spare = hosted(NodeConfig(data_dir=cluster.folder / "b", name="b", bind=second, peers=(first,)))
+    with host as client:
+        wait_until("it votes", host.is_ready)
+        client.kv.put("A7", "ann")
+        lease = client.kv.grant(600)
+        lose(lost)
+        with spare as waiting:
+            wait_until("it has joined", lambda: waiting.status()["cluster_id"])
+            assert recover(first).code == 0
+
+            wait_until("both are ready", lambda: host.is_ready() and spare.is_ready())
+            wait_until("both write", lambda: books(client, "A8") and books(waiting, "A9"))
+            assert [item.value for item in waiting.kv.list("A").items] == [b"ann", b"bob", b"bob"]
+            with pytest.raises(NotFound, match="recovery"):
+                client.kv.renew(lease)

@@ -374,7 +374,7 @@ class JoinHandshake:
             if code == ID_TAKEN:
                 self._local.id_conflicts.challenge(now, source.address)
             elif code == OTHER_CLUSTER:
-                self._other_clusters.met(now, join.cluster_id, source.address)
+                self._other_clusters.met(now, join.cluster_id, source)
             return
         self._shared.has_met = True
         self._shared.turned_away.remove(source.address)
@@ -415,7 +415,7 @@ class JoinHandshake:
         """A server turns this one away, or has found out that it belongs elsewhere after it was let in."""
         reason = escaped(refusal.reason[:REASON_CHARS_MAX])
         if refusal.code == OTHER_CLUSTER:
-            self._other_clusters.met(now, refusal.cluster_id, source.address)
+            self._other_clusters.met(now, refusal.cluster_id, source)
         if self._joiner.refused(now, refusal.nonce, refusal.code, f"refused: {reason}"):
             if refusal.code != NOT_READY:
                 self._shared.note_once(WARNING, f"{source.address} refused this server: {reason}")

@@ -20,9 +20,10 @@ from transport.util.text import escaped
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from actors.gossip.context import Shared, Wanted
+    from actors.gossip.context import Shared, Source, Wanted
 
 ADDRESSES_MAX: Final = 128
+SERVERS_MAX = 16
 CLUSTERS_MAX: Final = 16
 SILENT_RETRIES: Final = 6
 """Another cluster is reported until it has been silent for so many of the longest pauses between two joins."""
@@ -127,26 +128,34 @@ class OtherClusters:
 
     def __init__(self, shared: Shared) -> None:
         self._shared = shared
-        self._met: dict[str, tuple[float, str]] = {}
-        """By cluster id: until when it is reported, and the line for people."""
+        self._met: dict[str, dict[str, tuple[float, str]]] = {}
+        """By cluster id and server id: until when it is reported, and the line for people.  The latest are last."""
 
-    def met(self, now: float, cluster_id: str, address: str) -> None:
-        """The server at this address belongs to that cluster."""
+    def met(self, now: float, cluster_id: str, source: Source) -> None:
+        """This server belongs to that cluster."""
         shared, config = self._shared, self._shared.config
         if not shared.cluster_id or cluster_id in ("", shared.cluster_id):
             return
         line = (
-            f"{escaped(address)} belongs to cluster {escaped(cluster_id[:ID_CHARS_MAX])} and this server to cluster "
+            f"{escaped(source.address)} belongs to cluster {escaped(cluster_id[:ID_CHARS_MAX])} and this server to cluster "
             f"{shared.cluster_id}: the two share no data. Stop the servers of the wrong one (docs/recovery.md)"
         )
-        until, _ = self._met.pop(cluster_id, (-inf, ""))
-        if until <= now:
+        servers = self._met.pop(cluster_id, {})
+        if all(until <= now for until, _ in servers.values()):
             shared.note(ERROR, f"two clusters have met: {line}")
         silent_s = SILENT_RETRIES * config.join_retry_max_s * config.reconnect_factor(shared.roster.live_count)
-        self._met[cluster_id] = now + silent_s, line
+        servers.pop(source.id, None)
+        self._met[cluster_id] = dict([*servers.items(), (source.id, (now + silent_s, line))][-SERVERS_MAX:])
         if len(self._met) > CLUSTERS_MAX:
             del self._met[next(iter(self._met))]
 
     def report(self, now: float) -> list[str]:
-        """A line for each."""
-        return [line for _, (until, line) in sorted(self._met.items()) if now < until]
+        """A line for each, unless the servers that were met have joined since, as empty ones do after a recovery."""
+        lines = []
+        for _, servers in sorted(self._met.items()):
+            lines += [line for id_, (until, line) in servers.items() if now < until and not self._is_member(id_)][-1:]
+        return lines
+
+    def _is_member(self, server_id: str) -> bool:
+        member = self._shared.roster.get(server_id)
+        return member is not None and member.is_live

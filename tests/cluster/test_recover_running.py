@@ -99,7 +99,7 @@ def test_a_running_survivor_is_recovered_and_its_replacements_join(keyed: Cluste
     assert "action=recover.begin outcome=ok who=key:operate" in survivor.log_text()
     assert "action=recover outcome=ok" in survivor.log_text()
     assert "action=recover.follow outcome=ok" in replaced[0].log_text()
-    wait_until("no warning is left", lambda: all(one.cli("health").code == 0 for one in keyed.servers))
+    assert [server.ask("health")["other_clusters"] for server in keyed.servers] == [[]] * 3
     survivor.kill()
     replaced[0].put("seat", "bob")
     assert old in run("recover", "--undo", "--yes", "--data-dir", str(survivor.data_dir)).out

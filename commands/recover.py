@@ -22,7 +22,7 @@ from actors.gossip.member import Status
 from actors.raft.configuration import HISTORIES_FROM_LEVEL
 from actors.raft.recovery import Peer, Recovery, RecoveryError, Standing, names, plan_recovery
 from commands.common.environment import environment
-from commands.common.option_types import FILE, FOLDER, TEXT
+from commands.common.option_types import FILE, FOLDER, TEXT, TIMEOUT
 from commands.common.printing import plain, say_lines
 from commands.common.remote import Remote
 from commands.start import DEFAULTS
@@ -38,7 +38,7 @@ from transport.errors import QuorateError
 from transport.telemetry.audit import OK, REFUSED, UNKNOWN, Change, logfmt
 
 ASK_TIMEOUT_S: Final = 30.0
-"""The server asks all others before it answers, and reads its whole log."""
+"""The default timeout.  The server asks all others before it answers, and reads its whole log."""
 RESTART_S: Final = 300.0
 """How long a running server may take to copy its files, and to load them again."""
 
@@ -75,10 +75,24 @@ RESTART_S: Final = 300.0
     show_envvar=True,
     help="With --address: the key file of the cluster, or a client's key file.",
 )
+@click.option(
+    "--timeout",
+    type=TIMEOUT,
+    default=ASK_TIMEOUT_S,
+    show_default=True,
+    metavar="SECONDS",
+    help="With --address: how long to wait for each answer.",
+)
 @click.option("--undo", is_flag=True, help="Undo the last recovery: put back the data from before it.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def recover(
-    data_dir: Path, servers: tuple[str, ...], address: str | None, key_file: Path | None, undo: bool, yes: bool
+    data_dir: Path,
+    servers: tuple[str, ...],
+    address: str | None,
+    key_file: Path | None,
+    timeout: float,
+    undo: bool,
+    yes: bool,
 ) -> None:
     """Make a new cluster when a majority is lost for good.
 
@@ -96,7 +110,7 @@ def recover(
         has_folder = click.get_current_context().get_parameter_source("data_dir") is ParameterSource.COMMANDLINE
         if has_folder or servers or undo:
             raise click.UsageError("--data-dir, --server and --undo are for a stopped server: leave --address out")
-        _recover_running(Remote(address, key_file, ASK_TIMEOUT_S, "table"), yes)
+        _recover_running(Remote(address, key_file, timeout, "table"), yes)
         return
     if undo and servers:
         raise click.UsageError("--undo takes no --server")
@@ -258,7 +272,8 @@ def _recover_running(remote: Remote, yes: bool) -> None:
     own = convert(plan["own"], Standing)
     say_lines(_running_plan(own, plan))
     _confirm("Recover?", yes)
-    remote.ask("recover.begin", {"cluster_id": own.cluster_id, "last_index": own.last_index})
+    with suppress(OutcomeUnknown):  # The restart may cut the answer off.  `status` tells the outcome.
+        remote.ask("recover.begin", {"cluster_id": own.cluster_id, "last_index": own.last_index})
     status = plain(_await_recovery(remote, own))
     lines = [f"done; {own.node} leads cluster {status['cluster_id']}, and keeps its old data in {status['data_dir']}"]
     if plan["empty"]:
@@ -273,6 +288,7 @@ def _running_plan(own: Standing, plan: dict[str, Any]) -> str:
         [
             f"server       {own.node} ({own.id[:8]}) at {own.address}, which goes on as the only voter",
             f"its log      {_log_line(own.last_index, own.last_term or 0, own.commit_index)}",
+            *([f"in doubt     {own.doubt}"] if own.doubt else []),
             f"old cluster  {own.cluster_id}",
             f"given up     {names(convert(plan['lost'], list[Peer]))}",
             *([f"still run    {behind}, with no later log: they will need an empty --data-dir"] if behind else []),
@@ -294,7 +310,7 @@ def _await_recovery(remote: Remote, own: Standing) -> Any:
         if status is None or status.get("recovering"):
             continue
         if status["cluster_id"] == own.cluster_id or status["id"] != own.id:
-            raise QuorateError(f"{own.node} was not recovered: {status.get('recovery_fault') or 'its process ended'}")
+            raise QuorateError(f"{own.node} was not recovered: {status.get('recovery_fault') or 'see its log'}")
         if status["quorum"] and status["caught_up"]:
             return status
     raise OutcomeUnknown(f"{own.node} does not lead after {RESTART_S:g} s: see its log, and `status`")

@@ -137,8 +137,8 @@ class OtherClusters:
         if not shared.cluster_id or cluster_id in ("", shared.cluster_id):
             return
         line = (
-            f"{escaped(source.address)} belongs to cluster {escaped(cluster_id[:ID_CHARS_MAX])} and this server to cluster "
-            f"{shared.cluster_id}: the two share no data. Stop the servers of the wrong one (docs/recovery.md)"
+            f"{escaped(source.address)} belongs to cluster {escaped(cluster_id[:ID_CHARS_MAX])} and this server to "
+            f"cluster {shared.cluster_id}: the two share no data. Stop the servers of the wrong one (docs/recovery.md)"
         )
         servers = self._met.pop(cluster_id, {})
         if all(until <= now for until, _ in servers.values()):

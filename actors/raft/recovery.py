@@ -142,6 +142,7 @@ class Standing(Struct, frozen=True):
     level: int = 1
     recovering: bool = False
     quarantine: str = ""
+    doubt: str = ""
     storage_error: str = ""
     disk_stuck_s: float = 0.0
 

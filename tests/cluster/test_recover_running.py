@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import shutil
+import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -13,11 +14,15 @@ import pytest
 
 from quorate import ClientError, ClusterReplaced, Node, NodeConfig, NotFound, SyncClient, hosted
 from storage.disk.quarantine import QUARANTINE_FILE
-from storage.kv.protocol import put
+from storage.disk.serf_db import SerfDb, SerfWrite
+from storage.errors import WriteError
+from storage.kv.protocol import get, put
 from tests.support.cluster import Cluster
 from tests.support.command import Outcome, run
 from tests.support.guests import APP, Guests
+from tests.support.pages import commands
 from tests.support.server import HOST, Server
+from tests.support.terminal import Terminal
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -130,8 +135,9 @@ def test_only_the_best_of_two_survivors_is_recovered(cluster: Cluster) -> None:
     lose(*lost)
     refusal(behind, f"{best.name} has a later log")
 
-    assert f"still run    {behind.name}" in recover(best.address).out
+    done = recover(best.address)
 
+    assert (done.code, f"still run    {behind.name}" in done.out) == (0, True), done
     assert (best.get("acknowledged"), best.get("stored")) == (b"1", b"2")
     refusal(behind, f"{best.name} at {best.address} is recovered instead")
     assert behind.status()["cluster_id"] != best.status()["cluster_id"]
@@ -224,3 +230,71 @@ def test_hosted_programs_go_on_with_their_clients(cluster: Cluster) -> None:
             assert [item.value for item in waiting.kv.list("A").items] == [b"ann", b"bob", b"bob"]
             with pytest.raises(NotFound, match="recovery"):
                 client.kv.renew(lease)
+
+
+async def test_a_node_survives_a_failed_write_and_stops_amid_a_recovery(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The disk fills between the two files, which are put back.  The next recovery is written whole before the stop."""
+    lost = cluster.add()
+    lost.start()
+    address = f"{HOST}:{cluster.port(1)}"
+    node = Node(NodeConfig(data_dir=cluster.folder / "node", name="node", bind=address, peers=(lost.address,)))
+    write, is_full, is_writing, may_write = SerfDb.write, True, threading.Event(), threading.Event()
+
+    def faulty(db: SerfDb, change: SerfWrite) -> None:
+        if change.remove and is_full:
+            raise WriteError("serf.db: the disk is full")
+        if change.remove:
+            is_writing.set()
+            may_write.wait(DEADLINE_S)
+        write(db, change)
+
+    async with node, asyncio.timeout(3 * DEADLINE_S):
+        await asyncio.to_thread(lost.wait_status, "both vote", lambda status: len(status["voters"]) == 2)
+        await node.propose(put("seat", b"ann"))
+        old = node.identity.cluster_id
+        lose(lost)
+        monkeypatch.setattr(SerfDb, "write", faulty)
+        assert "the disk is full" in (await asyncio.to_thread(recover, address)).error
+        assert (await node.status()).cluster_id == old
+
+        is_full = False
+        recovering = asyncio.create_task(asyncio.to_thread(recover, address))
+        await asyncio.to_thread(is_writing.wait, DEADLINE_S)
+        stopping = asyncio.create_task(node.stop())
+        await asyncio.sleep(0)
+        may_write.set()
+        await stopping
+        await node.start()
+        assert (await recovering).code == 0
+        assert b"ann" in await node.read(get("seat"))
+
+
+def test_a_survivor_of_the_release_before_can_only_be_backed_up(
+    cluster: Cluster, tmp_path: Path, previous: tuple[str, str]
+) -> None:
+    """The command says so."""
+    cluster.program = previous
+    survivor, lost = cluster.form(2).servers
+    survivor.put("seat", "ann")
+    cluster.same_state()
+    lose(lost)
+
+    assert "save its data with `backup --consistency stale`" in survivor.cli("recover", "--yes").error
+    assert "backed up 1 key" in survivor.cli("backup", str(tmp_path / "backup"), "--consistency", "stale").out
+
+
+def test_the_commands_of_the_pages_save_a_survivor(cluster: Cluster, tmp_path: Path) -> None:
+    """The question is answered at a terminal."""
+    survivor, lost = cluster.form(2).servers
+    terminal = Terminal(tmp_path, cluster)
+    survivor.put("seat", "ann")
+    lose(lost)
+    wait_until("it would recover", lambda: "confirm with --yes" in survivor.cli("recover").err)
+    backup, recovery = commands("docs/recovery.md", "Recover a running server")
+
+    terminal.type(*commands("docs/operating.md", "Back up without a quorum"), backup)
+    terminal.type(recovery, answer="y")
+
+    assert survivor.get("seat") == b"ann"

@@ -123,7 +123,8 @@ def test_commands_under_a_lock_and_keys_with_a_lease(terminal, cluster):
 
 def test_a_recovery_is_undone_and_made_again_with_two_survivors(cluster, tmp_path):
     """One of them has a new address."""
-    alone, together, undo = commands("docs/recovery.md")
+    alone, together = commands("docs/recovery.md", "Recover a stopped server")
+    (undo,) = commands("docs/recovery.md", "Undo a recovery")
     lost, one, two = (cluster.add() for _ in range(3))
     terminals = [Terminal(tmp_path / server.name, cluster) for server in (one, two)]
     for server, terminal in zip((one, two), terminals, strict=True):

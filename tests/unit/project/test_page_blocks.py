@@ -37,6 +37,7 @@ README = "cluster/test_readme.py::test_three_servers_a_killed_leader_and_the_sto
 KUBERNETES = TOOLS + "test_a_server_for_kubernetes_is_backed_up_and_restored"
 EVENTS = COMMANDS + "test_handlers_get_an_event_and_answer_a_query"
 LOCKS = COMMANDS + "test_commands_under_a_lock_and_keys_with_a_lease"
+SURVIVOR = "cluster/test_recover_running.py::test_the_commands_of_the_pages_save_a_survivor"
 RECOVERY = COMMANDS + "test_a_recovery_is_undone_and_made_again_with_two_survivors"
 REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes"
 ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
@@ -119,6 +120,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Start on several hosts": [COMMANDS + "test_three_hosts_found_one_cluster"],
         "Add, replace or remove a server": [OPERATORS],
         "Back up and restore": [OPERATORS],
+        "Back up without a quorum": [SURVIVOR],
         "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],
     },
     "docs/patroni.md": {
@@ -143,9 +145,10 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
     "docs/recovery.md": {
-        "A majority is lost": [RECOVERY] * 2,
-        "Undo a recovery": [RECOVERY],
         "Choose a store": ["cluster/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"],
+        "Recover a running server": [SURVIVOR],
+        "Recover a stopped server": [RECOVERY] * 2,
+        "Undo a recovery": [RECOVERY],
     },
     "docs/reference-config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
     "docs/reference-http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},

@@ -31,6 +31,7 @@ INTERNAL = {
     "Watch.__init__",
     # Only the server's actors read these.
     "Node.faults",
+    "Node.survivor",
     "NodeConfig.handlers",
     "NodeConfig.raft_timing",
     # A program never writes down the type of a decorated method.

@@ -54,6 +54,7 @@ def test_arguments_of_operations_keep_their_names() -> None:
         "raft.transfer": "name=",
         "raft.remove": "name=",
         "replicas.keep": "name",
+        "recover.begin": "cluster_id last_index",
         "actors.kill": "target",
         "keys.step": "member stage new proof",
         "event.send": "name payload= coalesce=",

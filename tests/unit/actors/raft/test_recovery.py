@@ -2,11 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
+from msgspec.structs import replace
 
 from actors.raft.configuration import Configuration, Server
 from actors.raft.entries import configuration_of, encode_commands, encode_configuration, is_configuration
-from actors.raft.recovery import TERMS, Recovery, RecoveryError, plan_recovery
+from actors.raft.recovery import (
+    TERMS,
+    Evidence,
+    Peer,
+    Recovery,
+    RecoveryError,
+    Standing,
+    plan_recovery,
+    why_not_recover,
+)
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import HardState, RaftLoaded
 
@@ -107,3 +119,33 @@ def test_a_log_without_a_configuration_cannot_be_recovered() -> None:
     """A server that never was in a cluster has nothing to recover."""
     with pytest.raises(RecoveryError, match="nobody"):
         plan_recovery(RaftLoaded(HardState(0, None), "", 1, 0, [], 1, None), "id0", {})
+
+
+def standing(name: str, **fields: Any) -> Standing:
+    """The status of a leaderless server whose log ends at entry 9 of term 2."""
+    return replace(Standing(name, name, f"{name}:1", "old", "", False, 3, 8, 9, last_term=2), **fields)
+
+
+@pytest.mark.parametrize(
+    ("others", "words"),
+    [
+        ([], ""),
+        ([standing("b")], ""),
+        ([standing("b", last_term=1, last_index=50)], ""),
+        ([standing("new1", last_term=0, last_index=1), standing("new2", last_term=0, last_index=1)], ""),
+        ([standing("b", last_term=3, last_index=5)], "b has a later log"),
+        ([standing("b", last_term=None, last_index=10)], "b has a later log"),
+        ([standing("standby", last_index=10)], "standby has a later log"),
+        ([standing("b"), standing("c")], "a majority of the voters runs (a, b, c)"),
+        ([standing("unknown", quorum=True, leader="x")], "has a quorum, and x leads it"),
+        ([standing("b", recovering=True)], "is recovered instead"),
+        ([standing("new", cluster_id="other", quorum=True)], "serves another cluster"),
+    ],
+)
+def test_a_running_survivor_weighs_what_the_others_answer(others: list[Standing], words: str) -> None:
+    """It is one of five voters.  The term of the last entry counts before its index."""
+    peers = [Peer(name, name, f"{name}:1", "voter", voter=True, status="failed") for name in "abcde"]
+    why = why_not_recover(Evidence(standing("a"), peers, {one.address: one for one in others}, set()))
+
+    assert words in why
+    assert bool(why) == bool(words)

@@ -51,6 +51,11 @@ UNCOMMITTED_ENTRIES_MAX = 4_096
 _WITHOUT_A_WRITE = (Heartbeat, ReadIndex)
 """The message types that a server still handles while its disk refuses writes."""
 
+_BEFORE_A_SNAPSHOT_IN_DOUBT = (
+    "this server has to catch up from a snapshot that is in doubt: it keeps its own store as evidence first, and "
+    "answers no reads until it has the leader's"
+)
+
 _log = logger("quorate.raft")
 
 
@@ -459,6 +464,9 @@ class RaftCore:
             return
         if not self.follower.takes_snapshot(sender, chunk):
             return
+        if self.receiver.needs_evidence(sender, chunk):
+            _log.warning("%s", _BEFORE_A_SNAPSHOT_IN_DOUBT)
+            self.quarantine(self.state.now, _BEFORE_A_SNAPSHOT_IN_DOUBT)
         snapshot = self.receiver.on_chunk(sender, chunk)
         if snapshot is not None:
             self.applied_index = snapshot.index

@@ -158,9 +158,13 @@ class SnapshotChunk(Struct, frozen=True):
 
 @message("raft.snapshot_chunk_at_level")
 class LevelChunk(SnapshotChunk, frozen=True):
-    """A SnapshotChunk in a cluster above level 1, as LevelAppend."""
+    """A SnapshotChunk in a cluster above level 1, as LevelAppend.
+
+    is_in_doubt: stores are in dispute, and the receiver's is not known to be equal to the sender's.
+    """
 
     level: int = 1
+    is_in_doubt: bool = False
 
 
 @message("raft.snapshot_reply")

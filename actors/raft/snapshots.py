@@ -17,6 +17,8 @@ hands each one to the journal as it arrives. The engine's own dumps, pickled and
 6. A store in quarantine (state.py) is replaced also by a snapshot below the commit index. The log behind it stays.
 7. In a dispute (witnesses.py) no snapshot replaces the store of another side: it may be the only good one. That server
    stays behind until the dispute ends. It refuses such a snapshot too, since a leader of 0.3.0 would send it.
+8. A server that missed the comparison is on no side, and can be on none until it has caught up. It takes the snapshot,
+   but keeps its own files as evidence first.
 """
 
 import zlib
@@ -26,6 +28,7 @@ from msgspec import Struct
 from msgspec.structs import asdict
 
 from actors.raft.configuration import Configuration
+from actors.raft.journal import FRESH_ANCHOR_INDEX
 from actors.raft.leader import Leader
 from actors.raft.messages import LevelChunk, SnapshotChunk, SnapshotReply
 from actors.raft.state import RaftState
@@ -168,7 +171,8 @@ class SnapshotSender:
         outgoing = self.outgoing[peer]
         snapshot = outgoing.snapshot
         end = min(outgoing.acked + WINDOW_CHUNKS, snapshot.total)
-        level = self._state.configuration.level
+        level, dispute = self._state.configuration.level, self._state.dispute
+        is_in_doubt = dispute is not None and peer not in dispute.side_of(self._state.self_id)
         for offset in range(outgoing.sent, end):
             chunk = SnapshotChunk(
                 term=self._state.engine.term,
@@ -180,7 +184,9 @@ class SnapshotSender:
                 crc=0,
                 data=b"",
             )
-            self._due.append((peer, chunk if level == 1 else LevelChunk(**asdict(chunk), level=level)))
+            if level > 1:
+                chunk = LevelChunk(**asdict(chunk), level=level, is_in_doubt=is_in_doubt)
+            self._due.append((peer, chunk))
         outgoing.sent = max(outgoing.sent, end)
 
     def _abandon(self, peer: str) -> None:
@@ -210,6 +216,16 @@ class SnapshotReceiver:
         self._size = arriving.size
         self._ahead: dict[int, bytes] = {}
         """Chunks that came before the one that is wanted."""
+        self._has_installed = False
+
+    def needs_evidence(self, leader: str, chunk: SnapshotChunk) -> bool:
+        """Whether a snapshot in doubt would replace a store that may be better (rule 8)."""
+        state = self._state
+        if not (isinstance(chunk, LevelChunk) and chunk.is_in_doubt) or self._is_contested(leader):
+            return False
+        # A store that came in this run may need a second snapshot, and must not start anew for each.
+        has_own_store = state.engine.commit > FRESH_ANCHOR_INDEX and not self._has_installed
+        return has_own_store and chunk.index > state.engine.commit and not state.quarantine.why
 
     def on_chunk(self, leader: str, chunk: SnapshotChunk) -> SnapshotSave | None:
         """Take a chunk and answer it; returns the snapshot once it is whole and installed."""
@@ -292,7 +308,7 @@ class SnapshotReceiver:
         state.journal.install_snapshot(snapshot)
         state.configurations.restart(snapshot.index, Configuration.decode(snapshot.configuration))
         state.configurations.append(state.journal.entries(snapshot.index + 1, state.journal.last_index))
-        state.snapshot = snapshot
+        state.snapshot, self._has_installed = snapshot, True
         state.verified_index = max(state.verified_index, snapshot.index)
         state.engine.restart_at(max(snapshot.index, state.engine.commit))
         state.quarantine.installed()

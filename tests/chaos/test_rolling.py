@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from actors.raft.configuration import Configuration
 from storage.disk.raft_db import FILE_NAME, RaftDb
 from storage.kv.snapshot import read_snapshot
 from storage.levels import LEVEL
@@ -134,7 +135,7 @@ def content(server: Server) -> dict[str, Any]:
     # How far a server remembers past changes is its own affair.
     keys = read_snapshot(rest)
     return {
-        "configuration": snapshot.configuration,
+        "configuration": Configuration.decode(snapshot.configuration),
         "sessions": (last_number, time_ms, sessions),
         "store": (keys.revision, keys.compacted, list(keys.records.freeze())),
         "leases": (keys.time_ms, keys.leases.last_id, keys.leases.rows()),

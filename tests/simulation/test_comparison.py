@@ -270,6 +270,20 @@ def test_a_catch_up_spares_the_other_side_until_an_operator_decides(simulation: 
     assert simulation.counts["store quarantined"]
 
 
+def test_a_server_that_missed_the_dispute_keeps_evidence_before_it_catches_up(simulation: Simulation) -> None:
+    """Its copy is too old to be compared, and may be better than the leader's."""
+    bad, good, absent = with_balance(simulation)
+    run_for(simulation, 1)
+    absent.crash(0, is_torn=False)
+    flip(bad)
+    until(simulation, lambda: said(bad)["doubt"])
+    cut_log_behind(simulation, absent)
+    absent.start()
+    until(simulation, lambda: "in doubt" in absent.server.disk.quarantine)
+    until(simulation, lambda: sorted(map(len, said(good)["sides"])) == [1, 2])
+    assert (balance_of(absent), balance_of(good), simulation.counts["store quarantined"]) == (FLIPPED, GOOD, 1)
+
+
 def test_servers_that_all_came_from_snapshots_repair_one_of_them(simulation: Simulation) -> None:
     """They have been equal since, and remember that over a restart."""
     processes = with_balance(simulation)

@@ -531,9 +531,13 @@ machine with 1 GiB and no such limit, give it `--history-size 64MiB`.
   to 2 GiB. If the server loses that revision meanwhile, the call fails and can be repeated.
 - A client that reads nothing of an answer for {_time(STALL_S)} is dropped, or after {_time(CROWDED_STALL_S)}
   while memory is short. The log names it: `dropped the client token:viewer at 10.0.0.7`. A slow reader is kept.
-- ZeroMQ cannot make one client wait. So when unread requests at Quorate's own port exceed their limit, the connections
-  with the most are dropped, and the log names them. A `Client` connects again and repeats its calls. The server looks
-  ten times a second, less often with thousands of connections, and what arrives in between comes on top.
+- When a server has been behind with reading its own port for 0.2 s, as when its loop stands still, a client that gets
+  64 KiB further ahead has to wait. If the process grows by 128 MiB meanwhile, all clients and new connections wait
+  until it has caught up. A thread sees to that, so it does not act while a C extension keeps Python's interpreter
+  lock.
+- When unread requests at Quorate's own port exceed their limit, the connections with the most are dropped, and the log
+  names them. A `Client` connects again and repeats its calls. The server looks ten times a second, less often with
+  thousands of connections, and what arrives in between comes on top.
 - The limits on commands in progress, watches and calls at one server have a reserve of one eighth. It is for clients
   that hold at most a sixteenth of the limit, so one client cannot shut the others out.
 

@@ -81,8 +81,10 @@ class LinkLimits:
     """The heartbeat interval and timeout of incoming connections, lest a paused client keep one for ever."""
     handshake_ms: int = 5_000
     """A connection that has not finished its handshake is cut."""
-    receive_hwm_frames: int = 1_000
-    """Frames of one peer that wait in memory before TCP holds the peer back."""
+    answer_frames_max: int = 1_000
+    """Frames that wait in memory for one caller to read them."""
+    ahead_bytes_max: int = 64 * 1024
+    """While a server is behind with reading, a client that gets this much further ahead is held back."""
     unread_bytes_max: int = 16 * 1024 * 1024
     """Answers that wait in memory for one client that reads slowly; one answer more is always allowed."""
     all_unread_bytes_max: int = 128 * 1024 * 1024

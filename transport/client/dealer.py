@@ -117,6 +117,7 @@ def _make_dealer(ctx: zmq.SyncContext, key: ClusterKey | None) -> zmq.SyncSocket
     socket.setsockopt(zmq.IMMEDIATE, 1)
     socket.setsockopt(zmq.MAXMSGSIZE, FRAME_BYTES_MAX + (0 if key is None else CURVE_BYTES))
     socket.setsockopt(zmq.SNDHWM, _SEND_HWM_FRAMES)
+    # With a limit, a heartbeat could abort the process (transport/links/sockets.py).
     socket.setsockopt(zmq.RCVHWM, 0)
     socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)

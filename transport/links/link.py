@@ -41,6 +41,7 @@ WHO_KIND = "link.who"
 _EVENTS, _POLLIN, _POLLOUT, _NOBLOCK = int(zmq.EVENTS), int(zmq.POLLIN), int(zmq.POLLOUT), int(zmq.NOBLOCK)
 _LOOK_PERIOD_S = 0.05
 """The longest delay before a link reads what its receiver has sent back."""
+_LINGER_BYTES_MAX = 256 * 1024
 HANDSHAKE_HOLDS = 3
 """A handshake with a server far away may take so many times as long as frames are held."""
 _sessions = count(1)  # of the process: links made anew after a restart of their owner start new sessions too
@@ -76,6 +77,7 @@ class Link:
         self.last_used = self.dialed_at = clock()
         self.stalled = False
         self.frames = 0
+        self._answers = 0
         self.bytes_to: Counter[str] = Counter()
         """Bytes of frames by the actor they were for."""
         self._socket = socket = route.socket
@@ -117,7 +119,7 @@ class Link:
         self._check_soon()
 
     def close(self, linger_ms: int = 0) -> None:
-        """Close; frames held are gone, frames under way have `linger_ms` to leave."""
+        """Close; frames held are gone, frames under way have `linger_ms` to leave, unless the peer is behind."""
         if self.state is LinkState.CLOSED:
             return
         self.state = LinkState.CLOSED
@@ -125,7 +127,9 @@ class Link:
         self.route.stop()
         self._end_redial()
         self._drop_held()
-        self._socket.close(linger_ms)
+        # While frames wait to leave, an acknowledgement and a reset could abort the process (brake.py). Few bytes do
+        # not wait: the kernel takes them at once.
+        self._socket.close(linger_ms if self._under_way_bytes <= _LINGER_BYTES_MAX else 0)
 
     def send(self, letter: Letter) -> bool:
         """Send, or hold while dialing. False when refused: down, window full, too large. Never waits."""
@@ -240,9 +244,15 @@ class Link:
             if not events & _POLLIN:
                 break
             for frame in self._socket.recv_multipart(zmq.NOBLOCK):
+                self._answers += 1
                 self._on_control(frame)
             events = int(self._socket.get(_EVENTS))
         else:
+            if self._answers > self.frames + self._limits.window_frames:
+                # A server answers a frame once at most. Only a new socket frees what anything else has piled up.
+                self.stalled = True
+                self._set_state(LinkState.DOWN)
+                return
             self._check_soon()
         connected = bool(events & _POLLOUT)
         if connected and self.state is not LinkState.UP:

@@ -3,7 +3,7 @@
 Everything that comes in is hostile until proven otherwise. What cannot be a frame of a server or a client is counted
 and dropped, and nothing that a peer sends can raise an exception past `Listener`. What ZeroMQ itself turns away (a
 handshake that fails, a frame announced larger than the limit) is counted from the socket's monitor. The memory in
-ZeroMQ's queues is bounded in unread.py.
+ZeroMQ's queues is bounded in unread.py and brake.py.
 
 Which address a listener accepts on, and whether it is the only one, is decided in entrance.py.
 """
@@ -25,13 +25,14 @@ from zmq.utils.monitor import parse_monitor_message
 
 from transport.address import Address, parse_address
 from transport.keys import ClusterKey
-from transport.limits import LIMITED_BYTES_MAX, LinkLimits
+from transport.limits import CURVE_BYTES, LIMITED_BYTES_MAX, LinkLimits
+from transport.links.brake import Brake, ignore_resets
 from transport.links.context import Cuts, Drops
 from transport.links.link import ACK_KIND, WHO_KIND
 from transport.links.port import bound_address
 from transport.links.sockets import CLIENT_USER, LIMITED_USER, SERVER_USER, make_router
-from transport.links.unread import FRAMING_BYTES, Connection, UnreadAnswers, UnreadRequests, peer_of, port_of
-from transport.liveness import STALL_CHECK_S
+from transport.links.unread import Connection, UnreadAnswers, UnreadRequests, peer_of, port_of
+from transport.liveness import STALL_CHECK_S, bytes_queued
 from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST, Code, Response
 from transport.telemetry.logs import logger
 from transport.util.text import shortened
@@ -149,6 +150,8 @@ _NOBLOCK = int(zmq.NOBLOCK)
 _NOBLOCK_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _SOURCE_FD = 2
 """ZMQ_SRCFD, for which pyzmq has no name: the connection that a frame came from."""
+_SHORT_BYTES_MAX, _SHORT_HEAD_BYTES, _LONG_HEAD_BYTES = 255, 2, 9
+"""ZeroMQ puts a short or a long head before a frame, by its size (RFC 23)."""
 _BATCH_BYTES = 4 << 20
 """A batch ends with the frame that exceeds this: each is copied several times before the loop goes on."""
 _REQUEST_CHECK_S = 0.1
@@ -195,6 +198,7 @@ class Listener:
         self._sessions = Sessions(limits)
         self._secured = key is not None
         self._frame_bytes_max = limits.sent_bytes_max(is_secured=self._secured)
+        self._curve_bytes = CURVE_BYTES * self._secured
         self._drain_due = False
         self._check_due = False
         self._cannot_accept = False
@@ -213,6 +217,7 @@ class Listener:
         """How many failed handshakes in a row ended before their host was known."""
         self.unread = UnreadAnswers(limits)
         self._requests = UnreadRequests(limits)
+        self._brake = Brake(limits, self._requests.connections)
         self._request_check: asyncio.TimerHandle | None = None
         self.frames_in = self.bytes_in = self.replies = 0
 
@@ -229,10 +234,13 @@ class Listener:
             self._socket.bind(bound_address(listening).endpoint)
             self._socket.setsockopt(zmq.USE_FD, -1)
             self._outside = self._endpoint()
+            self._outside_address = bound_address(listening)
+            self._brake.add(self._outside_address)
 
     def unbind(self) -> None:
         """Stop accepting on the socket.  ZeroMQ closes the connections that it accepted there."""
         if self._outside:
+            self._brake.forget(self._outside_address)
             self._socket.unbind(self._outside)
             self._outside = ""
             self._drain_soon()
@@ -243,6 +251,7 @@ class Listener:
             self._make_room_for_events()
             self._socket.bind("tcp://127.0.0.1:*")
             self._inside = parse_address(self._endpoint().removeprefix("tcp://"))
+            self._brake.add(self._inside)
         return self._inside
 
     def _make_room_for_events(self) -> None:
@@ -265,16 +274,21 @@ class Listener:
         loop.call_soon(self._on_monitor)
         self._drain_soon()
         self._check_requests()
+        self._brake.open()
 
     def close(self, linger_ms: int = 0) -> None:
         """Stop receiving and give the address back (a moment later: ZeroMQ closes in the background)."""
         if self._socket.closed:
             return
+        self._brake.close()
         if self._request_check is not None:
             self._request_check.cancel()
         self._loop.remove_reader(self._socket.fileno())
         self._loop.remove_reader(self._monitor.fileno())
         self._end_monitor()
+        for routing_id, reader in self.unread.readers.items():
+            if linger_ms and (routing_id in self.unread.behind or bytes_queued(reader.connection.fd)):
+                ignore_resets(reader.connection)
         self._socket.close(linger_ms)
 
     def _end_monitor(self) -> None:
@@ -356,6 +370,7 @@ class Listener:
 
     def _check_requests(self) -> None:
         began = time.thread_time()
+        self._drain_soon()  # tells the brake that an idle listener is not behind
         # The checks have to outlive a shortage of memory.
         with suppress(MemoryError):
             if self._requests.has_grown():
@@ -373,7 +388,9 @@ class Listener:
         self._drain_due = False
         if self._socket.closed:
             return
-        if not self._read_batch():
+        is_last = self._read_batch()
+        self._brake.note_batch(is_last=is_last)
+        if not is_last:
             self._drain_soon()
         if self._arrived:
             arrived, self._arrived = self._arrived, []
@@ -385,7 +402,7 @@ class Listener:
     def _read_batch(self) -> bool:
         """Read a batch; True when there is nothing more."""
         recv, readers = self._socket.recv, self.unread.readers
-        room = _BATCH_BYTES
+        room, curve_bytes = _BATCH_BYTES, self._curve_bytes
         try:
             for _ in range(self._limits.batch_frames):
                 routing_id = recv(_NOBLOCK)
@@ -393,7 +410,8 @@ class Listener:
                 if routing_id not in readers:
                     self.unread.add(routing_id, self._connection(int(part.get(_SOURCE_FD))))
                 connection, size = readers[routing_id].connection, len(part)
-                connection.taken += size + FRAMING_BYTES
+                sent = size + curve_bytes
+                connection.taken += sent + (_LONG_HEAD_BYTES if sent > _SHORT_BYTES_MAX else _SHORT_HEAD_BYTES)
                 if part.more:
                     self._skip_parts(connection)
                 elif not connection.is_dropped:
@@ -425,7 +443,8 @@ class Listener:
 
     def _skip_parts(self, connection: Connection) -> None:
         while self._socket.getsockopt(zmq.RCVMORE):
-            connection.taken += len(self._socket.recv(_NOBLOCK, copy=False)) + FRAMING_BYTES
+            sent = len(self._socket.recv(_NOBLOCK, copy=False)) + self._curve_bytes
+            connection.taken += sent + (_LONG_HEAD_BYTES if sent > _SHORT_BYTES_MAX else _SHORT_HEAD_BYTES)
         self._drops.count("bad frame", "a message of several parts")
 
     def _refuse_large(self, routing_id: bytes, connection: Connection, frame: memoryview) -> None:

@@ -6,6 +6,9 @@ Why each option is set (measured with libzmq 4.3.5):
 - IMMEDIATE: without it, stale frames pile up for a dead peer.
 - MAXMSGSIZE: without it, one announced frame takes all memory.
 - HEARTBEAT_*: without them, a half-open link lives for hours.
+- RCVHWM 0: at any other limit ZeroMQ stops reading a connection. If that is then reset, the next heartbeat aborts the
+  process (`!_io_error` in stream_engine_base.cpp). The answer to a peer's heartbeat does so too, so it would not help
+  to send none. brake.py bounds the listener's queues instead, and link.py those of a link.
 - ROUTER_MANDATORY: without it, an answer to a client that is gone vanishes uncounted.
 - AFFINITY: without it, a leader's heartbeats wait in the thread that decrypts its clients' frames.
 - ZAP_ENFORCE_DOMAIN: without it, a missing ZAP handler lets every key in.
@@ -44,8 +47,7 @@ def make_router(ctx: zmq.SyncContext, key: ClusterKey | None, limits: LinkLimits
     socket.setsockopt(zmq.HEARTBEAT_TIMEOUT, limits.caller_timeout_ms)
     socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
     socket.setsockopt(zmq.ROUTER_HANDOVER, 0)
-    socket.setsockopt(zmq.RCVHWM, limits.receive_hwm_frames)
-    socket.setsockopt(zmq.SNDHWM, limits.receive_hwm_frames)
+    socket.setsockopt(zmq.SNDHWM, limits.answer_frames_max)
     if key is not None and key.server is not None:
         socket.setsockopt(zmq.CURVE_SERVER, 1)
         socket.setsockopt(zmq.CURVE_SECRETKEY, key.server.secret)
@@ -67,7 +69,6 @@ def make_dealer(ctx: zmq.SyncContext, key: ClusterKey | None, limits: LinkLimits
     # Above what the window lets out, even though ZeroMQ learns late what was read: a socket that cannot be written
     # is then one without a connection, and nothing else.
     socket.setsockopt(zmq.SNDHWM, 4 * limits.window_frames)
-    socket.setsockopt(zmq.RCVHWM, limits.receive_hwm_frames)
     socket.setsockopt(zmq.RECONNECT_IVL, limits.reconnect_ms)
     socket.setsockopt(zmq.RECONNECT_IVL_MAX, limits.reconnect_max_ms)
     socket.setsockopt(zmq.HEARTBEAT_IVL, limits.heartbeat_ms)
@@ -85,6 +86,7 @@ def make_dealer(ctx: zmq.SyncContext, key: ClusterKey | None, limits: LinkLimits
 
 def _set_common(socket: zmq.SyncSocket, key: ClusterKey | None, limits: LinkLimits) -> None:
     socket.setsockopt(zmq.LINGER, 0)
+    socket.setsockopt(zmq.RCVHWM, 0)
     socket.setsockopt(zmq.MAXMSGSIZE, limits.received_bytes_max(is_secured=key is not None))
     socket.setsockopt(zmq.HANDSHAKE_IVL, limits.handshake_ms)
 

@@ -1,24 +1,25 @@
 """Bounds the bytes that wait in ZeroMQ's queues: answers that a client has not read, and requests that we have not.
 
-ZeroMQ keeps up to a thousand frames each way for a connection, and a frame may have 16 MiB. It does not say how many
-bytes wait, and can neither pause nor close one connection. But it says on which descriptor a frame came, the kernel
-counts the bytes that have crossed it, and a descriptor can be shut down.
+ZeroMQ keeps up to a thousand answers for a connection and any number of requests, and a frame may have 16 MiB. It does
+not say how many bytes wait, and can neither pause nor close one connection. But it says on which descriptor a frame
+came, the kernel counts the bytes that have crossed it, and a descriptor can be shut down.
 """
 
 from __future__ import annotations
 
 import os
 import socket as net
+from _socket import SocketType
 from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from operator import itemgetter
 from time import monotonic
 from typing import Any, Final
 
 from attrs import define, field
 
-from transport.limits import CURVE_BYTES, LinkLimits
+from transport.limits import LinkLimits
 from transport.liveness import Stall, bytes_moved, bytes_read
 from transport.telemetry.logs import Rate, logger
 from transport.util.memory import resident_bytes
@@ -67,26 +68,32 @@ def inode_of(fd: int) -> int:
 
 def peer_of(fd: int) -> tuple[str, int]:
     """The other end of a connection of ZeroMQ; its host is "" if it has ended."""
-    return _end_of(fd, net.socket.getpeername)
+    return _end_of(fd, SocketType.getpeername)
 
 
 def port_of(fd: int) -> int:
     """The port of this end of a connection; 0 if it has ended."""
-    return _end_of(fd, net.socket.getsockname)[1]
+    return _end_of(fd, SocketType.getsockname)[1]
 
 
-def _end_of(fd: int, ask: Callable[[net.socket], Any]) -> tuple[str, int]:
+def _end_of(fd: int, ask: Callable[[SocketType], Any]) -> tuple[str, int]:
     try:
-        connection = net.socket(net.AF_INET, net.SOCK_STREAM, 0, fileno=fd)
+        with borrowed(fd) as connection:
+            end = ask(connection)
     except (OSError, ValueError):
         return "", 0
+    return end[:2] if isinstance(end, tuple) else ("", 0)
+
+
+@contextmanager
+def borrowed(fd: int) -> Iterator[SocketType]:
+    """The socket behind a descriptor, which stays open and as it is.  Raises OSError if it is none."""
+    # It may be any socket of the program. gevent's class, or a default timeout without this flag, would unblock it.
+    found = SocketType(net.AF_INET, net.SOCK_STREAM | net.SOCK_NONBLOCK, 0, fd)
     try:
-        end = ask(connection)
-        return end[:2] if isinstance(end, tuple) else ("", 0)
-    except OSError:
-        return "", 0
+        yield found
     finally:
-        connection.detach()
+        found.detach()
 
 
 # --- answers ----------------------------------------------------------------------------------------------------------
@@ -220,8 +227,6 @@ class UnreadAnswers:
 
 # --- requests ---------------------------------------------------------------------------------------------------------
 
-FRAMING_BYTES: Final = 9 + CURVE_BYTES
-"""The most that ZeroMQ adds to a frame."""
 _HEARTBEAT_BYTES_PER_S: Final = 128
 """More than the heartbeats of a connection, which the kernel counts and no frame accounts for."""
 _BURST: Final = 4

@@ -1,0 +1,213 @@
+"""Holds back callers that send faster than a listener reads, also while its event loop stands still.
+
+ZeroMQ's own limit for that aborts the process (sockets.py), so its queues take all that it reads. The brake acts one
+step earlier: a socket filter makes the kernel discard a connection's packets. TCP sends them again, so nothing is lost.
+
+It has a thread, as the loop may be blocked. While the listener keeps up, that thread only looks at a flag.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import socket as net
+import struct
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+from attrs import define
+
+from transport.address import Address
+from transport.limits import LinkLimits
+from transport.links.unread import Connection, borrowed, inode_of
+from transport.liveness import bytes_read
+from transport.util.forks import MARK_PROBES
+from transport.util.greenlets import original
+from transport.util.memory import resident_bytes
+
+_CHECK_S: Final = 0.1
+_BEHIND_AFTER_CHECKS: Final = 2
+"""A discarded packet costs its sender 0.2 s or more, so a shorter delay of the listener holds nobody back."""
+_PAUSE_FACTOR: Final = 10
+"""Measuring thousands of connections takes milliseconds, so the pause after it is this many times as long."""
+
+_SO_ATTACH_FILTER: Final = 26
+_SO_DETACH_FILTER: Final = 27
+_INSTRUCTION: Final = struct.Struct("HBBI")
+_LOAD_BYTE, _JUMP_IF_SET, _KEEP_BYTES = 0x30, 0x45, 0x06
+_TCP_FLAGS_AT, _TCP_RESET = 13, 0x04
+
+
+class _Filter:
+    """A program of classic BPF.  It sees a packet from its TCP header on, and says how many bytes to keep."""
+
+    def __init__(self, *instructions: tuple[int, int, int, int]) -> None:
+        self._code = ctypes.create_string_buffer(b"".join(_INSTRUCTION.pack(*one) for one in instructions))
+        self.option = struct.pack("HP", len(instructions), ctypes.addressof(self._code))
+
+
+_DISCARD_ALL: Final = _Filter((_KEEP_BYTES, 0, 0, 0))
+_DISCARD_RESETS: Final = _Filter(
+    (_LOAD_BYTE, 0, 0, _TCP_FLAGS_AT),
+    (_JUMP_IF_SET, 0, 1, _TCP_RESET),
+    (_KEEP_BYTES, 0, 0, 0),
+    (_KEEP_BYTES, 0, 0, 0xFFFFFFFF),
+)
+
+
+def ignore_resets(connection: Connection) -> None:
+    """Prepare a connection for the close of its socket with unsent frames.
+
+    ZeroMQ stops reading it while those leave, as it would at a full queue. So a reset could abort the process.
+    """
+    _set_option(connection.fd, connection.inode, _SO_ATTACH_FILTER, _DISCARD_RESETS.option)
+
+
+@define
+class _Caller:
+    """A connection while the listener is behind.
+
+    taken: the bytes that the listener had taken from it at the last check.
+    lead: how far ZeroMQ's reading was ahead of that when the count began.
+    """
+
+    taken: int
+    lead: int
+
+
+class Brake:
+    """The brake of one listener.  `connections` are those that the listener knows, by descriptor."""
+
+    def __init__(self, limits: LinkLimits, connections: Mapping[int, Connection]) -> None:
+        self._addresses: frozenset[Address] = frozenset()
+        self._limits = limits
+        self._connections = connections
+        self._has_read = self._has_caught_up = False
+        self._checks_behind = 0
+        self._least_resident = 0
+        self._callers: dict[int, _Caller] = {}  # by inode
+        self._held: dict[int, int] = {}  # descriptors by inode
+        # A real thread under gevent too, and so real locks.
+        self._lock = original("_thread", "allocate_lock")()
+        self._is_open = original("_thread", "allocate_lock")()
+
+    def open(self) -> None:
+        """Start the thread."""
+        self._is_open.acquire()
+        original("_thread", "start_new_thread")(self._run, ())
+
+    def close(self) -> None:
+        """Release everything, and end the thread."""
+        self._addresses = frozenset()
+        self._release_all()
+        self._is_open.release()
+
+    def add(self, address: Address) -> None:
+        """The listener accepts on this address."""
+        self._addresses |= {address}
+
+    def forget(self, address: Address) -> None:
+        """The listener gives up this address, which another one may take over."""
+        self._addresses -= {address}
+        self._release_all()
+
+    def note_batch(self, *, is_last: bool) -> None:
+        """The listener has read a batch.  is_last: no frame is left in ZeroMQ's queues."""
+        self._has_read = True
+        if is_last:
+            self._has_caught_up = True
+            if self._held:
+                self._release_all()
+
+    def _run(self) -> None:
+        pause_s = _CHECK_S
+        while not self._is_open.acquire(timeout=pause_s):
+            began = time.thread_time()
+            # The checks have to outlive a shortage of memory or descriptors.
+            with suppress(MemoryError, OSError):
+                self._check()
+            pause_s = max(_CHECK_S, _PAUSE_FACTOR * (time.thread_time() - began))
+
+    def _check(self) -> None:
+        has_read, self._has_read = self._has_read, False
+        if self._has_caught_up:
+            self._release_all()
+            self._has_caught_up, self._checks_behind = False, 0
+            self._callers.clear()
+            return
+        self._checks_behind += 1
+        resident = resident_bytes()
+        self._least_resident = resident if self._checks_behind == 1 else min(resident, self._least_resident)
+        if self._checks_behind < _BEHIND_AFTER_CHECKS:
+            return
+        # Frames outlive their connection, and a tiny one takes many times its size: only the process's size shows all.
+        is_full = resident - self._least_resident > self._limits.all_unread_request_bytes_max
+        for fd in self._descriptors():
+            if self._has_caught_up:
+                return
+            if self._belongs_here(fd):
+                self._check_socket(fd, is_full=is_full, has_read=has_read)
+
+    def _descriptors(self) -> list[int]:
+        """All of the process: ZeroMQ goes on accepting while the loop stands still."""
+        try:
+            return [int(name) for name in os.listdir("/proc/self/fd")]
+        except OSError:
+            return list(self._connections)
+
+    def _belongs_here(self, fd: int) -> bool:
+        """Whether a descriptor is the listener's port, or a connection that was accepted there."""
+        try:
+            with borrowed(fd) as found:
+                if found.getsockopt(net.IPPROTO_TCP, net.TCP_KEEPCNT) != MARK_PROBES:
+                    return False
+                host, port = found.getsockname()[:2]
+        except OSError:
+            return False
+        return any(one.port == port and one.host in (host, "0.0.0.0", "::") for one in self._addresses)
+
+    def _check_socket(self, fd: int, *, is_full: bool, has_read: bool) -> None:
+        """Hold or release a connection.  A listening socket reads no bytes, and is held only if memory is full."""
+        inode, known = inode_of(fd), self._connections.get(fd)
+        if known is None or known.inode != inode:
+            known = Connection(fd, inode)
+        if known.is_server:
+            return
+        taken = known.taken
+        lead = bytes_read(fd) - taken
+        caller = self._callers.setdefault(inode, _Caller(taken, lead))
+        if is_full:
+            self._hold(fd, inode)
+        elif has_read and taken == caller.taken:
+            # ZeroMQ serves connections in rotation, so this one has no whole frame waiting.
+            caller.lead = lead
+            self._release(inode)
+        elif lead - caller.lead > self._limits.ahead_bytes_max:
+            self._hold(fd, inode)
+        caller.taken = taken
+
+    def _hold(self, fd: int, inode: int) -> None:
+        with self._lock:
+            if inode not in self._held and self._belongs_here(fd):
+                self._held[inode] = fd
+                _set_option(fd, inode, _SO_ATTACH_FILTER, _DISCARD_ALL.option)
+
+    def _release(self, inode: int) -> None:
+        with self._lock:
+            if inode in self._held:
+                _set_option(self._held.pop(inode), inode, _SO_DETACH_FILTER, bytes(4))
+
+    def _release_all(self) -> None:
+        with self._lock:
+            while self._held:
+                inode, fd = self._held.popitem()
+                _set_option(fd, inode, _SO_DETACH_FILTER, bytes(4))
+
+
+def _set_option(fd: int, inode: int, option: int, value: bytes) -> None:
+    """Set an option of a socket, unless it has ended."""
+    if inode_of(fd) == inode:
+        with suppress(OSError), borrowed(fd) as same:
+            same.setsockopt(net.SOL_SOCKET, option, value)

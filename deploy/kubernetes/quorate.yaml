@@ -6,7 +6,10 @@
 #   kubectl apply -f quorate.yaml
 #   kubectl exec quorate-0 -- quorate raft peers
 #
-# Restart:  kubectl rollout restart statefulset quorate
+# Update:   kubectl apply -f quorate.yaml && sh roll.sh
+# Restart:  kubectl rollout restart statefulset quorate && sh roll.sh
+#           Only roll.sh, which is beside this file, replaces the pods: one by one, while the others are ready.
+#           If none is ready, and the update is the repair: kubectl delete pods -l app.kubernetes.io/name=quorate
 # Grow:     raise `replicas`, and nothing else.
 # Shrink:   lower it by one, run `quorate force-leave POD` in another pod, and delete the claim data-POD.
 #           Do not use `leave`: Kubernetes starts that server again.
@@ -56,9 +59,10 @@ metadata:
 spec:
   serviceName: quorate-peers
   replicas: 3
-  # Started in order, the first pod would wait for a quorum for ever. Updates still go one by one.
+  # Started in order, the first pod would wait for a quorum for ever.
   podManagementPolicy: Parallel
-  updateStrategy: {type: RollingUpdate}
+  # With Parallel, a RollingUpdate deletes a ready pod while another is down, and ignores the budget. See roll.sh.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app.kubernetes.io/name: quorate}
   template:

@@ -75,8 +75,9 @@ class ControlPlane:
         self._token = secrets.token_hex()
         (folder / "tokens").write_text(f"{self._token},admin,admin,system:masters\n")
         self.apiservers = [self._apiserver(index, store, compaction_s) for index in range(2)]
+        self.kubeconfig = self._kubeconfig(self.apiservers[0])
         manager = (
-            f"--kubeconfig={self._kubeconfig(self.apiservers[0])}",
+            f"--kubeconfig={self.kubeconfig}",
             f"--flex-volume-plugin-dir={folder / 'plugins'}",
             f"--root-ca-file={self._files / 'ca'}",
             f"--service-account-private-key-file={self._files / 'key'}",

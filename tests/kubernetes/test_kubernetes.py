@@ -14,6 +14,7 @@ from tests.kubernetes import ledger as entries
 from tests.kubernetes.api import TIMEOUT_S, Api
 from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.ledger import Ledger
+from tests.kubernetes.rollout import Rollout
 from tests.kubernetes.store import Store
 from tests.kubernetes.workload import CONFIG_MAPS, LARGEST, PODS, SECRETS, Workload, digests, versions
 from tests.support.command import run
@@ -158,6 +159,10 @@ def test_the_control_plane_loses_nothing(store: Store, plane: ControlPlane, size
     plane.start()
     trial, backup = Trial(store, plane), tmp_path / "snapshot.db"
     step, work = trial.step, trial.work
+
+    # It has nothing to do with the store, but a control plane of its own would cost more than it does.
+    with step("updates of Quorate's manifest"):
+        Rollout(trial.apis[0], plane.kubeconfig).run()
 
     with trial.ledger as ledger:
         with step(f"{size.pods:,} pods"):

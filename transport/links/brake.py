@@ -136,7 +136,10 @@ class Brake:
             self._release_all()
             self._has_caught_up, self._checks_behind = False, 0
             self._callers.clear()
-            return
+        else:
+            self._check_behind(has_read=has_read)
+
+    def _check_behind(self, *, has_read: bool) -> None:
         self._checks_behind += 1
         resident = resident_bytes()
         self._least_resident = resident if self._checks_behind == 1 else min(resident, self._least_resident)

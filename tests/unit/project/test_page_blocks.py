@@ -72,7 +72,10 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/deploying.md": {
         "systemd": [f"{INSTALL} operating/test_systemd.py::test_three_hosts"],
         "Back up on a schedule": [TOOLS + "test_the_drop_in_moves_backups_to_another_folder"],
-        "Containers": [NotRun("It needs Docker's engine. make deployments runs the same services in namespaces.")],
+        "Containers": [
+            NotRun("It needs Docker's engine. make deployments runs the same services in namespaces."),
+            NotRun("It needs a Kubernetes cluster. make kubernetes runs both commands in a namespace of its own."),
+        ],
     },
     "docs/etcd.md": {"etcd's API": [COMMANDS + "test_a_key_from_etcds_api_is_read_by_a_command"]},
     "docs/events.md": {

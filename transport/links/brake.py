@@ -8,6 +8,7 @@ It has a thread, as the loop may be blocked. While the listener keeps up, that t
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import os
 import socket as net
@@ -15,6 +16,7 @@ import struct
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from attrs import define
@@ -87,16 +89,17 @@ class Brake:
         self._has_read = self._has_caught_up = False
         self._checks_behind = 0
         self._least_resident = 0
+        self._pause_s = _CHECK_S
         self._callers: dict[int, _Caller] = {}  # by inode
         self._held: dict[int, int] = {}  # descriptors by inode
         # A real thread under gevent too, and so real locks.
         self._lock = original("_thread", "allocate_lock")()
         self._is_open = original("_thread", "allocate_lock")()
 
-    def open(self) -> None:
+    def open(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start the thread."""
         self._is_open.acquire()
-        original("_thread", "start_new_thread")(self._run, ())
+        original("_thread", "start_new_thread")(self._run, (loop,))
 
     def close(self) -> None:
         """Release everything, and end the thread."""
@@ -121,37 +124,38 @@ class Brake:
             if self._held:
                 self._release_all()
 
-    def _run(self) -> None:
-        pause_s = _CHECK_S
-        while not self._is_open.acquire(timeout=pause_s):
-            began = time.thread_time()
-            # The checks have to outlive a shortage of memory or descriptors.
-            with suppress(MemoryError, OSError):
-                self._check()
-            pause_s = max(_CHECK_S, _PAUSE_FACTOR * (time.thread_time() - began))
+    def _run(self, loop: asyncio.AbstractEventLoop) -> None:
+        while not self._is_open.acquire(timeout=self._pause_s):
+            has_read, self._has_read = self._has_read, False
+            if self._has_caught_up:
+                self._release_all()
+                self._has_caught_up, self._checks_behind, self._pause_s = False, 0, _CHECK_S
+                self._callers = {}
+                continue
+            # The checks have to outlive a shortage of memory.  A loop may be closed before its listener.
+            with suppress(MemoryError, RuntimeError):
+                resident = resident_bytes()
+                self._least_resident = min(resident, self._least_resident) if self._checks_behind else resident
+                self._checks_behind += 1
+                if self._checks_behind < _BEHIND_AFTER_CHECKS:
+                    continue
+                check = partial(self._check, resident - self._least_resident, has_read=has_read)
+                if has_read:
+                    # Beside a running loop, each of this thread's system calls would make it wait for the GIL.
+                    loop.call_soon_threadsafe(check)
+                else:
+                    check()
 
-    def _check(self) -> None:
-        has_read, self._has_read = self._has_read, False
-        if self._has_caught_up:
-            self._release_all()
-            self._has_caught_up, self._checks_behind = False, 0
-            self._callers.clear()
-        else:
-            self._check_behind(has_read=has_read)
-
-    def _check_behind(self, *, has_read: bool) -> None:
-        self._checks_behind += 1
-        resident = resident_bytes()
-        self._least_resident = resident if self._checks_behind == 1 else min(resident, self._least_resident)
-        if self._checks_behind < _BEHIND_AFTER_CHECKS:
-            return
+    def _check(self, grown_bytes: int, *, has_read: bool) -> None:
+        began = time.thread_time()
         # Frames outlive their connection, and a tiny one takes many times its size: only the process's size shows all.
-        is_full = resident - self._least_resident > self._limits.all_unread_request_bytes_max
+        is_full = grown_bytes > self._limits.all_unread_request_bytes_max
         for fd in self._descriptors():
             if self._has_caught_up:
                 return
             if self._belongs_here(fd):
                 self._check_socket(fd, is_full=is_full, has_read=has_read)
+        self._pause_s = max(_CHECK_S, _PAUSE_FACTOR * (time.thread_time() - began))
 
     def _descriptors(self) -> list[int]:
         """All of the process: ZeroMQ goes on accepting while the loop stands still."""

@@ -274,7 +274,7 @@ class Listener:
         loop.call_soon(self._on_monitor)
         self._drain_soon()
         self._check_requests()
-        self._brake.open()
+        self._brake.open(loop)
 
     def close(self, linger_ms: int = 0) -> None:
         """Stop receiving and give the address back (a moment later: ZeroMQ closes in the background)."""

@@ -128,7 +128,7 @@ def recover(
         outcome = REFUSED
         if undo:
             raise
-        raise InUseError(f"{error}. To recover a server while it runs, give its --address instead") from None
+        raise InUseError(f"{error}. If its disk would end with it, leave it running and give its --address") from None
     except (DataDirError, RecoveryError, UnsoundError):
         outcome = REFUSED
         raise

@@ -83,6 +83,7 @@ class Source:
         if self.is_stale and len(self._given) > 1:
             self._addresses = sorted(self._given, key=self._applied_at, reverse=True)
         failures, deadline = 0, 0.0
+        no_leader: NoLeader | None = None
         while True:
             if failures and not is_pipe:
                 self._writer = None
@@ -96,9 +97,11 @@ class Source:
                 raise
             except ClientError as error:
                 failures, deadline = failures + 1, deadline or time.monotonic() + self._remote.timeout_s
+                if type(error) is NoLeader and (no_leader is None or self._server.address in self._given):
+                    no_leader = error  # rather than what the last server says, which may be dead or empty
                 if failures >= len(self._addresses) and time.monotonic() >= deadline:
-                    if type(error) is NoLeader and not self.is_stale:
-                        raise NoLeader(f"{error}; `backup --consistency stale` needs no quorum") from None
+                    if no_leader and not self.is_stale:
+                        raise NoLeader(f"{no_leader}; `backup --consistency stale` needs no quorum") from None
                     raise
             time.sleep(0.2)
 

@@ -39,7 +39,9 @@ def test_a_survivor_is_saved_and_its_empty_replacement_is_not(cluster: Cluster, 
     lost.start()
     lost.wait_status("it has joined", lambda status: bool(status["cluster_id"]))
 
-    assert "--consistency stale" in survivor.refuses(4, "backup", file, "--timeout", "1").error
+    refused = survivor.refuses(4, "backup", file, "--timeout", "1").error
+    assert "a quorum takes 2" in refused
+    assert "--consistency stale" in refused
     assert "s1 has no data" in lost.cli("backup", file, *STALE, "--timeout", "1").error
     assert not Path(file).exists()
     made = run("backup", file, *STALE, "--address", f"{lost.address},{survivor.address}")

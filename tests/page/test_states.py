@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from typing import Any
 
 import pytest
@@ -97,6 +98,19 @@ def test_a_killed_server_and_a_lost_quorum(browser: Browser, cluster: Cluster) -
     two.start()
     browser.wait("a healthy cluster again", lambda seen: seen["title"] == "Healthy")
     assert set(statuses(browser.seen()).values()) == {"alive"}
+
+
+def test_an_empty_replacement_says_what_it_waits_for(browser: Browser, cluster: Cluster) -> None:
+    """It knows no voters, so it counts none, and names the server to ask."""
+    survivor, lost = cluster.form(2).servers
+    lost.kill()
+    shutil.rmtree(lost.data_dir)
+    lost.start()
+    lost.wait_status("it has joined", lambda status: bool(status["cluster_id"]) and not status["starting"])
+    browser.open(lost)
+
+    seen = browser.wait("why", lambda seen: "s1 has no data yet" in seen["verdict"])
+    assert (seen["title"], survivor.address in seen["verdict"]) == ("No quorum", True)
 
 
 @pytest.mark.parametrize("how", ["killed", "stopped"])

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from attrs import evolve
 
-from actors.raft.messages import ServerView
+from actors.raft.messages import RaftView, ServerView
 from actors.raft.stalled_peers import StalledPeers
 from actors.reconciler import plan, readiness
 from actors.reconciler.plan import Cluster, Policy, Proposals
@@ -57,8 +57,14 @@ def a_standby_is_ready_without_its_vote() -> Patch:
 
 @MUTATIONS.row(15, scenario="platform")
 def a_standby_is_ready_beside_a_dead_voter() -> Patch:
-    """a standby beyond --max-voters is ready whether the voters answer or not"""
-    return patch.object(readiness, "has_answered", return_value=True)
+    """a standby beyond --max-voters is ready whether the voters answer and store or not"""
+    original = Readiness._judge
+
+    def judge(self: Readiness, now: float, view: RaftView, reason: str) -> str:
+        with patch.object(readiness, "has_answered", return_value=True):
+            return original(evolve(self, first_commit=0), now, view, reason)
+
+    return patch.object(Readiness, "_judge", judge)
 
 
 @MUTATIONS.row(15, scenario="platform")
@@ -91,13 +97,13 @@ def a_stop_takes_the_quorum_along() -> Patch:
     return patch.object(Handover, "_may_save_quorum", return_value=False)
 
 
-@MUTATIONS.row(14, scenario="platform")
+@MUTATIONS.row(14, scenario="platform", seed=6)
 def a_hung_disk_keeps_its_vote() -> Patch:
     """a voter that answers has not failed, however far it stays behind"""
     return patch.object(StalledPeers, "look", return_value=False)
 
 
-@MUTATIONS.row(15, scenario="platform")
+@MUTATIONS.row(15, scenario="platform", seed=6)
 def votes_ignore_zones() -> Patch:
     """the plan takes all servers for those of one zone"""
     return patch.object(Cluster, "zone", return_value="")

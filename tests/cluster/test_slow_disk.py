@@ -11,6 +11,7 @@ import pytest
 from bench.harness.slow_disk import NoSlowDiskError, SlowDisk, build
 from storage.kv.protocol import put
 from tests.support.cluster import Cluster
+from tests.support.command import PROGRAM
 from tests.support.load import Load
 from tests.support.server import Server
 from tests.support.verdict import check
@@ -78,12 +79,25 @@ def test_a_leader_whose_disk_is_stuck_hands_over_and_says_so(cluster: Cluster, p
 
 
 @pytest.mark.long
-def test_a_follower_whose_disk_hangs_loses_its_vote_and_regains_it(cluster: Cluster, program: Path) -> None:
+@pytest.mark.parametrize("is_older", [False, True], ids=["this release", "the release before"])
+def test_a_follower_whose_disk_hangs_loses_its_vote_and_regains_it(
+    cluster: Cluster, program: Path, previous: tuple[str, str], is_older: bool
+) -> None:
     """The leader says so in its log, `health` and `raft peers`."""
-    disks = on_slow_disks(cluster, 4, program)
-    leader, hung = cluster.leader(), cluster.followers()[0]
+    cluster.program = previous if is_older else PROGRAM
+    disks = on_slow_disks(cluster, 1, program)
+    (hung,) = disks
+    cluster.program = PROGRAM
+    on_slow_disks(cluster, 3, program)
+    leader = cluster.servers[1]
     leader.wait_status("all vote", lambda said: len(said["voters"]) == 4)
-    cluster.same_state()
+
+    def leads() -> bool:
+        hung.cli("raft", "transfer", leader.name)
+        return cluster.leader() is leader
+
+    wait_until("this release leads", leads)
+    cluster.agree()
     disks[hung].stall()
     leader.put("after", "2")
 

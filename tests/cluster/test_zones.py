@@ -19,7 +19,7 @@ def test_a_vote_follows_a_new_tag_and_the_cluster_survives_a_zone(cluster: Clust
     first.wait_status("three vote", lambda said: len(said["voters"]) == 3)
     spare = cluster.add("--max-voters", "3", "--tag", "zone=a")
     spare.start()
-    cluster.agree()
+    spare.wait_status("it has joined", lambda said: said["standbys"] == [spare.name])
     warning = "would not survive the loss of zone 'a', which has 2 of the 3 votes"
     wait_until("health warns", lambda: warning in third.cli("health").out)
 

@@ -13,6 +13,7 @@ from actors.gateway.requests import PROPOSE
 from actors.raft.comparison import STATE_S
 from storage.kv.protocol import put
 from storage.kv.records import value_of
+from tests.simulation.availability import why_votes_are_wrong
 from tests.simulation.guarded import NOBODY, GuardedProcess
 from tests.simulation.invariants import Invariant, violated
 from transport.protocol import Request, encode_payload
@@ -70,6 +71,7 @@ class BadMemory:
         """Of three servers one is replaced, one is damaged, and one has the only good copy."""
         run, rng = self._run, self._rng
         run._scale_to(3)
+        run._await(Invariant.VOTES, lambda: why_votes_are_wrong(run))
         run._begin("a flipped bit during replacements")
         run.is_stormy = False  # clients would read the damage
         run._pass(STATE_S)

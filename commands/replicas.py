@@ -168,8 +168,10 @@ def _make_leader(remote: Remote, name: str) -> None:
         remote.ask("raft.transfer", {"name": name})
     except ClientError as error:
         raise QuorateError(
-            f"nothing is decided, since {name} has not become the leader: {error}. If it is a standby or is behind, "
-            "keep another server, and then put the values right that `replicas diff` shows"
+            f"nothing is decided, since {name} has not become the leader: {error}. A standby gets a vote for its side "
+            "once it is stable: see `raft peers`, and try again. If it cannot catch up or gets none, save its store "
+            "with `backup --consistency stale`, keep another server, and then put the values right that "
+            "`replicas diff` shows"
         ) from None
     deadline = time.monotonic() + remote.timeout_s
     while time.monotonic() < deadline:

@@ -270,7 +270,7 @@ class ServerView(Struct, frozen=True):
     """One server of the configuration. match_index and heard_s_ago: None where only the leader would know.
 
     is_stalled: it answers the leader but does not store its entries; stored_s_ago: when it last did (stalled_peers.py).
-    A leader before release 0.4.0 says neither.
+    side: the number of its side in a dispute, from 1; 0 for none. A leader before release 0.4.0 says none of these.
     """
 
     id: str
@@ -281,6 +281,7 @@ class ServerView(Struct, frozen=True):
     heard_s_ago: float | None
     is_stalled: bool = False
     stored_s_ago: float = 0.0
+    side: int = 0
 
 
 @message("raft.view", urgent=True)

@@ -104,6 +104,7 @@ def raft_view(core: RaftCore) -> RaftView:
 
 def _server_view(core: RaftCore, server: Server) -> ServerView:
     is_led = core.state.engine.is_leader and server.id in core.leader.progress
+    sides = core.state.dispute.sides if core.state.dispute else ()
     return ServerView(
         server.id,
         server.name,
@@ -113,6 +114,7 @@ def _server_view(core: RaftCore, server: Server) -> ServerView:
         _heard_s_ago(core, server.id),
         is_stalled=is_led and _is_stalled(core, server.id),
         stored_s_ago=core.stalled_peers.stored_s_ago(server.id) if is_led else 0.0,
+        side=next((number for number, side in enumerate(sides, 1) if any(one.id == server.id for one in side)), 0),
     )
 
 

@@ -8,7 +8,8 @@ The rules, in the order in which they get the one change of a pass:
 3. An alive member that is not in the configuration is added as a standby.  If a server that is gone still has its
    address or its name, that one is removed first.  So is the standby that failed first, if there is no room.
 4. Votes are given and taken: at most `--max-voters` servers vote, and standbys replace voters that are lost or
-   stopping.  Votes move until they are spread evenly over the zones (zones.py).
+   stopping.  Votes move until they are spread evenly over the zones (zones.py).  While stores are in dispute they
+   move until each side has one instead: an operator can only keep the store of a server that can lead.
 5. Dead servers are removed, long after they have failed: until then they are expected back.
 6. Lost voters that no standby replaces give up their votes, down to `--min-voters`.
 
@@ -246,6 +247,15 @@ class Cluster:
         """The votes that can be counted on for some time."""
         return Counter(self.zone(voter) for voter in self.voters if self.is_up(voter) and voter.id not in self.stopping)
 
+    @property
+    def has_sides(self) -> bool:
+        """Whether servers of the configuration oppose each other in a dispute."""
+        return len({server.side for server in self.view.servers if server.side}) > 1
+
+    def is_vote_of_side(self, server: ServerView) -> bool:
+        """Whether it is on a side of a dispute on which no other server votes."""
+        return self.has_sides and server.side > 0 and all(v.side != server.side for v in self.voters if v != server)
+
     def doubtful_voters(self, standby: ServerView) -> list[ServerView]:
         """The voters that are not up, or have not answered since this standby came: it may be their replacement."""
         since = self.history.healthy_since[standby.id]
@@ -481,13 +491,15 @@ def _votes(cluster: Cluster) -> Proposals:
     1. A spare vote is taken at once from a voter that is stopping.  If its stop would end the quorum, silent voters
        lose their votes first, down to `--min-voters`.
     2. If too many vote, one is demoted, one that is not up before others, else one of the zone with the most votes.
+       The only vote of a side in a dispute goes last.
     3. If a voter is lost and a standby is fit to vote, the lost one is demoted first: a dead voter only makes the
        majority larger.  An even number of voters up to `--min-voters` gets the standby in addition, which makes it odd.
     4. While a voter is in doubt but is not lost yet, a standby that may have to replace it waits.
     5. Otherwise a standby that is fit gets a vote, up to the maximum.  While a voter is stopping, one more may vote,
        which makes that voter's vote a spare one.  The zone with the fewest votes comes first.
     6. If all voters are up and the zones are uneven, a standby gets one vote more than the maximum, and rule 2 ends the
-       move.  In this order the cluster survives as much on the way as before.
+       move.  In this order the cluster survives as much on the way as before.  In a dispute such a move is made only
+       for a side without a vote.
 
     A demoted server keeps its log and is a standby from then on.
     """
@@ -511,7 +523,8 @@ def _surplus(cluster: Cluster, voters: list[ServerView]) -> Proposals:
                 yield _unless_needed(cluster, "demote", voter, "demoting: it is stopping")
     if len(voters) > policy.voters_max + bool(cluster.stopping_voters):
         votes = cluster.votes_by_zone
-        one = min(others, key=lambda v: (cluster.is_up(v), -votes[cluster.zone(v)], v.match_index or 0, v.id))
+        others.sort(key=lambda v: (-votes[cluster.zone(v)], v.match_index or 0, v.id))
+        one = min(others, key=lambda v: (cluster.is_up(v), cluster.is_vote_of_side(v)))
         why = f"demoting: {len(voters)} servers vote (--max-voters {policy.voters_max})"
         yield _unless_needed(cluster, "demote", one, why)
 
@@ -540,20 +553,26 @@ def _standbys(cluster: Cluster, voters: list[ServerView]) -> Proposals:
 
 
 def _is_move_due(cluster: Cluster, standby: ServerView) -> bool:
-    """Whether this standby should take a vote from another zone.  Failures and departures are dealt with first."""
+    """Whether this standby should take a vote from another zone or side.  Failures and departures come first."""
     votes = cluster.votes_by_zone
     is_at_rest = votes.total() == len(cluster.voters) == cluster.policy.voters_max
     is_leaving = any(cluster.status(voter.id) in _GONE for voter in cluster.voters)
-    return is_at_rest and not is_leaving and evens_out(votes, cluster.zone(standby))
+    if not is_at_rest or is_leaving:
+        return False
+    if cluster.has_sides:
+        others = [voter for voter in cluster.voters if not cluster.is_local(voter)]
+        return cluster.is_vote_of_side(standby) and not all(map(cluster.is_vote_of_side, others))
+    return evens_out(votes, cluster.zone(standby))
 
 
 def _move(cluster: Cluster, standby: ServerView, obstacle: str) -> Proposal:
-    """The first half of a move between zones."""
+    """The first half of a move between zones or sides."""
     if obstacle:
         return None, standby.id, obstacle
+    over = "the sides of the dispute" if cluster.has_sides else "the zones"
     if doubtful := cluster.doubtful_voters(standby):
-        return None, standby.id, f"waiting: votes are spread over the zones once {doubtful[0].name} has answered"
-    return cluster.change("promote", standby), standby.id, "promoting: it spreads the votes over the zones"
+        return None, standby.id, f"waiting: votes are spread over {over} once {doubtful[0].name} has answered"
+    return cluster.change("promote", standby), standby.id, f"promoting: it spreads the votes over {over}"
 
 
 def _candidate(cluster: Cluster, standby: ServerView, *, is_full: bool) -> Proposals:

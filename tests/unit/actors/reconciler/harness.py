@@ -60,6 +60,8 @@ class Stage:
     """Servers that do not answer the leader."""
     stalled: set[str] = field(factory=set)
     """Servers that answer, but do not store."""
+    sides: dict[str, int] = field(factory=dict)
+    """The sides of the servers whose stores are in dispute."""
     now: float = NOW
     index: int = 7
     changes: list[str] = field(factory=list)
@@ -120,6 +122,7 @@ class Stage:
             )
             for s in self.configuration.servers
         ]
+        servers = [replace(one, side=self.sides.get(one.id, 0)) for one in servers]
         return RaftView(LEADER, True, True, self.index, COMMIT, servers)
 
     def step(self) -> str:

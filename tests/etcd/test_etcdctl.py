@@ -17,6 +17,7 @@ from typing import IO, Any
 import pytest
 
 from tests.etcd.servers import endpoint, form, post
+from tests.support.bad_memory import BAD_MEMORY, FRAGILE
 from tests.support.cluster import Cluster
 from tests.support.command import run
 from tests.support.server import Server
@@ -256,6 +257,26 @@ def test_a_snapshot_is_a_backup(three: Cluster, tmp_path: Path) -> None:
     assert "is sound: 6 keys" in run("check", str(file)).out
     assert follower.cli("restore", str(file), "--replace").code == 0
     assert ctl.json("get --from-key a")["kvs"] == before
+
+
+@pytest.mark.long
+def test_a_snapshot_of_a_store_in_dispute_is_marked(cluster: Cluster, tmp_path: Path) -> None:
+    """etcdctl cannot say so, but `check` does."""
+    cluster.may_differ, sound, cluster.program = True, cluster.program, BAD_MEMORY
+    bad, good = form(cluster, count=2).servers
+    good.stop()
+    good.program = sound
+    good.start()
+    cluster.agree()
+    Etcdctl(bad)(f"snapshot save {tmp_path}/before.db")
+    bad.put("k", FRAGILE)
+    bad.wait_status("it knows of the dispute", lambda said: bool(said["sides"]))
+
+    Etcdctl(bad)(f"snapshot save {tmp_path}/after.db")
+
+    before, after = (run("check", f"{tmp_path}/{name}.db") for name in ("before", "after"))
+    assert (before.code, before.err, after.code) == (0, "", 0)
+    assert "the backup is in doubt" in after.err
 
 
 def test_a_server_without_a_majority_gives_no_snapshot(three: Cluster) -> None:

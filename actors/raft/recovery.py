@@ -80,12 +80,13 @@ def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str],
         )
     new = replace(configuration, servers=_chosen(configuration, survivors))
     new = replace(new, recovered=new.level >= HISTORIES_FROM_LEVEL)
-    encoded = new.encode()
+    # One survivor's log may hold a dispute that another's lacks.
+    agreed = replace(new, dispute=None).encode()
     last_term = loaded.entries[-1][2] if loaded.entries else loaded.anchor_term
     return Recovery(
-        cluster_id=blake2b(loaded.cluster_id.encode() + encoded, digest_size=_ID_BYTES).hexdigest(),
+        cluster_id=blake2b(loaded.cluster_id.encode() + agreed, digest_size=_ID_BYTES).hexdigest(),
         term=(loaded.hard_state.term // TERMS + 1) * TERMS + last_term,
-        entry=encode_configuration(encoded),
+        entry=encode_configuration(new.encode()),
         configuration=new,
         lost=tuple(server for server in configuration.servers if new.get(server.id) is None),
     )

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from actors.raft.configuration import Configuration, Server
+from actors.raft.configuration import Configuration, Dispute, Party, Server
 from actors.raft.entries import configuration_of, encode_commands, encode_configuration, is_configuration
 from actors.raft.recovery import (
     TERMS,
@@ -71,6 +71,18 @@ def test_survivors_that_are_told_the_same_come_to_the_same_cluster() -> None:
 
     assert (one.cluster_id, one.entry) == (other.cluster_id, other.entry)
     assert alone.cluster_id not in (one.cluster_id, "old")
+
+
+def test_a_survivor_that_has_missed_a_dispute_comes_to_the_same_cluster() -> None:
+    """The one that has it in its log is further, and brings it along."""
+    disputed = replace(OLD, dispute=Dispute("the state", ((Party("s0", "id0"),), (Party("s2", "id2"),))))
+    behind = loaded(1)
+    ahead = replace(behind, entries=[*behind.entries, (encode_configuration(disputed.encode()), 4, 1)])
+    one = plan_recovery(ahead, "id0", {"s0": "", "s1": ""})
+    other = plan_recovery(behind, "id1", {"s0": "", "s1": ""})
+
+    assert one.cluster_id == other.cluster_id
+    assert configuration(one).dispute == disputed.dispute
 
 
 @pytest.mark.parametrize(

@@ -21,6 +21,7 @@ from msgspec import convert
 from actors.gossip.member import Status
 from actors.raft.configuration import HISTORIES_FROM_LEVEL
 from actors.raft.recovery import Peer, Recovery, RecoveryError, Standing, names, plan_recovery
+from actors.raft.witnesses import describe
 from commands.common.environment import environment
 from commands.common.option_types import FILE, FOLDER, TEXT, TIMEOUT
 from commands.common.printing import plain, say_lines
@@ -214,11 +215,12 @@ def read_survivors(servers: tuple[str, ...]) -> dict[str, str]:
 
 
 def _plan(stopped: Stopped, recovery: Recovery) -> str:
-    raft = stopped.raft
+    raft, dispute = stopped.raft, recovery.configuration.dispute
     return "\n".join(
         [
             f"directory    {stopped.path}, of {stopped.serf.name} ({stopped.serf.id[:8]})",
             f"its log      {_end(raft)}",
+            *([f"in doubt     {describe(dispute, recovery.configuration)}"] if dispute else []),
             f"old cluster  {raft.cluster_id}",
             f"new cluster  {recovery.cluster_id}, voters: {names(recovery.configuration.servers)}",
             f"given up     {names(recovery.lost)}",

@@ -115,6 +115,28 @@ def test_a_replacement_outvotes_nobody_and_an_operator_decides(cluster: Cluster,
 
 
 @pytest.mark.long
+def test_a_dispute_outlasts_a_recovery_until_an_operator_decides(cluster: Cluster, tmp_path: Path) -> None:
+    """The survivor has the damaged store. The plan says so, and so does a stale backup."""
+    bad = with_bad_memory(cluster, 2)
+    bad.wait_status("it knows of the dispute", lambda said: bool(said["sides"]))
+    cluster.servers[1].kill()
+    wait_until("it would recover", lambda: "confirm with --yes" in bad.cli("recover").err)
+    warned = bad.cli("backup", str(tmp_path / "stale"), "--consistency", "stale").err
+    assert ("the backup is stale" in warned, "the backup is in doubt" in warned) == (True, True)
+
+    assert "in doubt     replicas differ" in bad.cli("recover", "--yes").out
+
+    assert "the copy of s1 has left the cluster" in bad.refuses(5, "health").out
+    bad.stop()
+    assert "in doubt     replicas differ" in run("recover", "--yes", "--data-dir", str(bad.data_dir)).out
+    bad.start()
+    bad.wait_status("it leads", lambda said: said["quorum"] and said["caught_up"])
+    assert "the backup is in doubt" in bad.cli("backup", str(tmp_path / "recovered")).err
+    assert "the store of s0 is kept" in bad.cli("replicas", "keep", bad.name).out
+    wait_until("the doubt has ended", lambda: not bad.status()["doubt"] and bad.cli("health").code == 0)
+
+
+@pytest.mark.long
 def test_a_replacement_gives_a_damaged_leader_of_0_3_0_no_majority(cluster: Cluster, previous: tuple[str, str]) -> None:
     """The good store is on that release too. Once it is upgraded, an operator can keep it."""
     bad = with_bad_memory(cluster, 2, previous)

@@ -262,10 +262,15 @@ def _down(raft: Raft, view: MembersView) -> list[Json]:
     ]
 
 
+_KEEP_ITS_DATA: Final = "its store is in dispute and may be the right one: keep its data, and see `replicas diff`"
+
+
 def _failure_warnings(raft: Raft, view: MembersView | None) -> list[str]:
     """The servers that have failed although they answer, and the failures that the cluster would not survive."""
+    in_dispute = {name for side in raft.get("sides", ()) for name in side}
     stalled = [
-        f"{peer['name']} counts as failed: it answers, but stays {peer['lag']} entries behind; check its disk"
+        f"{peer['name']} counts as failed: it answers, but stays {peer['lag']} entries behind; "
+        + (_KEEP_ITS_DATA if peer["name"] in in_dispute else "check its disk")
         for peer in raft["peers"]
         if peer.get("stalled") and peer["heard_s_ago"] <= SILENT_S
     ]
@@ -299,6 +304,8 @@ def _tolerance_warnings(raft: Raft, view: MembersView, down: Sequence[Json]) -> 
         return []
     missing = ", ".join(peer["name"] for peer in down if peer["voter"])
     advice = f"start or replace {missing}" if missing else "`raft peers` says why no more servers vote"
+    if missing and raft.get("sides"):
+        advice = f"start {missing}, and replace no server before the dispute is decided"
     return [f"the cluster would not survive the failure of one more voter: {advice}"]
 
 

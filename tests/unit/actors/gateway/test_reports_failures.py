@@ -32,6 +32,14 @@ def test_a_stalled_voter_lowers_the_failure_tolerance() -> None:
     ]
 
 
+def test_health_does_not_advise_to_replace_a_server_in_a_dispute() -> None:
+    """The leader may leave it behind on purpose, and it may have the only good store."""
+    raft, members = cluster("---", stalled="c")
+    stalled, tolerance = _failure_warnings(raft | {"sides": [["a", "b"], ["c"]]}, members)
+    assert "its store is in dispute and may be the right one" in stalled
+    assert tolerance.endswith("start c, and replace no server before the dispute is decided")
+
+
 @pytest.mark.parametrize(
     ("zones", "stalled", "words"),
     [

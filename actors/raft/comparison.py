@@ -277,8 +277,9 @@ class Comparison:
             report({"ok": False, "reason": "no stores are in dispute, so there is nothing to decide: see `verify`"})
         else:
             # A round ends only when its entries are committed, which may need a server that was left behind.
-            for peer in self._spared():
-                self._core.sender.overruled.add(peer)
+            # One that was overruled before is told again: that verdict may have been lost.
+            self._core.sender.overruled.update(self._spared())
+            for peer in sorted(self._core.sender.overruled & self._core.leader.progress.keys()):
                 lost = {peer: Difference(leadership.dispute.where, is_outvoted=True)}
                 self._send(peer, Verdict(leadership.term, 0, lost, [peer], self.agreed_index, [], is_decided=True))
             leadership.is_decision_due = True

@@ -52,8 +52,8 @@ _WITHOUT_A_WRITE = (Heartbeat, ReadIndex)
 """The message types that a server still handles while its disk refuses writes."""
 
 _BEFORE_A_SNAPSHOT_IN_DOUBT = (
-    "this server has to catch up from a snapshot that is in doubt: it keeps its own store as evidence first, and "
-    "answers no reads until it has the leader's"
+    "this server has to catch up from a snapshot that is or was in doubt: it keeps its own store as evidence first, "
+    "and answers no reads until it has the leader's"
 )
 
 _log = logger("quorate.raft")

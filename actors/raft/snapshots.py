@@ -18,7 +18,8 @@ hands each one to the journal as it arrives. The engine's own dumps, pickled and
 7. In a dispute (witnesses.py) no snapshot replaces the store of another side: it may be the only good one. That server
    stays behind until the dispute ends. It refuses such a snapshot too, since a leader of 0.3.0 would send it.
 8. A server that missed the comparison is on no side, and can be on none until it has caught up. It takes the snapshot,
-   but keeps its own files as evidence first.
+   but keeps its own files as evidence first. So does one that missed the end of the dispute: the verdict that would
+   tell it may need a commit, and the commit may need this server.
 """
 
 import zlib
@@ -221,7 +222,13 @@ class SnapshotReceiver:
     def needs_evidence(self, leader: str, chunk: SnapshotChunk) -> bool:
         """Whether a snapshot in doubt would replace a store that may be better (rule 8)."""
         state = self._state
-        if not (isinstance(chunk, LevelChunk) and chunk.is_in_doubt) or self._is_contested(leader):
+        if not isinstance(chunk, LevelChunk):
+            return False
+        if self._is_contested(leader):
+            # A dispute in the log is known to later leaders for as long as it stands.
+            has_ended = state.configuration.dispute is not None and not chunk.is_in_doubt
+            return has_ended and chunk.index > state.engine.commit
+        if not chunk.is_in_doubt:
             return False
         # A store that came in this run may need a second snapshot, and must not start anew for each.
         has_own_store = state.engine.commit > FRESH_ANCHOR_INDEX and not self._has_installed

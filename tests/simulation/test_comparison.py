@@ -18,6 +18,7 @@ from actors.raft import comparison, differences
 from actors.raft.applier import Applier
 from actors.raft.differences import Compare, Verdict
 from actors.raft.messages import Read, TimeoutNow
+from actors.raft.status import raft_view
 from actors.raft.turn import answer_local
 from storage.envelope import RAW
 from storage.kv.protocol import get, put
@@ -268,6 +269,47 @@ def test_a_catch_up_spares_the_other_side_until_an_operator_decides(simulation: 
     answers = keep(bad)
     until(simulation, lambda: answers and good.is_up and balance_of(good) == FLIPPED and not said(bad)["doubt"])
     assert simulation.counts["store quarantined"]
+
+
+def test_a_decision_that_was_lost_on_its_way_can_be_repeated(simulation: Simulation) -> None:
+    """Nothing is committed without the server that was left behind, so no later verdict could tell it."""
+    bad, good, heir = dispute(simulation)
+    cut_log_behind(simulation, good)
+    good.start()
+    run_for(simulation, 3 * comparison.STATE_S)
+    heir.crash(0, is_torn=False)
+    run_for(simulation, 2 * comparison.STATE_S)
+    with mock.patch.object(bad.server.comparison, "_send"):
+        keep(bad)
+    run_for(simulation, 1)
+    answers = keep(bad)
+    until(simulation, lambda: answers and good.is_up and balance_of(good) == FLIPPED and not said(bad)["doubt"])
+
+
+def test_a_server_that_was_cut_off_from_the_decision_catches_up(simulation: Simulation) -> None:
+    """It keeps evidence. Nothing is committed without it, so no verdict could tell it that the dispute has ended."""
+    bad, good, heir = dispute(simulation)
+    until(simulation, lambda: good.server.configuration.dispute)
+    simulation.network.cut({pair for one in (bad, heir) for pair in ((one.id, good.id), (good.id, one.id))})
+    run_for(simulation, 2)
+    keep(bad)
+    until(simulation, lambda: not said(bad)["doubt"])
+    until(simulation, lambda: bad.take_snapshot(1) or bad.server.log[0][1] > good.server.log[-1][1] + 2)
+    run_for(simulation, 1)
+    heir.crash(0, is_torn=False)
+    run_for(simulation, 3)
+    commit = bad.server.commit
+    simulation.network.heal()
+    until(simulation, lambda: good.is_up and balance_of(good) == FLIPPED and bad.server.commit > commit)
+    assert simulation.counts["store quarantined"] == 1
+
+
+def test_the_leaders_view_tells_the_sides_apart(simulation: Simulation) -> None:
+    """The reconciler gives each of them a vote."""
+    bad, good, heir = dispute(simulation)
+    sides = {server.id: server.side for server in raft_view(bad.server.core).servers}
+    assert {sides[bad.id], sides[good.id]} == {1, 2}
+    assert sides[heir.id] == sides[bad.id]
 
 
 def test_a_server_that_missed_the_dispute_keeps_evidence_before_it_catches_up(simulation: Simulation) -> None:

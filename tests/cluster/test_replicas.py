@@ -21,11 +21,13 @@ from transport.client.errors import ClientError, Diverged
 pytestmark = pytest.mark.cluster
 
 
-def with_bad_memory(cluster: Cluster, count: int, release: tuple[str, str] | None = None) -> Server:
+def with_bad_memory(
+    cluster: Cluster, count: int, release: tuple[str, str] | None = None, *, options: tuple[str, ...] = ()
+) -> Server:
     """Form a cluster, of this or an earlier release, whose founder stores a wrong value; returns that server."""
     cluster.may_differ = True
     for _ in range(count):
-        server = cluster.add()
+        server = cluster.add(*options)
         server.program = release or server.program
     bad = cluster.servers[0]
     bad.program = with_bad_memory_of(release) if release else BAD_MEMORY
@@ -39,13 +41,13 @@ def with_bad_memory(cluster: Cluster, count: int, release: tuple[str, str] | Non
     return bad
 
 
-def add_from_snapshot(cluster: Cluster, source: Server) -> Server:
+def add_from_snapshot(cluster: Cluster, source: Server, *options: str) -> Server:
     """Start a server that gets this one's copy."""
     for number in range(1100):  # more than the log keeps
         source.put("other", str(number))
     wait_until("it leads", lambda: cluster.leader() is source or not source.cli("raft", "transfer", source.name))
     source.ask("raft.snapshot")
-    heir = cluster.add()
+    heir = cluster.add(*options)
     heir.start()
     cluster.agree()
     return heir
@@ -112,6 +114,24 @@ def test_a_replacement_outvotes_nobody_and_an_operator_decides(cluster: Cluster,
     assert not good.cli("backup", str(tmp_path / "backups"), "--keep", "1").err
     assert "the backup is in doubt" in run("check", str(doubted)).err
     assert "the backup is in doubt" in good.cli("restore", str(doubted), "--replace").err
+
+
+@pytest.mark.long
+def test_the_good_store_can_be_kept_after_its_server_has_lost_its_vote(cluster: Cluster) -> None:
+    """It was stopped, and a standby with the damaged store took over."""
+    options = "--max-voters", "3"
+    bad = with_bad_memory(cluster, 2, options=options)
+    good = cluster.servers[1]
+    add_from_snapshot(cluster, bad, *options)
+    cluster.add(*options).start()
+    bad.wait_status("all have a side", lambda said: said["sides"] == [["s0", "s2", "s3"], ["s1"]])
+    good.stop()
+    bad.wait_status("the standby votes", lambda said: sorted(said["voters"]) == ["s0", "s2", "s3"])
+    good.start()
+    bad.wait_status("its side has a vote", lambda said: good.name in said["voters"] and len(said["voters"]) == 3)
+    wait_until("it is kept", lambda: "refilling s0, s2, s3" in good.cli("replicas", "keep", good.name).out)
+    wait_until("all agree", lambda: good.cli("verify").code == 0)
+    assert [server.get_stale("k").answer for server in cluster.servers] == [FRAGILE] * 4
 
 
 @pytest.mark.long

@@ -75,6 +75,7 @@ ARGUMENTS = {
     "query": ["load"],
     "reachability": ["--verbose"],
     "raft remove": ["x"],
+    "replicas keep": ["x"],
     "kv cas": ["k", "old", "new"],
     "kv delete": ["nothing"],
     "kv get": [f"k{HOSTILE}"],

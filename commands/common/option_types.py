@@ -32,6 +32,14 @@ STDIO: Final = "-"
 """As a path: stdin or stdout."""
 
 
+class EmptyError(ValueError):
+    """A text is empty."""
+
+
+def _or_leave_out(param: click.Parameter | None) -> str:
+    return "" if param is not None and param.required else ", or leave it out"
+
+
 class Text(StringParamType):
     """UTF-8 text, which is all that a server takes.  check: returns the value, or raises ValueError with the reason."""
 
@@ -45,15 +53,17 @@ class Text(StringParamType):
             self.fail(f"{shortened(text)} is not UTF-8 text", param, ctx)
         try:
             return self._check(text)
+        except EmptyError as error:
+            self.fail(f"{error}{_or_leave_out(param)}", param, ctx)
         except ValueError as error:
             self.fail(str(error), param, ctx)
 
 
 def non_empty(text: str) -> str:
-    """The text.  Raises ValueError for an empty one."""
+    """The text.  Raises EmptyError for an empty one."""
     # It comes from a shell variable that was not set.
     if not text:
-        raise ValueError("it is empty: give a value, or leave it out")
+        raise EmptyError("it is empty: give a value")
     return text
 
 
@@ -169,7 +179,7 @@ class NonEmptyPath(PathType):
         """The path, or the usage error."""
         path = os.fspath(value)
         if not path:
-            self.fail("an empty path: name one, or leave it out", param, ctx)
+            self.fail(f"an empty path: name one{_or_leave_out(param)}", param, ctx)
         if is_quoted(path) and not os.path.lexists(path):
             self.fail(f"{path} has quotes around it, which are part of the name: leave them out", param, ctx)
         if path.endswith("\r") and not os.path.lexists(path):

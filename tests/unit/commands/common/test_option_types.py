@@ -17,6 +17,7 @@ from commands import start as start_module
 from commands.common.option_types import Size
 from commands.root import root
 from quorate.version import __version__
+from tests.support.command import run as run_command
 from tests.unit.commands.fakes import Play
 from transport import keys
 
@@ -240,3 +241,21 @@ def test_sizes() -> None:
     for text in ("", "-1", "2 apples", "1,5G", "inf", "9" * 400):
         with pytest.raises(click.BadParameter, match="is not a size"):
             Size()(text)
+
+
+@pytest.mark.parametrize(
+    ("words", "is_optional"),
+    [
+        (("replicas", "keep", ""), False),
+        (("join", ""), False),
+        (("restore", ""), False),
+        (("members", "--why", ""), True),
+        (("members", "--config", ""), True),
+    ],
+)
+def test_only_an_optional_value_may_be_left_out(words: tuple[str, ...], is_optional: bool) -> None:
+    """The advice for an empty text or path can be followed."""
+    error = run_command(*words).err
+
+    assert "empty" in error
+    assert ("leave it out" in error) == is_optional

@@ -62,6 +62,8 @@ class Bootstrap:
         self._ready = ""
         """The cluster that this server is ready to found, or has founded."""
         self._next_at = inf
+        self._warns_at = inf
+        """From when on it is a fault that too many servers are named."""
 
     def begin(self, now: float, peers: Iterable[str]) -> None:
         if self._expect:
@@ -160,7 +162,7 @@ class Bootstrap:
     # --- the decision ---
 
     def _consider(self, now: float) -> None:
-        members = [] if self._callers else self._set()
+        members = [] if self._callers else self._set(now)
         planned = _cluster_id(members) if members else ""
         if planned != self._planned:
             # From here on, not from the start: names and routes that lead founders to each other lead callers here too.
@@ -177,18 +179,14 @@ class Bootstrap:
             self._shared.cluster_id = ready
             self._shared.out.append(FoundCluster(ready, [(one.id, one.name, one.address) for one in members]))
 
-    def _set(self) -> list[Claim]:
+    def _set(self, now: float) -> list[Claim]:
         """This server and all that its peers lead to, by id; empty while one is missing."""
         heard = [self._heard.get(member_id) for member_id in dict.fromkeys(self._peers.values())]
         if any(status is None or status.expect != self._expect for status in heard):
             return []
         members = [self._shared.roster.own, *(status.claim for status in heard if status is not None)]
         if len(members) != self._expect:
-            self._shared.note_once(
-                WARNING,
-                f"{len(members)} servers are named and {self._expect} are expected: no cluster is started; "
-                "name exactly those that are to start it, or give them the right --bootstrap-expect",
-            )
+            self._warn_of_count(now, len(members))
             return []
         for what, values in (("name", [m.name for m in members]), ("address", [m.address for m in members])):
             twice = next((value for value in values if values.count(value) > 1), None)
@@ -196,6 +194,22 @@ class Bootstrap:
                 self._shared.note_once(WARNING, f"two servers have the {what} {twice}: no cluster is started")
                 return []
         return sorted(members, key=lambda member: member.id)
+
+    def _warn_of_count(self, now: float, named: int) -> None:
+        """Say that the set has the wrong size, unless the peers found a cluster that this server can join."""
+        if any(status.ready for status in self._heard.values()):
+            return
+        if named > self._expect:
+            # The peers may be the founders.  They find each other and listen before they are ready.
+            config = self._shared.config
+            self._warns_at = min(self._warns_at, now + 2 * (config.listen_s + config.join_timeout_s))
+            if now < self._warns_at:
+                return
+        self._shared.note_once(
+            WARNING,
+            f"{named} servers are named and {self._expect} are expected: no cluster is started; "
+            "name exactly those that are to start it, or give them the right --bootstrap-expect",
+        )
 
     # --- what can be asked ---
 

@@ -75,6 +75,7 @@ def test_b2_a_fourth_joins_and_founds_nothing() -> None:
 
     assert net.until(lambda: net.agree(hosts), 10)
     assert founded(hosts[3]) == []
+    assert "no cluster is started" not in hosts[3].notes()
     assert len(clusters(hosts)) == 1
 
 
@@ -87,6 +88,7 @@ def test_b2_a_fourth_that_is_early_waits_and_joins() -> None:
 
     assert net.until(lambda: net.agree([*hosts, late]), 20)
     assert founded(late) == []
+    assert "no cluster is started" not in late.notes()
 
 
 def test_b3_different_numbers_start_nothing_and_both_say_so() -> None:
@@ -110,6 +112,15 @@ def test_b3_more_servers_than_expected_start_nothing() -> None:
 
     assert clusters(hosts) == {""}
     assert "4 servers are named and 3 are expected" in hosts[0].notes()
+
+
+def test_b3_four_that_each_name_the_other_three_say_so() -> None:
+    """B3: each looks like a later server that names the founders, but no three of them found anything."""
+    net = Net(3)
+    hosts = [net.add(name, peers=[address(peer) for peer in "abcd" if peer != name], expect=3) for name in "abcd"]
+    net.run(20)
+
+    assert all("4 servers are named and 3 are expected" in host.notes() for host in hosts)
 
 
 def test_b5_without_the_option_nothing_is_founded() -> None:

@@ -29,7 +29,15 @@ from commands.common.remote import Remote
 from commands.start import DEFAULTS
 from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from storage.disk.raft_messages import RaftLoaded
-from storage.disk.recovery import Recovered, Stopped, UnsoundError, recovered_server, stamp_now, stopped_server
+from storage.disk.recovery import (
+    BACKUP_PREFIX,
+    Recovered,
+    Stopped,
+    UnsoundError,
+    recovered_server,
+    stamp_now,
+    stopped_server,
+)
 from storage.disk.serf_db import KnownMember
 from storage.errors import DataDirError, InUseError
 from transport.address import parse_address
@@ -277,7 +285,9 @@ def _recover_running(remote: Remote, yes: bool) -> None:
     with suppress(OutcomeUnknown):  # The restart may cut the answer off.  `status` tells the outcome.
         remote.ask("recover.begin", {"cluster_id": own.cluster_id, "last_index": own.last_index})
     status = plain(_await_recovery(remote, own))
-    lines = [f"done; {own.node} leads cluster {status['cluster_id']}, and keeps its old data in {status['data_dir']}"]
+    # A process that was started again meanwhile does not know the folder's time.
+    copy = status.get("recovery_copy") or f"{status['data_dir']}/{BACKUP_PREFIX}TIME"
+    lines = [f"done; {own.node} leads cluster {status['cluster_id']}, and keeps its old data in {copy}"]
     if plan["empty"]:
         lines.append(f"The empty servers join it by themselves: {', '.join(plan['empty'])}.")
     lines.append(f"New servers, and those given up, join with an empty --data-dir and --peer {own.address}.")

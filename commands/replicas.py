@@ -13,6 +13,7 @@ import click
 from msgspec.structs import replace
 
 from actors.console.views import table
+from actors.gateway.permissions import EVERY_KEY, missing_right
 from commands.common.groups import Group
 from commands.common.option_types import NON_EMPTY
 from commands.common.printing import say
@@ -24,6 +25,8 @@ from storage.kv.json_codec import pair_report
 from storage.kv.keys import key_bytes
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
+from transport.keys import Grant, load
+from transport.util.text import shortened
 
 if TYPE_CHECKING:
     from transport.client.one_server import OneServerClient
@@ -50,8 +53,12 @@ def diff(remote: Remote, prefix: str, limit: int) -> None:
     """Show the keys that differ between the servers, among those that begin with PREFIX.
 
     It reads each server's own copy at that server's address, with the rights of --key.  The exit code is 5 if keys
-    differ, and 1 if none does but a server could not be read.
+    differ, and 1 if none does but a server is missing or could not be read.
     """
+    grant = _grant(remote)
+    if not prefix and grant and EVERY_KEY not in grant.prefixes:
+        known = ", ".join(map(shortened, grant.prefixes))
+        raise QuorateError(f"this key file is for keys that begin with {known}, not for all keys: give one as PREFIX")
     with ExitStack() as stack:
         clients, unread = _connect(remote, prefix, stack)
         behind = [name for name, client in clients.items() if not client.call("status")["caught_up"]]
@@ -67,7 +74,7 @@ def diff(remote: Remote, prefix: str, limit: int) -> None:
         more = "; there are more, which a higher --limit shows" if len(found) > limit else ""
         raise UnhealthyError(f"the servers differ in these keys{more}")
     if unread:
-        raise QuorateError(f"no key differs among {', '.join(clients)}, but not all servers could be read")
+        raise QuorateError(f"the stores are not known to be equal, since {', '.join(unread)} could not be read")
 
 
 @replicas.command()
@@ -78,6 +85,22 @@ def keep(remote: Remote, name: str) -> None:
 
     NAME becomes the leader.  Every server with another store keeps its files as evidence, and is refilled from NAME.
     """
+    grant = _grant(remote)
+    # A key that may not decide goes straight to the server's refusal, which is audited.
+    if grant is None or not missing_right(grant.role, grant.prefixes, "operate", [EVERY_KEY]):
+        _prepare(remote, name)
+    report = remote.ask("replicas.keep", {"name": name})
+    refilled = [server["name"] for server in report["servers"] if server["result"] == "differs"]
+    remote.show({"kept": name, "refilled": refilled}, _keep_view)
+
+
+def _grant(remote: Remote) -> Grant | None:
+    """The limits of the key file, if it has any."""
+    return load(remote.key_file).grant if remote.key_file else None
+
+
+def _prepare(remote: Remote, name: str) -> None:
+    """Make a server the leader, if its store is in dispute.  Raises QuorateError."""
     peers = remote.ask("raft.peers")
     chosen = next((peer for peer in peers if peer["name"] == name), None)
     if chosen is None:
@@ -89,22 +112,27 @@ def keep(remote: Remote, name: str) -> None:
         raise QuorateError(f"nothing is decided, since {name} knows of no stores in dispute: see `verify`")
     if chosen["role"] != "leader":
         _make_leader(remote, name)
-    report = remote.ask("replicas.keep", {"name": name})
-    refilled = [server["name"] for server in report["servers"] if server["result"] == "differs"]
-    remote.show({"kept": name, "refilled": refilled}, _keep_view)
 
 
 def _connect(remote: Remote, prefix: str, stack: ExitStack) -> tuple[dict[str, OneServerClient], dict[str, str]]:
     """A client of each server that can be read, and why the others cannot, by name."""
     clients: dict[str, OneServerClient] = {}
-    faults: dict[str, ClientError] = {}
-    for peer in sorted(remote.ask("raft.peers"), key=lambda peer: peer["name"]):
+    faults: dict[str, QuorateError] = {}
+    peers = [peer for peer in remote.ask("raft.peers") if peer["role"] != "none"]
+    if not peers:
+        raise QuorateError(
+            f"nothing is compared, since the server at {remote.address} has no data yet and knows no voters: give the "
+            "--address of a server that has data"
+        )
+    for peer in sorted(peers, key=lambda peer: peer["name"]):
         try:
             client = stack.enter_context(replace(remote, address=peer["address"]).client())
             # A failed server's address may belong to its replacement.
             if client.call("status")["id"] == peer["id"]:
                 _page(client, prefix, "", limit=1)
                 clients[peer["name"]] = client
+            else:
+                faults[peer["name"]] = QuorateError(f"another server has taken its address, {peer['address']}")
         except ClientError as error:
             faults[peer["name"]] = error
     if faults and not clients:
@@ -187,7 +215,12 @@ def _diff_view(report: dict[str, Any]) -> str:
         for one in report["keys"]
         for row in one["servers"]
     ]
-    return table(("KEY", "SERVER", "REVISION", "VALUE"), rows) if rows else "no key differs"
+    if rows:
+        return table(("KEY", "SERVER", "REVISION", "VALUE"), rows)
+    compared = ", ".join(report["compared"])
+    if len(report["compared"]) < 2:
+        return f"nothing is compared: only the copy of {compared} was read"
+    return f"only {compared} are compared, and they agree" if report["unread"] else "no key differs"
 
 
 def _keep_view(answer: dict[str, Any]) -> str:

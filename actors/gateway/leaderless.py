@@ -20,6 +20,7 @@ if TYPE_CHECKING:
 
     from actors.gateway.requests import Answer
     from actors.gossip.member import Member
+    from actors.gossip.messages import MembersView
     from actors.identity import Identity
     from actors.runtime.actor import Context
 
@@ -30,6 +31,10 @@ SHOWN_MAX: Final = 3
 """At most so many servers are named."""
 
 _ADVICE: Final = "start the missing servers on their data, or if a majority is lost for good, run `recover --address`"
+_ADVICE_BESIDE_ANOTHER: Final = (
+    "it has met another cluster, which `health` names: if that one was recovered from this one and has your data, "
+    "join it with an empty --data-dir; otherwise see docs/recovery.md"
+)
 
 
 class Leaderless:
@@ -65,11 +70,12 @@ class Leaderless:
             view = await self._context.ref("gossip").ask(MembersRequest(), timeout_s=ASK_TIMEOUT_S)
         except AskError as error:
             return f"{self._identity.name} cannot say why ({error})"
-        return why_no_quorum(self._identity.name, raft.value, view.members)
+        return why_no_quorum(self._identity.name, raft.value, view)
 
 
-def why_no_quorum(name: str, raft: Mapping[str, Any], members: Sequence[Member]) -> str:
+def why_no_quorum(name: str, raft: Mapping[str, Any], view: MembersView) -> str:
     """The reason of a server that has joined a cluster, and what to try."""
+    members = view.members
     alive = [member for member in members if member.status == Status.ALIVE]
     if not any(peer["voter"] for peer in raft["peers"]):
         return _why_empty(name, raft, members)
@@ -79,7 +85,7 @@ def why_no_quorum(name: str, raft: Mapping[str, Any], members: Sequence[Member])
     for peer in raft["peers"]:
         if statuses.get(peer["id"]) != Status.ALIVE and newcomers & {peer["name"], peer["address"]}:
             statuses[peer["id"]] = "replaced by a new server, which has no vote"
-    return why_leaderless(name, raft, statuses)
+    return why_leaderless(name, raft, statuses, _ADVICE_BESIDE_ANOTHER if view.other_clusters else _ADVICE)
 
 
 def _why_empty(name: str, raft: Mapping[str, Any], members: Sequence[Member]) -> str:
@@ -109,7 +115,7 @@ def why_unjoined(name: str, gossip: Mapping[str, Any]) -> str:
     return f"{name} has not joined a cluster yet ({'; '.join(heard) or 'it knows no peer to ask'})"
 
 
-def why_leaderless(name: str, raft: Mapping[str, Any], statuses: Mapping[str, str]) -> str:
+def why_leaderless(name: str, raft: Mapping[str, Any], statuses: Mapping[str, str], advice: str = _ADVICE) -> str:
     """The reason of a member, from Raft's status and each server's status in gossip.  It knows its own disk alone."""
     disk = f"; the disk of {name} takes no writes ({raft['storage_error']})" if raft["storage_error"] else ""
     voters = [peer for peer in raft["peers"] if peer["voter"]]
@@ -119,7 +125,7 @@ def why_leaderless(name: str, raft: Mapping[str, Any], statuses: Mapping[str, st
     named = [f"{peer['name']} at {peer['address']} ({statuses.get(peer['id'], 'unknown')})" for peer in missing]
     gone = f"; missing: {_some(named)}" if named else ""
     if len(voters) - len(missing) < quorum:
-        return f"{there} and a quorum takes {quorum}{gone}{disk}; {_ADVICE}"
+        return f"{there} and a quorum takes {quorum}{gone}{disk}; {advice}"
     # A server that cannot write neither stands for election nor votes.
     outlook = "" if disk else ": an election may be under way, try again"
     return f"{there}, which is a quorum{outlook}{gone}{disk}"

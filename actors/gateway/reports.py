@@ -77,6 +77,7 @@ def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping
         "starting": server.is_starting,
         "recovering": server.survivor.is_recovering,
         "recovery_fault": server.survivor.fault,
+        "recovery_copy": server.survivor.copy,
         "monitor_port": server.config.monitor_port or None,
         "data_dir": str(server.config.data_dir.absolute()),
         "uptime_s": round(server.uptime_s(), 3),
@@ -400,7 +401,7 @@ def _disk_check(raft: Raft) -> Json:
 def _why_no_quorum(identity: Identity, raft: Raft, view: MembersView) -> str:
     if not identity.cluster_id:
         return f"{identity.name} has not joined a cluster yet: `status` says what its peers answer"
-    return "" if raft["quorum"] else why_no_quorum(identity.name, raft, view.members)
+    return "" if raft["quorum"] else why_no_quorum(identity.name, raft, view)
 
 
 def _quorum_check(raft: Raft, why_none: str) -> Json:

@@ -61,6 +61,7 @@ class Survivor(Protocol):
 
     is_recovering: bool
     fault: str
+    copy: str
 
     async def examine(self) -> dict[str, Any]:
         """What a recovery here would do.  Raises QuorateError if it must not be done."""

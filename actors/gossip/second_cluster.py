@@ -138,7 +138,8 @@ class OtherClusters:
             return
         line = (
             f"{escaped(source.address)} belongs to cluster {escaped(cluster_id[:ID_CHARS_MAX])} and this server to "
-            f"cluster {shared.cluster_id}: the two share no data. Stop the servers of the wrong one (docs/recovery.md)"
+            f"cluster {shared.cluster_id}: the two share no data. Before you stop either, see with `status` which has "
+            "a quorum, and with `kv list` which has your data (docs/recovery.md)"
         )
         servers = self._met.pop(cluster_id, {})
         if all(until <= now for until, _ in servers.values()):

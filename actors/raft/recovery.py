@@ -194,14 +194,22 @@ def _life(evidence: Evidence) -> str:
     own, ids = evidence.own, {peer.id for peer in evidence.peers}
     if own.quorum:
         return f"its cluster has a quorum, and {own.leader} leads it"
-    for other in evidence.answers.values():
-        who = f"{other.node} at {other.address}"
+    # Each question goes to all answers before the next: a server that has joined a recovered one looks like a stranger.
+    others = {f"{one.node} at {one.address}": one for one in evidence.answers.values()}
+    for who, other in others.items():
         if other.cluster_id == own.cluster_id and other.quorum:
             return f"{who} has a quorum, and {other.leader} leads it: mend the network between them"
+    for who, other in others.items():
         if other.recovering or (other.cluster_id != own.cluster_id and other.id in ids and other.was_recovered):
             return f"{who} is recovered instead: join it with an empty --data-dir"
+    for who, other in others.items():
         if other.quorum:
-            return f"{who} serves another cluster, {other.cluster_id}: stop its servers first, or there would be two"
+            origin = ", which a recovery has made" if other.was_recovered else ""
+            return (
+                f"{who} serves another cluster, {other.cluster_id}{origin}. See what it holds with `backup FILE "
+                f"--address {other.address}` or `kv list`. If it has your data, join it with an empty --data-dir. "
+                "Only if it began without them, keep that backup, stop its servers and try again"
+            )
     voters = {peer.id for peer in evidence.peers if peer.voter}
     living = {one.id: one.node for one in (own, *evidence.answers.values()) if one.id in voters}
     if len(living) > len(voters) // 2:

@@ -70,6 +70,8 @@ class Survivor:
         self.is_recovering = False
         self.fault = ""
         """Why the latest recovery has failed after it had begun."""
+        self.copy = ""
+        """The folder in which the latest recovery has kept the old data."""
 
     def start(self) -> None:
         """Follow a recovery for as long as this server is empty."""
@@ -133,7 +135,7 @@ class Survivor:
     async def _recover(self, own: Standing) -> None:
         outcome = UNKNOWN
         try:
-            await self._host._restart(partial(_write_recovery, own))
+            await self._host._restart(partial(self._write, own))
             outcome = OK
         except QuorateError as error:
             _log.error("the recovery has failed: %s", error)
@@ -142,6 +144,9 @@ class Survivor:
         finally:
             self.is_recovering = False
             self._audit("recover", own.cluster_id, outcome)
+
+    def _write(self, own: Standing, path: Path) -> None:
+        self.copy = str(_write_recovery(own, path).absolute())
 
     # --- an empty replacement ---
 
@@ -203,9 +208,9 @@ def _ask(address: str, key: ClusterKey | None) -> tuple[bool, Standing | None]:
         return True, None
 
 
-def _write_recovery(own: Standing, path: Path) -> None:
+def _write_recovery(own: Standing, path: Path) -> Path:
     stopped = read_sound(path)
     if stopped.raft.anchor_index + len(stopped.raft.entries) > own.last_index:
         raise RecoveryError("a leader has sent this server entries meanwhile; nothing was changed")
     recovery = plan_recovery(stopped.raft, own.id, {}, own_address=own.address)
-    stopped.write_or_undo(recovery.cluster_id, recovery.term, recovery.entry)
+    return stopped.write_or_undo(recovery.cluster_id, recovery.term, recovery.entry)

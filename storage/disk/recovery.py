@@ -59,14 +59,15 @@ class Stopped:
         with closing(SerfDb(self.path / SERF_DB)) as serf:
             serf.write(SerfWrite(cluster_id=cluster_id, left=False, upsert=kept, remove=sorted(gone)))
 
-    def write_or_undo(self, cluster_id: str, term: int, entry: bytes) -> None:
-        """Back up, and write the recovery of this server alone.  After a failure it can start as it was."""
+    def write_or_undo(self, cluster_id: str, term: int, entry: bytes) -> Path:
+        """Back up, and write the recovery of this server alone; returns the copy.  A failed write is undone."""
         copy = self.back_up(stamp_now())
         try:
             self.write(cluster_id, term, entry, [])
         except StorageError:
             Recovered(self.path, copy, self.raft).put_back()
             raise
+        return copy
 
 
 @frozen

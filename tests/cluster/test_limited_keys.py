@@ -48,6 +48,7 @@ def test_a_key_file_allows_what_it_says(cluster: Cluster, tmp_path: Path) -> Non
         (shop, "kv put shop/a w"),
         (shop, "kv list shop/"),
         (shop, "status"),
+        (shop, "replicas diff shop/"),
         (operator, "lock job -- true"),
         (operator, "raft snapshot"),
     ]:
@@ -56,6 +57,8 @@ def test_a_key_file_allows_what_it_says(cluster: Cluster, tmp_path: Path) -> Non
         (reader, "kv put lamp/a w", "this key file may read, not write"),
         (reader, "lock job -- true", "this key file may read, not write"),
         (reader, "leave", "this key file may read, not operate"),
+        (reader, "replicas keep s0", "this key file may read, not operate"),
+        (shop, "replicas diff", "this key file is for keys that begin with 'shop/', not for all keys: give one as"),
         (shop, "monitor", "this key file may write, not operate"),
         (shop, "kv get lamp/a", "this key file is for keys that begin with 'shop/', not for 'lamp/a'"),
         (shop, f"backup {tmp_path}/no", "this key file is for keys that begin with 'shop/', not for all keys"),

@@ -88,6 +88,10 @@ def test_a_running_survivor_is_recovered_and_its_replacements_join(keyed: Cluste
     assert "recover --address" in survivor.cli("health").out
     assert "give its --address" in run("recover", "--data-dir", str(survivor.data_dir)).error
     refusal(replaced[0], f"recover --address {survivor.address}")
+    for server, why in (replaced[0], "has no data yet"), (survivor, "s1 could not be read: another server"):
+        compared = server.cli("replicas", "diff")
+        assert (compared.code, why in compared.err) == (1, True), compared
+        assert "no key differs" not in compared.out + compared.err
     for role in ("write", "operate"):
         run("keys", "generate", str(tmp_path / role), "--client-of", str(keyed.key), "--role", role)
     line = "recover", "--yes", "--address", survivor.address, "--key", str(tmp_path / "write")
@@ -97,6 +101,8 @@ def test_a_running_survivor_is_recovered_and_its_replacements_join(keyed: Cluste
 
     assert done.code == 0, done
     assert "join it by themselves: s1, s2" in done.out
+    (copy,) = survivor.data_dir.glob("before-recovery-*")
+    assert f"keeps its old data in {copy}" in done.out
     keyed.agree()
     assert [server.pid for server in keyed.servers] == pids
     assert [server.get("seat") for server in keyed.servers] == [b"ann"] * 3
@@ -140,6 +146,9 @@ def test_only_the_best_of_two_survivors_is_recovered(cluster: Cluster) -> None:
     assert (done.code, f"still run    {behind.name}" in done.out) == (0, True), done
     assert (best.get("acknowledged"), best.get("stored")) == (b"1", b"2")
     refusal(behind, f"{best.name} at {best.address} is recovered instead")
+    cluster.heal()
+    told = behind.wait_status("it is told to join", lambda status: "join it with an empty" in status["why_no_quorum"])
+    assert "recover --address" not in told["why_no_quorum"]
     assert behind.status()["cluster_id"] != best.status()["cluster_id"]
 
 

@@ -151,7 +151,13 @@ def standing(name: str, **fields: Any) -> Standing:
         ([standing("b"), standing("c")], "a majority of the voters runs (a, b, c)"),
         ([standing("unknown", quorum=True, leader="x")], "has a quorum, and x leads it"),
         ([standing("b", recovering=True)], "is recovered instead"),
-        ([standing("new", cluster_id="other", quorum=True)], "serves another cluster"),
+        ([standing("new", cluster_id="other", quorum=True)], "If it has your data, join it"),
+        (
+            [standing(name, cluster_id="other", quorum=True, term=1_000_002) for name in ("new", "b")],
+            "b at b:1 is recovered instead: join it",
+        ),
+        ([standing("new", cluster_id="other", quorum=True, term=1_000_002)], "which a recovery has made"),
+        ([standing("new", cluster_id="other", quorum=True), standing("b", quorum=True)], "mend the network"),
     ],
 )
 def test_a_running_survivor_weighs_what_the_others_answer(others: list[Standing], words: str) -> None:

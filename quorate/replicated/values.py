@@ -17,6 +17,7 @@ import attrs
 import msgspec
 
 SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
+_FAILURES = (msgspec.MsgspecError, TypeError, ValueError, RecursionError)
 
 
 def _is_model(kind: type) -> bool:
@@ -72,11 +73,21 @@ class ValueCodec:
         """The value's JSON.  Raises TypeError unless that reads back as the value."""
         try:
             raw = to_json(value)
-            _check_same(value, self._decode(raw), "$")
-        except (msgspec.MsgspecError, TypeError, ValueError, RecursionError) as error:
-            hint = " (JSON has null for None, NaN and infinity)" if "`float`, got `null`" in str(error) else ""
-            raise TypeError(f"{self.label} cannot store this value: {_one_line(error)}{hint}") from None
+        except _FAILURES as error:
+            raise self._refusal(error) from None
+        self.check_reads_back(value, raw)
         return raw
+
+    def check_reads_back(self, value: Any, raw: bytes) -> None:
+        """Raises TypeError unless these bytes decode to this value."""
+        try:
+            _check_same(value, self._decode(raw), "$")
+        except _FAILURES as error:
+            raise self._refusal(error) from None
+
+    def _refusal(self, error: Exception) -> TypeError:
+        hint = " (JSON has null for None, NaN and infinity)" if "`float`, got `null`" in str(error) else ""
+        return TypeError(f"{self.label} cannot store this value: {_one_line(error)}{hint}")
 
 
 def _one_line(error: Exception) -> str:

@@ -41,6 +41,6 @@ NEW_AT: Final = {
         "values of 1.5 MiB",
         "a history that outlasts restarts",
     ),
-    4: ("repairs that count a copy and its descendants as one witness",),
+    4: ("repairs that count a copy and its descendants as one witness", "queues that append after restored items"),
 }
 """What users gain with each level, as `status` says it."""

@@ -78,7 +78,7 @@ class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unkn
     """Ranges of which only the number of rows was read."""
     writes: dict[str, Write] = {}
     appends: list[tuple[str, bytes]] = []
-    """Prefixes with values. The store names their keys with `appended_key`."""
+    """Prefixes with values. The store names their keys, from level 4 on after all keys with the prefix."""
     ticket: Ticket | None = None
 
     @property
@@ -101,5 +101,5 @@ class Retry(Struct, tag="retry", array_like=True, frozen=True):
 
 
 def appended_key(prefix: str, revision: int, position: int) -> str:
-    """The key of an appended value. Such keys sort in the order of their commits."""
+    """The key of an appended value. Such keys of one prefix sort in the order of their commits."""
     return f"{prefix}{revision:019d}{position:05d}"

@@ -7,6 +7,7 @@ unchanged if it has as many rows as before and none is newer than the read: that
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from itertools import islice
 from typing import Final
 
@@ -22,7 +23,7 @@ from storage.kv.commit_protocol import (
     Write,
     appended_key,
 )
-from storage.kv.keys import key_bytes, key_text
+from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_fault, shown
 from storage.kv.records import revision_of, value_of
@@ -33,6 +34,7 @@ _ROW_BYTES: Final = 128
 """What a row counts beyond its size, so that the limit on an answer's bytes also bounds the work."""
 _PAST_COUNTS: Final = 16
 """Counts at an earlier revision in one answer. Each one searches the changes since."""
+_NUMBER_CHARS: Final = len(appended_key("", 0, 0))
 
 
 def fetch(keys: Keyspace, query: Fetch) -> Fetched | Failed:
@@ -65,12 +67,18 @@ def fetch(keys: Keyspace, query: Fetch) -> Fetched | Failed:
     return answer
 
 
-def apply_commit(keys: Keyspace, commit: Commit) -> Changed | Retry | Failed:
-    """Make all writes of a commit, or none."""
+def apply_commit(keys: Keyspace, commit: Commit, *, appends_last: bool) -> Changed | Retry | Failed:
+    """Make all writes of a commit, or none. appends_last: whether the cluster is at level 4 or above."""
     if fault := commit_fault(commit):
         return fault
     revision = keys.revision + 1
-    writes = commit.writes | {appended_key(one[0], revision, at): one[1] for at, one in enumerate(commit.appends)}
+    stems = _stems(keys, commit, revision) if appends_last and commit.appends else {}
+    if isinstance(stems, Failed):
+        return stems
+    writes = commit.writes | {
+        appended_key(stems.get(prefix, prefix), revision, at): value
+        for at, (prefix, value) in enumerate(commit.appends)
+    }
     turns = Turns(keys, commit.ticket) if commit.ticket else None
     lost = _outdated(keys, commit)
     if turns and (blocker := turns.blocker(writes)):
@@ -83,6 +91,45 @@ def apply_commit(keys: Keyspace, commit: Commit) -> Changed | Retry | Failed:
     if turns:
         turns.leave(revision)
     return Changed(keys.revision)
+
+
+def _stems(keys: Keyspace, commit: Commit, revision: int) -> dict[str, str] | Failed:
+    """What the appended keys begin with, for each prefix that has a key in the way of this revision's numbers.
+
+    Such a key was put by hand, or came with a restore or a move from a store that had reached a higher revision.
+    """
+    written = sorted(all_key_bytes([*commit.writes]))
+    stems = {}
+    for prefix in dict(commit.appends):
+        first, end = key_bytes(appended_key(prefix, revision, 0)), prefix_span(key_bytes(prefix))[1]
+        last = next(keys.records.pairs(first, end, reverse=True), (b"",))[0]
+        if below := bisect_left(written, end):
+            last = max(last, written[below - 1])
+        if last < first:
+            continue
+        stem = _stem_after(last, prefix, revision)
+        if stem is None:
+            return Failed("too_large", f"cannot append after key {shown(key_text(last))}: no key fits there; delete it")
+        stems[prefix] = stem
+    return stems
+
+
+def _stem_after(last: bytes, prefix: str, revision: int) -> str | None:
+    """A start of keys that puts this revision's numbers after the last key; None if all would be too long.
+
+    The last key's own stem comes first, so that keys do not grow with each append. The whole key comes next, because
+    clients of 0.3.0 expect a queue's keys to stay below the digits of NUMBER_MAX. A key that is too long for that is
+    cut off after the first character that can be raised.
+    """
+    rest = key_text(last)[len(prefix) :]
+    stems = [rest[:-_NUMBER_CHARS], rest]
+    if tail := rest.lstrip("\U0010ffff"):
+        stems.append(rest[: -len(tail)] + ("\ue000" if tail[0] == "\ud7ff" else chr(ord(tail[0]) + 1)))
+    for stem in stems:
+        key = appended_key(prefix + stem, revision, 0)
+        if key_bytes(key) > last and len(key.encode()) <= KEY_BYTES_MAX:
+            return prefix + stem
+    return None
 
 
 def _write(keys: Keyspace, writes: dict[str, Write], revision: int) -> Failed | None:

@@ -201,6 +201,19 @@ def at_level_2(run: Callable[[int, Plain], Plain]) -> None:
         run(0, ["txn", [], [["get", f"large/{number}"] for number in range(count)], []])
 
 
+def at_level_4(run: Callable[[int, Plain], Plain]) -> None:
+    """Appends to queues that have a key in the way: stored, written by the same commit, or popped by it."""
+    ends = ["", "0" * 24, f"{1 << 52:019d}00000", f"{(1 << 63) - 1}00000", "9" * 24, "by hand", "\ufffdxff"]
+    ends += ["z" * 2_040, "\ud7ff" * 680, "\U0010ffff" * 9 + "a" * 2_000, "\U0010ffff" * 510]
+    for number, end in enumerate(ends):
+        stored, written, popped = (f"{kind}{number}/" for kind in "swp")
+        run(0, ["put", stored + end, b"0"])
+        run(0, ["put", popped + end, b"0"])
+        for prefix, writes in ((stored, {}), (written, {written + end: b"0"}), (popped, {popped + end: None})):
+            run(0, ["commit_txn", 0, [], [], [], [], writes, [[prefix, b"1"], ["q/", b"2"], [prefix, b"3"]]])
+            run(0, ["commit_txn", 0, [], [], [], [], {}, [[prefix, b"4"]]])
+
+
 def main(level: int, folder: Path) -> None:
     """Make the file of a level."""
     author, machine = Author(level), SessionMachine(KeyValueStore())
@@ -238,6 +251,8 @@ def main(level: int, folder: Path) -> None:
         run(0, ["e.raise", 1 << 51])
         for _ in range(3):
             run(0, ["put", "wide", b""])
+    if level > 3:
+        at_level_4(run)
     kept = encode((steps, b"".join(machine.snapshot())))
     (folder / f"level-{level}.xz").write_bytes(lzma.compress(kept, preset=9))
 

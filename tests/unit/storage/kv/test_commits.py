@@ -78,6 +78,47 @@ def test_a_dead_clients_turn_holds_up_only_its_keys_and_runs_out(store: KeyValue
     assert store.keyspace.record(b"turns") is None
 
 
+def queued(store: KeyValueStore) -> list[tuple[str, bytes]]:
+    """The rows under q/, in order."""
+    fetched = kv.decode_result(store.read(kv.encode(Fetch([], [("q/", "q0", False, 99)], []))))
+    assert isinstance(fetched, Fetched)
+    return fetched.pages[0][0]
+
+
+@pytest.mark.parametrize(
+    "end",
+    ["", f"{3:019d}00000", f"{1 << 52:019d}00007", "9" * 24, "é", "\ufffdxff", "z" * 2_046, "\ud7ff" * 682],
+    ids=lambda end: ascii(end[:24]),
+)
+def test_appends_come_after_any_key_and_do_not_conflict(store: KeyValueStore, end: str) -> None:
+    """All are made at one revision of the client. Their keys do not grow from one to the next."""
+    store.at_cluster_level(4)
+    store.apply(kv.put("q/" + end, b"0"))
+    for first in range(1, 9, 2):
+        commit = Commit(1, appends=[("q/", b"%d" % first), ("r/", b""), ("q/", b"%d" % (first + 1))])
+        assert isinstance(apply(store, commit), kv.Changed)
+    assert [int(value) for _, value in queued(store)] == [*range(9)]
+    lengths = [len(key) for key, _ in queued(store)[1:]]
+    assert lengths == sorted(lengths, reverse=True)
+
+
+def test_an_append_comes_after_what_its_own_commit_writes(store: KeyValueStore) -> None:
+    """One version of a class may have a table where another has a queue."""
+    store.at_cluster_level(4)
+    apply(store, Commit(writes={"q/x": b"old", "r": b""}, appends=[("q/", b"new")]))
+    assert [value for _, value in queued(store)] == [b"old", b"new"]
+
+
+def test_an_append_after_the_last_possible_key_is_refused(store: KeyValueStore) -> None:
+    """The error names that key, and the commit writes nothing."""
+    store.at_cluster_level(4)
+    store.apply(kv.put("q/" + "\U0010ffff" * 511, b""))
+    result = apply(store, Commit(writes={"out": b""}, appends=[("q/", b"")]))
+    assert isinstance(result, kv.Failed)
+    assert "cannot append after key 'q/" in str(result)
+    assert store.revision == 2
+
+
 def test_each_part_needs_its_right() -> None:
     """A range must lie within the prefix as a whole."""
 

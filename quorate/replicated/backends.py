@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from asyncio import CancelledError
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -10,6 +11,7 @@ from contextvars import ContextVar
 from functools import partial
 from os.path import commonprefix
 from typing import Any, Final, TypeVar
+from weakref import ref
 
 from quorate.client import Client
 from quorate.errors import Compacted
@@ -24,12 +26,29 @@ from quorate.sync_client import SyncClient
 from quorate.watch import Watch
 from storage.kv.keys import key_text
 from storage.kv.store import KeyValueStore
+from transport.client.errors import OutcomeUnknown
 from transport.protocol import Stale
 
 R = TypeVar("R")
 
 LAST_WRITE: Final = ContextVar("quorate_last_write", default=0)
 """The revision of the last command of this thread or task."""
+
+
+class LoopBody:
+    """What the commands came to in one pass of a loop over a watch, also those in the tasks that it has started.
+
+    Such a task has a copy of the loop's context, so it can change this object, but not the loop's LAST_WRITE.
+    """
+
+    def __init__(self) -> None:
+        self.may_have_written = False
+        self.has_unknown_outcome = False
+        # Loops may be nested. The references are weak, because a loop that ends does not tell its context.
+        _BODIES.set((*(body for body in _BODIES.get() if body()), ref(self)))
+
+
+_BODIES: Final[ContextVar[tuple[ref[LoopBody], ...]]] = ContextVar("quorate_loop_bodies", default=())
 
 
 class ClusterBackend:
@@ -50,11 +69,19 @@ class ClusterBackend:
         """Run a call and wait for it."""
         if isinstance(self.client, Client):
             raise TypeError("a Client cannot block; write `await method.aio(...)` or `async for`, or use a SyncClient")
-        return _noted(runner_of(self.client).run(call, self.prefix, current_guard()))
+        try:
+            return _noted(runner_of(self.client).run(call, self.prefix, current_guard()))
+        except OutcomeUnknown:
+            _tell_loops(is_unknown=True)
+            raise
 
     async def run_async(self, call: Callable[[Transaction], R]) -> Outcome[R]:
         """Run a call without blocking the loop."""
-        return _noted(await runner_of(self.client).run_async(call, self.prefix, current_guard()))
+        try:
+            return _noted(await runner_of(self.client).run_async(call, self.prefix, current_guard()))
+        except (OutcomeUnknown, CancelledError) as error:
+            _tell_loops(is_unknown=isinstance(error, OutcomeUnknown))
+            raise
 
     def stale(self, query: Callable[[Transaction], R]) -> Stale[R]:
         """Run a query on the local copy."""
@@ -142,7 +169,15 @@ class MemoryBackend:
 def _noted(outcome: Outcome[R]) -> Outcome[R]:
     if outcome.transaction.writes:
         LAST_WRITE.set(outcome.revision)
+        _tell_loops(is_unknown=False)
     return outcome
+
+
+def _tell_loops(*, is_unknown: bool) -> None:
+    for reference in _BODIES.get():
+        if body := reference():
+            body.may_have_written = True
+            body.has_unknown_outcome |= is_unknown
 
 
 Backend = ClusterBackend | MemoryBackend

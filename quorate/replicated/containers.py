@@ -182,6 +182,17 @@ class Queue(Container, Generic[V]):
             return item
         raise IndexError(f"{self._codec.label} is empty")
 
+    def __delitem__(self, index: int) -> None:
+        """Remove an item without decoding it, so also one that does not fit the type.  The oldest has the index 0."""
+        if not isinstance(index, int):
+            raise TypeError(f"an index of {self._codec.label} is an int, not {index!r:.80}")
+        place = index + len(self) if index < 0 else index
+        for at, key in enumerate(self._rows.keys(self._key, prefix_end(self._key)) if place >= 0 else ()):
+            if at == place:
+                self._rows.delete(key, self._codec)
+                return
+        raise IndexError(f"{self._codec.label} has no item {index}")
+
     def __iter__(self) -> Iterator[V]:
         return (item for _, item in self._items())
 
@@ -190,7 +201,27 @@ class Queue(Container, Generic[V]):
 
     def __bool__(self) -> bool:
         # Unlike `len`, this does not conflict with an append to a queue that has items.
-        return any(self._rows.keys(self._key, prefix_end(self._key)))
+        for key in self._rows.keys(self._key, prefix_end(self._key)):
+            self._note_head(key)
+            return True
+        return False
 
     def _items(self) -> Iterator[tuple[str, V]]:
-        return self._rows.items(self._key, prefix_end(self._key), self._codec)
+        passed = self._key
+        try:
+            for key, item in self._rows.items(self._key, prefix_end(self._key), self._codec):
+                self._note_head(key)
+                passed = key + "\0"
+                yield key, item
+        except TypeError as error:
+            # An error that is not about the item, such as the use of a view after its call, comes again here.
+            index = self._rows.count(self._key, passed)
+            name = self._codec.label.rpartition(".")[2]
+            raise TypeError(
+                f"{error}; to drop the item, catch this error in a command and run `del self.{name}[{index}]` there, "
+                "or remove its key with `quorate kv delete`"
+            ) from None
+
+    def _note_head(self, key: str) -> None:
+        """Keep the first key that the run sees, by which a watch tells equal items apart."""
+        self._rows.reader().heads.setdefault(self._key, key)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
-from quorate.replicated.backends import LAST_WRITE, Backend
+from quorate.replicated.backends import LAST_WRITE, Backend, LoopBody
 from quorate.replicated.fence import wait_during_turn
+from quorate.replicated.runner import Outcome
 from quorate.replicated.transaction import Transaction
 from quorate.replicated.values import copy_data
 from quorate.watch import _is_transient
@@ -24,8 +25,9 @@ _NOTHING: Final = object()
 class QueryWatch(Generic[R]):
     """The answers of a query: `async for count in desk.count.watch()`, or `for` with a SyncClient.
 
-    The present answer comes first, and then each one that differs.  A slow loop skips to the latest.  After its first
-    answer it outlasts outages, compactions and restores.  Each loop over it starts afresh.
+    The present answer comes first, and then each one that differs, has another item at the head of a queue, or follows
+    a write of the loop itself.  A slow loop skips to the latest.  After its first answer it outlasts outages,
+    compactions and restores.  Each loop over it starts afresh.
     """
 
     def __init__(self, backend: Backend, query: Callable[[Transaction], R]) -> None:
@@ -42,8 +44,12 @@ class QueryWatch(Generic[R]):
                     raise
                 time.sleep(RETRY_S)
                 continue
-            if last.replace(outcome.value):
+            if last.replace(outcome):
+                body = LoopBody()
                 yield outcome.value
+                last.is_spent = body.may_have_written
+                if body.has_unknown_outcome:
+                    continue  # If the command was lost, no change will come.
             wait_during_turn(self._backend.next_change(outcome))
 
     async def __aiter__(self) -> AsyncIterator[R]:
@@ -56,8 +62,12 @@ class QueryWatch(Generic[R]):
                     raise
                 await asyncio.sleep(RETRY_S)
                 continue
-            if last.replace(outcome.value):
+            if last.replace(outcome):
+                body = LoopBody()
                 yield outcome.value
+                last.is_spent = body.may_have_written
+                if body.has_unknown_outcome:
+                    continue  # If the command was lost, no change will come.
             await asyncio.wrap_future(self._backend.next_change(outcome))
 
     def _may_retry(self, last: _LastAnswer, error: ClientError) -> bool:
@@ -68,15 +78,21 @@ class QueryWatch(Generic[R]):
 class _LastAnswer:
     def __init__(self) -> None:
         self.answer: object = _NOTHING
+        self.is_spent = False
+        """Whether the loop may have written while it had this answer."""
         self._write = 0
+        self._heads: dict[str, str] = {}
 
-    def replace(self, answer: object) -> bool:
+    def replace(self, outcome: Outcome[Any]) -> bool:
         """Note an answer; returns whether it is news.
 
-        An equal one is news after a write of the loop itself: two jobs in a row may be equal.
+        Two jobs in a row may be equal. So an equal answer is news if a queue has another item at its head. Jobs in a
+        table or a list have no such identity: there it is news after a write of the loop itself.
         """
-        if self._write == LAST_WRITE.get() and self.answer == answer:
+        heads = self._heads | outcome.transaction.heads
+        has_written = self.is_spent or self._write != LAST_WRITE.get()
+        if heads == self._heads and not has_written and self.answer == outcome.value:
             return False
         # A copy, since the loop may change what it gets.
-        self.answer, self._write = copy_data(answer), LAST_WRITE.get()
+        self.answer, self._write, self._heads = copy_data(outcome.value), LAST_WRITE.get(), heads
         return True

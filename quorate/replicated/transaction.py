@@ -5,22 +5,25 @@ It reads from one consistent state, notes what it has read, and keeps its writes
 
 from __future__ import annotations
 
+import secrets
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import tee
-from operator import itemgetter
 from typing import Final, Protocol, TypeAlias
 
 from quorate.key_value import _checked_put, _error, _refuse, check_key
-from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, Write, appended_key
+from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, Write
 from storage.kv.commits import added, commit_fault
-from storage.kv.protocol import LIST_LIMIT_MAX, NUMBER_MAX, Failed, encode
+from storage.kv.protocol import LIST_LIMIT_MAX, Failed, encode
 from transport.client.errors import TooLarge
 from transport.limits import COMMAND_BYTES_MAX
 
 _FIRST_PAGE_ROWS: Final = 32
 _PAGE_GROWTH: Final = 8
+_PROVISIONAL: Final = "\U0010ffff" + secrets.token_hex(7) + "-"
+"""Marks the key of an appended row until the store names it. It is random, so that no stored key is the same,
+and has as many bytes as the revision that takes its place."""
 
 _Candidates: TypeAlias = Iterator[tuple[str, bytes | None]]
 
@@ -54,7 +57,11 @@ class Pending:
     def __init__(self) -> None:
         self.writes: dict[str, Write] = {}
         self.appended: dict[str, str] = {}
-        """The prefix of each provisional key. These keys sort after all that the store has named."""
+        """The prefix of each provisional key."""
+
+    def order(self, row: tuple[str, object]) -> tuple[bool, str]:
+        """The sort key of a row. Appended rows come after all others, whatever keys those have."""
+        return row[0] in self.appended, row[0]
 
 
 class Transaction:
@@ -70,6 +77,8 @@ class Transaction:
         self.counted: list[Range] = []
         self.scanned: set[str] = set()
         """The source's keys in `read_spans`, until they are too many for a commit."""
+        self.heads: dict[str, str] = {}
+        """The key of the item that it has seen at the head of a queue, by the queue's prefix."""
         self.saw_pending = False
         """Whether it may have read a write of an earlier transaction."""
         self._cursors: dict[tuple[str, str, bool], _Candidates] = {}
@@ -115,7 +124,10 @@ class Transaction:
             if key == previous:
                 continue
             previous = key
-            self.read_spans[place] = (key, end) if reverse else (start, key + "\0")
+            if key not in self.pending.appended:
+                self.read_spans[place] = (key, end) if reverse else (start, key + "\0")
+            elif not reverse:
+                self.read_spans[place] = start, end
             if stored is not None and len(self.scanned) <= ROWS_READ_MAX:
                 self.scanned.add(key)
             value = self.get(key) if key in self.writes or key in self.pending.writes else stored
@@ -151,8 +163,8 @@ class Transaction:
         self._set(key, int(_sum(key, None, write + amount)) if isinstance(write, int) else _sum(key, write, amount))
 
     def append(self, prefix: str, value: bytes) -> str:
-        """Add a row after all that were appended to a prefix, without reading them; returns its provisional key."""
-        key = appended_key(prefix, NUMBER_MAX, len(self.pending.appended))
+        """Add a row after all others of a prefix, without reading them; returns its provisional key."""
+        key = f"{prefix}{_PROVISIONAL}{len(self.pending.appended):05d}"
         self.put(key, value)
         self.pending.appended[key] = prefix
         return key
@@ -180,9 +192,10 @@ class Transaction:
         rows = self._cursors.get((start, end, reverse))
         if rows is None:
             rows = self._stored(start, end, reverse=reverse)
-            if not (written := sorted(self._written_in(start, end), reverse=reverse)):
+            if not (written := [(key, None) for key in self._written_in(start, end)]):
                 return rows
-            rows = iter(merge(rows, [(key, None) for key in written], key=itemgetter(0), reverse=reverse))
+            written.sort(key=self.pending.order, reverse=reverse)
+            rows = iter(merge(rows, written, key=self.pending.order, reverse=reverse))
         kept, ahead = tee(rows)
         for key, stored in ahead:
             if self._written(key) is not None:

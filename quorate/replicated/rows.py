@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+from quorate.replicated.alignment import has_objects
 from quorate.replicated.transaction import Transaction
-from quorate.replicated.unknown_fields import UnknownFields
+from quorate.replicated.unknown_fields import Draft, Part, UnknownFields
 from quorate.replicated.values import SCALARS, ValueCodec, to_json
 
 ABSENT: Final[Any] = object()
@@ -20,14 +21,20 @@ _QUERY_ROWS_KEPT = 10_000
 
 
 class _Row:
-    __slots__ = ("codec", "saved", "unknown", "value")
+    __slots__ = ("before", "codec", "displaced", "objects", "saved", "value", "was_deleted")
 
     def __init__(self, codec: ValueCodec, value: Any, saved: bytes | None = None) -> None:
         self.codec = codec
         self.value = value
         self.saved = saved
         """The value's JSON when it was last read or written; None if it has been assigned since."""
-        self.unknown: UnknownFields | None = None
+        self.objects: list[Any] | None = None
+        """The records and collections in the value when it was read; None if it has been assigned since."""
+        self.before: Part | None = None
+        """What the store has at this key, if that has unknown fields."""
+        self.displaced: list[Any] | None = None
+        """The values that the run has overwritten at this key."""
+        self.was_deleted = False
 
 
 class Rows:
@@ -42,8 +49,7 @@ class Rows:
         self._rows: dict[str, _Row] = {}
         self._assigned: dict[str, _Row] = {}
         self._unread: set[str] = set()
-        self._origins: dict[int, _Row] = {}
-        """The row that each object was read from, by `id`: unknown fields follow an object that is moved."""
+        self._unknown = UnknownFields()
 
     def reader(self) -> Transaction:
         """The transaction, to read from."""
@@ -94,7 +100,9 @@ class Rows:
         self.writer(codec.label)
         row, old = _Row(codec, value), self._rows.get(key)
         if old is not None:
-            row.unknown = old.unknown
+            row.before, row.was_deleted = old.before, old.was_deleted or old.value is ABSENT
+            row.displaced = old.displaced or []
+            row.displaced.append(old.value)
         elif type(value) not in SCALARS:
             self._unread.add(key)
         self._rows[key] = self._assigned[key] = row
@@ -119,6 +127,9 @@ class Rows:
                     raise self._query_error(row.codec.label)
             return
         self._read_replaced()
+        if self._unknown.found:
+            self._save_with_unknown_fields()
+            return
         for key, row in self._rows.items():
             if row.value is not ABSENT:
                 self._save(key, row)
@@ -139,10 +150,10 @@ class Rows:
         value = codec.decode(raw, key)
         if type(value) not in SCALARS and (self._is_command or len(self._rows) < _QUERY_ROWS_KEPT):
             # The stored bytes cannot show a change: another process orders a set differently, or knows other fields.
-            row = self._rows[key] = _Row(codec, value, to_json(value))
+            known = to_json(value)
+            row = self._rows[key] = _Row(codec, value, known)
             if self._is_command:
-                row.unknown = None if row.saved == raw else UnknownFields(raw, value)
-                self._origins[id(value)] = row
+                row.objects, row.before = self._unknown.read(value, raw, known)
         return value
 
     def _flush(self) -> None:
@@ -163,13 +174,26 @@ class Rows:
                     old = row.codec.decode(raw, key)
                 except TypeError:
                     continue  # An assignment is the way to repair an unreadable row.
-                if to_json(old) != raw:
-                    row.unknown = UnknownFields(raw, old)
+                row.before = self._unknown.replaced(old, raw, to_json(old))
         self._unread.clear()
 
     def _save(self, key: str, row: _Row) -> None:
         raw = row.codec.encode(row.value)
         if raw != row.saved:
-            unknown = self._origins.get(id(row.value), row).unknown
-            self._transaction.put(key, raw if unknown is None else unknown.add_to(raw))
+            self._transaction.put(key, raw)
             row.saved = raw
+
+    def _save_with_unknown_fields(self) -> None:
+        """Save all rows together, since a record may have moved from any of them to any other."""
+        drafts, unchanged = [], []
+        for key, row in self._rows.items():
+            if row.value is ABSENT:
+                continue
+            raw = row.codec.encode(row.value)
+            # Two records that look alike may have changed places, which the JSON does not show.
+            if raw == row.saved and row.objects is not None and has_objects(row.value, row.objects):
+                unchanged.append(row.objects)
+            else:
+                drafts.append(Draft(key, row.codec, row.value, raw, row.before, row.displaced or [], row.was_deleted))
+        for key, raw in self._unknown.merge(drafts, unchanged):
+            self._transaction.put(key, raw)

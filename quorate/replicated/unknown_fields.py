@@ -1,72 +1,433 @@
-"""Keeps the fields that newer code has stored when older code rewrites a row.
+"""Keeps the fields that other code has stored when this code rewrites a row.
 
-This is a three-way merge of JSON.  `stored` is the row in the store, `known` is that row decoded and encoded again,
-and `new` is what the method made of it.  A field that is stored but not known is copied to `new`.
+Unknown fields belong to the object that was decoded, as in Protocol Buffers.  When a row is read, its value is laid
+beside the stored JSON, and each record gets a `Part` that holds what it did not decode.  When a row is written, its
+value is laid beside its new JSON, and each record gets back what its part holds.  A new record inherits from the one
+whose place it takes.  If the owner of a field is in doubt, the command is refused.
+
+A `TypedDict` drops unknown keys too, so a dict counts as a record here.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import Enum
 from typing import Any
 
-from msgspec.json import decode
+import msgspec
 
-from quorate.replicated.values import nested, to_json
+from quorate.replicated.alignment import (
+    canonical,
+    children,
+    has_surplus,
+    is_record,
+    members,
+    parse,
+    parts_of,
+    read_as,
+    stored_items,
+    unwrapped,
+    wire_names,
+)
+from quorate.replicated.values import SCALARS, ValueCodec, to_json
+
+
+@dataclass(slots=True, eq=False)
+class Part:
+    """A record or a collection as it was read."""
+
+    value: Any
+    known: Any
+    """Its JSON as this code writes it."""
+    stored: Any
+    fields: dict[Any, Any] = field(default_factory=dict)
+    """The unknown fields by name, or by position in a record that is stored as an array."""
+    inner: dict[Any, Part] = field(default_factory=dict)
+    held: dict[Any, Any] = field(default_factory=dict)
+    """The objects in a record's fields, which a copy of the record shares."""
+    is_opaque: bool = False
+    """There are unknown fields in it whose records cannot be told, so it can only be kept as it is."""
+    has_unknown: bool = False
+    """At any depth."""
+
+
+@dataclass(slots=True)
+class Draft:
+    """A row that is about to be written."""
+
+    key: str
+    codec: ValueCodec
+    value: Any
+    raw: bytes
+    before: Part | None
+    """What the store has at the key."""
+    displaced: list[Any]
+    """The values that the run has overwritten at the key."""
+    was_deleted: bool
+
+
+class _DoubtError(Exception):
+    """Nobody can know whose some unknown fields are."""
+
+
+_COPIED = "change that record in place, or remove, move and replace records in separate commands"
 
 
 class UnknownFields:
-    """What a stored row has beyond its decoded value.  Make it before the value is changed."""
+    """The unknown fields of all rows that one run has read."""
 
-    def __init__(self, stored: bytes, value: Any) -> None:
-        self._stored = stored
-        self._known = to_json(value)
-        self._parts = [(part, to_json(part)) for part in nested(value)]
+    def __init__(self) -> None:
+        self.found = False
+        self._read: list[list[Any]] = []
+        """The objects of each row.  A record without unknown fields is no heir either, if it was read."""
+        self._parts: dict[int, Part] = {}
+        self._in_opaque: set[int] = set()
 
-    def add_to(self, new: bytes) -> bytes:
-        """The new row with the unknown fields."""
-        # Items of a list may be both changed and moved; only their identity tells which is which.
-        earlier = {to_json(part): before for part, before in self._parts}
-        return to_json(_merge(decode(self._stored), decode(self._known), decode(new), earlier))
+    def read(self, value: Any, stored: bytes, known: bytes) -> tuple[list[Any], Part | None]:
+        """Note a value before the method gets it.  Returns its objects, and its part if it has unknown fields."""
+        is_flat = known.find(b"{", 1) < 0 and known.find(b"[", 1) < 0
+        objects = [value] if is_flat and unwrapped(value) is value else parts_of(value)
+        self._read.append(objects)
+        part = self.replaced(value, stored, known)
+        if part is not None:
+            self._register(part)
+        return objects, part
+
+    def replaced(self, value: Any, stored: bytes, known: bytes) -> Part | None:
+        """The part of a value that is overwritten unseen, if it has unknown fields."""
+        if stored == known:
+            return None
+        stored_tree, known_tree = parse(stored), parse(known)
+        if canonical(stored_tree) == canonical(known_tree):
+            return None  # Another process orders a set differently.
+        part = _find(value, known_tree, stored_tree)
+        self.found |= part.has_unknown
+        return part if part.has_unknown else None
+
+    def merge(self, drafts: list[Draft], unchanged: Iterable[list[Any]]) -> Iterator[tuple[str, bytes]]:
+        """The keys and bytes to store.  `unchanged` has the objects of the other rows that still exist."""
+        alive = {id(item) for objects in (*unchanged, *(parts_of(row.value) for row in drafts)) for item in objects}
+        were_read = {id(item) for objects in self._read for item in objects}
+        merge = _Merge(self._parts, self._in_opaque, were_read, alive)
+        plans = [(draft, merge.plan(draft)) for draft in drafts]
+        merge.refuse_stray_copies()
+        return ((draft.key, _checked(draft, *plan)) for draft, plan in plans)
+
+    def _register(self, part: Part) -> None:
+        if type(part.value) not in SCALARS:
+            self._parts[id(part.value)] = part
+        if part.is_opaque:
+            self._in_opaque.update(id(item) for item in parts_of(part.value)[1:] if is_record(item))
+        for inner in part.inner.values():
+            self._register(inner)
 
 
-def _merge(stored: Any, known: Any, new: Any, earlier: dict[bytes, bytes]) -> Any:
-    if stored == known or not type(stored) is type(known) is type(new):
-        return new
-    if isinstance(new, dict):
-        for name, value in stored.items():
-            if name not in known:
-                new.setdefault(name, value)
-            elif name in new:
-                new[name] = _merge(value, known[name], new[name], earlier)
-    elif isinstance(new, list) and len(stored) == len(known):
-        for index, old in _old_positions(known, new, earlier).items():
-            new[index] = _merge(_stored_item(stored, known[old], old), known[old], new[index], earlier)
-    return new
+def _find(value: Any, known: Any, stored: Any) -> Part:
+    """Lay a value beside its stored JSON."""
+    value = unwrapped(value)
+    part = Part(value, known, stored, held=members(value) if is_record(value) else {})
+    if type(known) is not type(stored) or not isinstance(known, dict | list):
+        return part
+    inner = children(value, known)
+    places: Any = stored
+    if inner is not None and isinstance(known, list) and not is_record(value):
+        places = stored_items(value, inner, known, stored)
+    if inner is None or places is None:
+        were_merged = isinstance(value, set | frozenset) and len(known) < len(stored)
+        part.is_opaque = part.has_unknown = has_surplus(stored, known) or (were_merged and len(parts_of(value)) > 1)
+        return part
+    names = wire_names(type(value))
+    if isinstance(known, dict):
+        part.fields = {name: item for name, item in stored.items() if name not in known and name not in names}
+    elif is_record(value):
+        part.fields = dict(list(enumerate(stored))[_array_length(value) :])
+    for place, item in inner.items():
+        is_stored = place in places if isinstance(places, dict) else place < len(places)
+        if is_stored and isinstance(known[place], dict | list):
+            part.inner[place] = _find(item, known[place], places[place])
+    part.has_unknown = bool(part.fields) or any(item.has_unknown for item in part.inner.values())
+    return part
 
 
-def _old_positions(known: list[Any], new: list[Any], earlier: dict[bytes, bytes]) -> dict[int, int]:
-    """Where each item of a list was before.  Added items are left out."""
-    positions: dict[bytes, deque[int]] = defaultdict(deque)
-    for index, item in enumerate(known):
-        positions[to_json(item)].append(index)
+def _array_length(record: Any) -> int:
+    return len(record.__struct_fields__) + (record.__struct_config__.tag is not None)
+
+
+@dataclass(slots=True)
+class _Addition:
+    """The unknown fields of `part` go to `tree`, the new JSON of `value`."""
+
+    part: Part
+    value: Any
+    tree: Any
+
+
+class _Merge:
+    """Finds the owners of unknown fields in the rows that a command writes."""
+
+    def __init__(self, parts: dict[int, Part], in_opaque: set[int], were_read: set[int], alive: set[int]) -> None:
+        self._parts, self._in_opaque, self._were_read, self._alive = parts, in_opaque, were_read, alive
+        self._inherited: set[Part] = set()
+        self._new: list[tuple[Draft, Any, Part | None]] = []
+        """The records that the method made, and the part that each inherits."""
+
+    def plan(self, draft: Draft) -> tuple[Any, list[_Addition]]:
+        """A row's new JSON, and what to add to it."""
+        tree, additions = parse(draft.raw), list[_Addition]()
+        before = draft.before
+        for value in map(unwrapped, draft.displaced):
+            if id(value) in self._were_read:
+                before = self._parts.get(id(value))
+        try:
+            self._visit(draft, draft.value, tree, before, additions)
+        except _DoubtError as doubt:
+            raise _refusal(draft, str(doubt)) from None
+        return tree, additions
+
+    def refuse_stray_copies(self) -> None:
+        """A record may be a copy of one that is gone, and then the fields of that one would be lost or swapped."""
+        gone: dict[tuple[type, Any, int], list[Part]] = defaultdict(list)
+        for part in self._parts.values():
+            if part.fields and id(part.value) not in self._alive:
+                for name, item in part.held.items():
+                    if _is_telling(item):
+                        gone[type(part.value), name, id(item)].append(part)
+        for draft, record, inherited in self._new if gone else ():
+            if draft.was_deleted or (inherited is not None and _may_be_copy(record, inherited)):
+                continue
+            for name, item in members(record).items():
+                for part in gone.get((type(record), name, id(item)), ()):
+                    if inherited is None:
+                        is_doubt = part not in self._inherited
+                    else:
+                        is_doubt = not _is_interned(item) and part.fields != inherited.fields
+                    if is_doubt:
+                        kind = type(record).__name__
+                        why = f"a new {kind} may be a copy of one that had {_listed(part)} in another place"
+                        raise _refusal(draft, f"{why}; {_COPIED}")
+
+    def _visit(self, draft: Draft, value: Any, tree: Any, before: Part | None, additions: list[_Addition]) -> None:
+        value = unwrapped(value)
+        part = self._part_for(value, before)
+        if part is not None and part.is_opaque:
+            if canonical(tree) == canonical(part.known) and _same_order(value, tree, part):
+                additions.append(_Addition(part, value, tree))
+                return
+            if tree:
+                raise _DoubtError(_opaque(value))
+        inner = children(value, tree) if isinstance(tree, dict | list) else None
+        if inner is None:
+            self._refuse_hidden(value)
+            return
+        if is_record(value):
+            if id(value) not in self._were_read:
+                self._new.append((draft, value, part))
+            if part is not None and part.fields:
+                self._inherited.add(part)
+                additions.append(_Addition(part, value, tree))
+        earlier = {} if part is None else part.inner
+        if part is not None and part.has_unknown and isinstance(tree, list) and not is_record(value):
+            earlier = self._earlier_items(value, inner, tree, part)
+        for place, item in inner.items():
+            if type(item) not in SCALARS or isinstance(tree[place], dict | list):
+                self._visit(draft, item, tree[place], earlier.get(place), additions)
+        if any(item is None and tree[place] is not None for place, item in inner.items()):
+            self._refuse_hidden(value, shown=inner.values(), part=part)
+
+    def _part_for(self, value: Any, before: Part | None) -> Part | None:
+        """An object's own part, or else the one that it inherits."""
+        if id(value) in self._in_opaque:
+            raise _DoubtError(_opaque(value))
+        if not isinstance(value, tuple | frozenset) or value:  # Python has only one empty tuple.
+            if id(value) in self._parts:
+                return self._parts[id(value)]
+            if id(value) in self._were_read:
+                return None
+        if before is None or not (is_record(value) or is_record(before.value)):
+            return before
+        if type(value) is not type(before.value) and not (isinstance(value, dict) and isinstance(before.value, dict)):
+            return None
+        # The fields of a record that has moved went with it.
+        return before if id(before.value) not in self._alive or _may_be_copy(value, before) else None
+
+    def _refuse_hidden(self, value: Any, shown: Iterable[Any] = (), part: Part | None = None) -> None:
+        """A serializer has written a value in a form in which its records cannot be found."""
+        if part is not None and any(inner.is_opaque for inner in part.inner.values()):
+            return  # They are kept with the opaque part.
+        reached = {id(item) for child in shown for item in parts_of(child)} | ({id(value)} if shown else set())
+        for item in parts_of(value):
+            hidden = self._parts.get(id(item))
+            if hidden is not None and hidden.fields and id(item) not in reached:
+                raise _DoubtError(
+                    f"a serializer leaves no place for {_listed(hidden)} of {type(item).__name__}; "
+                    "run this command with code that knows them"
+                )
+
+    def _earlier_items(self, value: Any, items: dict[Any, Any], tree: list[Any], part: Part) -> dict[Any, Part]:
+        """The part that each new item of a list, tuple or set takes the place of."""
+        old, items = part.inner, {place: unwrapped(item) for place, item in items.items()}
+        present = {id(item) for item in items.values()}
+        gone = {place: inner for place, inner in old.items() if id(inner.value) not in present}
+        new = [place for place, item in items.items() if type(item) not in SCALARS and id(item) not in self._were_read]
+        if not new or not any(inner.has_unknown for inner in gone.values()):
+            return {}
+        keeps_places = (
+            not isinstance(value, set | frozenset)
+            and len(tree) == len(part.known)
+            and all(place in gone or items[place] is inner.value for place, inner in old.items())
+        )
+        if keeps_places and (len(gone) == 1 or tree == part.known or hasattr(value, "_fields")):
+            return gone
+        gone = {place: inner for place, inner in gone.items() if id(inner.value) not in self._alive}
+        found = _pair_equal({place: (items[place], tree[place]) for place in new}, gone)
+        if keeps_places:
+            taken = set(found.values())
+            left = {place: inner for place, inner in gone.items() if inner not in taken}
+            for place in new:
+                rivals = [inner for inner in left.values() if type(inner.value) is type(items[place])]
+                if place in found or not any(inner.has_unknown for inner in rivals):
+                    continue
+                own = left.get(place)
+                likeness = -1 if own not in rivals else _likeness(tree[place], own)
+                if any(_likeness(tree[place], inner) >= likeness for inner in rivals if inner is not own):
+                    raise _DoubtError(f"several items of a list were replaced at once; {_COPIED}")
+                assert own is not None
+                found[place] = own
+        return found
+
+
+def _pair_equal(new: dict[Any, tuple[Any, Any]], gone: dict[Any, Part]) -> dict[Any, Part]:
+    """Pair new items with the equal ones that are gone, as after a deep copy."""
+    old: dict[tuple[type, bytes], list[Part]] = defaultdict(list)
+    for part in gone.values():
+        old[type(part.value), to_json(part.known)].append(part)
+    places: dict[tuple[type, bytes], list[Any]] = defaultdict(list)
+    for place, (item, tree) in new.items():
+        places[type(item), to_json(tree)].append(place)
     found = {}
-    for index, raw in enumerate(map(to_json, new)):
-        if candidates := positions.get(earlier.get(raw, raw)) or positions.get(raw):
-            found[index] = candidates.popleft()
-    if len(known) == len(new):
-        replaced = set(range(len(new))) - found.keys() - set(found.values())
-        found.update({index: index for index in replaced})
+    for content, heirs in places.items():
+        parts = old.get(content, [])
+        if any(part.has_unknown for part in parts) and (
+            len(heirs) > len(parts) or any(part.stored != parts[0].stored for part in parts)
+        ):
+            raise _DoubtError(f"items that look alike were replaced by copies; {_COPIED}")
+        found.update(zip(heirs, parts, strict=False))
     return found
 
 
-def _stored_item(stored: list[Any], known: Any, index: int) -> Any:
-    """The stored form of an item.  It is at the same index, unless the list is a set."""
-    if not isinstance(known, dict) or _agree(stored[index], known):
-        return stored[index]
-    return next((item for item in stored if _agree(item, known)), stored[index])
+def _likeness(tree: Any, part: Part | None) -> int:
+    """The number of fields in which a new item equals an old one."""
+    known = None if part is None else part.known
+    if isinstance(tree, dict) and isinstance(known, dict):
+        return sum(name in known and known[name] == item for name, item in tree.items())
+    if isinstance(tree, list) and isinstance(known, list):
+        return sum(item == other for item, other in zip(tree, known, strict=False))
+    return 0
 
 
-def _agree(stored: Any, known: Any) -> bool:
-    if isinstance(stored, dict) and isinstance(known, dict):
-        return all(_agree(stored[name], known[name]) for name in stored.keys() & known.keys())
-    return isinstance(known, list) or bool(stored == known)
+def _may_be_copy(record: Any, part: Part) -> bool:
+    """`replace`, `evolve` and `model_copy` put the very objects of the original into the copy."""
+    return any(item is part.held.get(name) and _is_telling(item) for name, item in members(record).items())
+
+
+def _is_telling(item: Any) -> bool:
+    """Unrelated records share None, flags, zeros and empty values all the time."""
+    if item is None or isinstance(item, bool | Enum):
+        return False
+    return bool(item) if isinstance(item, int | str | bytes | tuple | frozenset) else True
+
+
+def _is_interned(item: Any) -> bool:
+    """Python has one object for each small number and for each letter."""
+    return -5 <= item <= 256 if isinstance(item, int) else isinstance(item, str | bytes) and len(item) == 1
+
+
+def _same_order(value: Any, tree: Any, part: Part) -> bool:
+    return isinstance(value, set | frozenset) or bool(tree == part.known)
+
+
+def _checked(draft: Draft, tree: Any, additions: list[_Addition]) -> bytes:
+    """The row with its unknown fields.  Raises TypeError unless these bytes read back as the value."""
+    if not additions:
+        return draft.raw
+    plain = [addition.tree.copy() for addition in additions]
+
+    def encode(keeps: Callable[[tuple[type, Any]], bool]) -> bytes:
+        for addition, original in zip(additions, plain, strict=True):
+            _fill(addition, original, keeps)
+        return to_json(tree)
+
+    raw = encode(lambda _: True)
+    if _reads_back(draft, raw):
+        return raw
+    # A field that changes what this code reads is not unknown: a validator turns it into fields that are written.
+    owners = {(type(addition.value), name): addition.part for addition in additions for name in addition.part.fields}
+    kept: set[tuple[type, Any]] = set()
+    if not _reads_back(draft, encode(kept.__contains__)):
+        raise _refusal(draft, _opaque(draft.value))
+    for name, part in owners.items():
+        raw = encode({*kept, name}.__contains__)
+        if _reads_back(draft, raw):
+            kept.add(name)
+        elif not (_is_readable(draft, raw) or _was_used(part, name[1])):
+            why = f"{name[0].__name__} cannot be read here with {name[1]!r:.80}"
+            raise _refusal(draft, f"{why}; run this command with code that knows that field")
+    return encode(kept.__contains__)
+
+
+def _fill(addition: _Addition, original: Any, keeps: Callable[[tuple[type, Any]], bool]) -> None:
+    part, value, tree = addition.part, addition.value, addition.tree
+    fields = {name: item for name, item in part.fields.items() if keeps((type(value), name))}
+    content = part.stored if part.is_opaque else original
+    if isinstance(tree, dict):
+        tree.clear()
+        tree.update(content)
+        tree.update({name: item for name, item in fields.items() if name not in content})
+        return
+    tree[:] = content
+    if fields:
+        # With `omit_defaults`, an array ends before its last known field.
+        values = msgspec.structs.astuple(value)
+        omitted = _array_length(value) - len(tree)
+        tree.extend((*values[len(values) - omitted :], *fields.values()))
+
+
+def _reads_back(draft: Draft, raw: bytes) -> bool:
+    try:
+        draft.codec.check_reads_back(draft.value, raw)
+    except TypeError:
+        return False
+    return True
+
+
+def _is_readable(draft: Draft, raw: bytes) -> bool:
+    try:
+        draft.codec.decode(raw, draft.key)
+    except TypeError:
+        return False
+    return True
+
+
+def _was_used(part: Part, name: Any) -> bool:
+    """Whether a record would have been read differently without a stored field."""
+    if not isinstance(part.stored, dict) or isinstance(part.value, dict):
+        return False
+    without = {other: item for other, item in part.stored.items() if other != name}
+    return read_as(type(part.value), without) != read_as(type(part.value), part.stored)
+
+
+def _listed(part: Part) -> str:
+    return f"{', '.join(map(repr, part.fields)):.80}" if isinstance(part.stored, dict) else "further fields"
+
+
+def _opaque(value: Any) -> str:
+    return (
+        f"the stored form of a {type(value).__name__} does not show which record has which; "
+        "leave it as it is, or run this command with code that knows them"
+    )
+
+
+def _refusal(draft: Draft, why: str) -> TypeError:
+    return TypeError(f"{draft.codec.label} cannot keep the unknown fields of {draft.key!r}: {why}")

@@ -1,0 +1,203 @@
+"""Lays a value beside its JSON: which object was written to, or read from, which place.
+
+A *tree* is parsed JSON.  A *place* is a name in a JSON object or an index in an array.
+"""
+
+from __future__ import annotations
+
+import operator
+from collections import defaultdict, deque
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+
+from quorate.replicated.values import SCALARS, ValueCodec, to_json
+from quorate.replicated.values import _field_names as field_names
+
+_SEQUENCES = (list, tuple, set, frozenset, deque)
+_COLLECTIONS = (dict, *_SEQUENCES)
+
+parse = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode())).decode
+"""The tree of some JSON.  A number keeps all its digits."""
+
+
+def canonical(tree: Any) -> bytes:
+    """A form of a tree that does not depend on any order."""
+    if isinstance(tree, dict):
+        return b"{%b}" % b",".join(sorted(to_json(name) + canonical(item) for name, item in tree.items()))
+    return b"[%b]" % b",".join(sorted(map(canonical, tree))) if isinstance(tree, list) else to_json(tree)
+
+
+def has_surplus(stored: Any, known: Any) -> bool:
+    """Whether one tree has a name, at any depth, that the other lacks."""
+    return not set(_paths(stored, ())) <= set(_paths(known, ()))
+
+
+def _paths(tree: Any, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+    if isinstance(tree, dict):
+        for name, item in tree.items():
+            yield (*path, name)
+            yield from _paths(item, (*path, name))
+    elif isinstance(tree, list):
+        for item in tree:
+            yield from _paths(item, path)
+
+
+def is_record(value: Any) -> bool:
+    """Whether a value can have unknown fields of its own."""
+    kind: Any = type(value)
+    return isinstance(value, dict) or (field_names(kind) is not None and not _is_root_model(kind))
+
+
+def _is_root_model(kind: Any) -> bool:
+    return getattr(kind, "__pydantic_root_model__", False)
+
+
+def members(record: Any) -> dict[Any, Any]:
+    """The values of a record's fields, by their names in Python."""
+    if isinstance(record, dict):
+        return dict(record)
+    kind: Any = type(record)
+    found = {name: getattr(record, name, None) for name in field_names(kind) or ()}
+    return found | (getattr(record, "__pydantic_extra__", None) or {})
+
+
+def parts_of(value: Any) -> list[Any]:
+    """A value, and every record and collection in it."""
+    found = [value]
+    for part in found:
+        kind: Any = type(part)
+        if (names := field_names(kind)) is not None:
+            for name in names:
+                if _has_parts(type(item := getattr(part, name, None))):
+                    found.append(item)
+        elif isinstance(part, _COLLECTIONS):
+            items = part.values() if isinstance(part, dict) else part
+            if not SCALARS.issuperset(map(type, items)):
+                found += [item for item in items if _has_parts(type(item))]
+    return found
+
+
+def has_objects(value: Any, objects: list[Any]) -> bool:
+    """Whether a value still consists of the very objects that `parts_of` has listed."""
+    present = parts_of(value)
+    return len(present) == len(objects) and all(map(operator.is_, present, objects))
+
+
+@lru_cache(maxsize=1024)
+def _has_parts(kind: Any) -> bool:
+    return issubclass(kind, _COLLECTIONS) or field_names(kind) is not None
+
+
+@lru_cache(maxsize=1024)
+def wire_names(kind: Any) -> dict[str, str]:
+    """The name in Python for each name in a record's JSON."""
+    names = field_names(kind) or ()
+    return dict(zip(getattr(kind, "__struct_encode_fields__", names), names, strict=True))
+
+
+def children(value: Any, tree: Any) -> dict[Any, Any] | None:
+    """The object that was written to each place of `tree`, which is the value's JSON.
+
+    A place that a serializer has made up has None.  The result is None if a serializer has changed the whole form.
+    """
+    kind: Any = type(value)
+    if isinstance(tree, list):
+        if isinstance(value, msgspec.Struct):
+            tag = () if value.__struct_config__.tag is None else (None,)
+            return dict(zip(range(len(tree)), (*tag, *msgspec.structs.astuple(value)), strict=False))
+        return _written_items(list(value), tree) if isinstance(value, _SEQUENCES) else None
+    if isinstance(value, dict):
+        named = {key if type(key) is str else _written_key(key): item for key, item in value.items()}
+        return {name: named.get(name) for name in tree}
+    if not is_record(value):
+        return None
+    names, held = wire_names(kind), members(value)
+    return {name: held.get(names.get(name, name)) for name in tree}
+
+
+def unwrapped(value: Any) -> Any:
+    """A Pydantic `RootModel` is written as its one field."""
+    while _is_root_model(type(value)):
+        value = value.root
+    return value
+
+
+def _written_key(key: Any) -> str | None:
+    try:
+        name: str = next(iter(parse(to_json({key: None}))))
+    except (TypeError, msgspec.MsgspecError):
+        return None
+    return name
+
+
+def _written_items(items: list[Any], tree: list[Any]) -> dict[Any, Any] | None:
+    """Items are written in their order, unless a serializer sorts them."""
+    if len(items) != len(tree):
+        return None
+    try:
+        own = [to_json(item) for item in items] if any(isinstance(item, dict | list) for item in tree) else []
+    except (TypeError, ValueError, msgspec.MsgspecError):
+        own = []  # Only the model around them can write them.
+    written = [to_json(item) for item in tree] if own else []
+    if own != written and sorted(own) == sorted(written):
+        waiting: dict[bytes, deque[Any]] = defaultdict(deque)
+        for raw, item in zip(own, items, strict=True):
+            waiting[raw].append(item)
+        items = [waiting[raw].popleft() for raw in written]
+    return dict(enumerate(items))
+
+
+def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: list[Any]) -> list[Any] | None:
+    """The stored tree that each item of a collection was read from; None if that cannot be known.
+
+    A set has its own order, and a validator may sort or filter a list.
+    """
+    if known == stored or not any(isinstance(item, dict | list) for item in known):
+        return known
+    is_set = isinstance(value, set | frozenset)
+    in_order = len(known) == len(stored) and (not is_set or len(known) == 1)
+    if in_order and len(known) == 1:
+        return stored
+    own = [(type(item), to_json(tree)) for item, tree in zip(items.values(), known, strict=True)]
+    if in_order and all(read_as(kind, tree) == raw for (kind, raw), tree in zip(own, stored, strict=True)):
+        return stored
+    sources: dict[tuple[type, bytes | None], list[Any]] = defaultdict(list)
+    for kind in {kind for kind, _ in own}:
+        for tree in stored:
+            sources[kind, read_as(kind, tree)].append(tree)
+    if not all(content in sources for content in own):
+        # An item alone reads differently: it is generic, has a random default, or is changed by the record around it.
+        if in_order and all(map(_agree, stored, known)):
+            return stored
+        for content, tree in zip(own, known, strict=True):
+            if content not in sources:
+                sources[content] = [other for other in stored if _agree(other, tree)]
+    found = [sources[content] for content in own]
+    if any(not trees or any(tree != trees[0] for tree in trees) for trees in found):
+        return None
+    return [trees[0] for trees in found]
+
+
+def read_as(kind: Any, tree: Any) -> bytes | None:
+    """What this code writes for a tree that it has read as a class; None if it cannot read it."""
+    try:
+        return to_json(_codec(kind).decode(to_json(tree), ""))
+    except Exception:  # A validator may raise anything for a tree that was meant for another class.
+        return None
+
+
+@lru_cache(maxsize=1024)
+def _codec(kind: Any) -> ValueCodec:
+    return ValueCodec(kind, kind.__name__)
+
+
+def _agree(stored: Any, known: Any) -> bool:
+    """Whether two trees are the same in the places that both have.  An array may be a set."""
+    if isinstance(stored, dict) and isinstance(known, dict):
+        return all(_agree(stored[name], known[name]) for name in stored.keys() & known.keys())
+    if isinstance(stored, list) and isinstance(known, list):
+        return all(map(_agree, stored, known)) or all(any(_agree(old, item) for old in stored) for item in known)
+    return bool(stored == known)

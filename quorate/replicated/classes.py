@@ -10,7 +10,7 @@ import inspect
 import sys
 from contextlib import suppress
 from difflib import get_close_matches
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, get_args, get_origin, get_type_hints
 
 from quorate.client import Client
 from quorate.replicated.backends import Backend, ClusterBackend, MemoryBackend
@@ -107,9 +107,10 @@ def _handle(cls: type[T], backend: Backend) -> T:
 
 def _add_fields(cls: type[Replicated], local_names: dict[str, Any]) -> None:
     """Replace each annotated name with its descriptor."""
-    annotations = {}
+    annotations, arguments = {}, _type_arguments(cls, local_names)
     for base in reversed(cls.__mro__):
-        annotations.update(_own_annotations(base, local_names if base is cls else {}))
+        for name, annotation in _own_annotations(base, local_names if base is cls else {}).items():
+            annotations[name] = _substitute(annotation, arguments[base]) if base in arguments else annotation
     for name, annotation in annotations.items():
         if (get_origin(annotation) or annotation) in (ClassVar, Final):
             continue
@@ -130,6 +131,29 @@ def _add_fields(cls: type[Replicated], local_names: dict[str, Any]) -> None:
         ):
             raise TypeError(f"{cls.__name__}.{name} would not be replicated; annotate it with its type, or as ClassVar")
     cls._quorate_is_ready = True
+
+
+def _type_arguments(cls: type, local_names: dict[str, Any]) -> dict[type, dict[Any, Any]]:
+    """What the type variables of each generic base stand for in this class."""
+    found: dict[type, dict[Any, Any]] = {}
+    for child in cls.__mro__:
+        for alias in vars(child).get("__orig_bases__", ()):
+            base = get_origin(alias)
+            if variables := getattr(base, "__parameters__", ()):
+                alone = type("Base", (), {"__annotations__": {"base": alias}, "__module__": child.__module__})
+                # A name that only a type checker knows leaves the variables open.
+                with suppress(NameError):
+                    alias = get_type_hints(alone, localns=local_names, include_extras=True)["base"]
+                    given = [_substitute(one, found.get(child, {})) for one in get_args(alias)]
+                    found.setdefault(base, dict(zip(variables, given, strict=False)))
+    return found
+
+
+def _substitute(annotation: Any, arguments: dict[Any, Any]) -> Any:
+    if isinstance(annotation, TypeVar):
+        return arguments.get(annotation, annotation)
+    variables = getattr(annotation, "__parameters__", ()) if get_origin(annotation) else ()
+    return annotation[tuple(arguments.get(one, one) for one in variables)] if variables else annotation
 
 
 def _own_annotations(cls: type, local_names: dict[str, Any]) -> dict[str, Any]:

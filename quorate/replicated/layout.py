@@ -15,6 +15,8 @@ from typing import Any, NewType, get_args, get_origin
 from urllib.parse import quote, unquote
 from uuid import UUID
 
+from quorate.replicated.values import real_class
+
 _DIGITS = 20
 _INT_END: int = 10**_DIGITS
 _SEPARATOR = "#"
@@ -60,8 +62,8 @@ _FORMATS: dict[type, tuple[Callable[[Any], str], Callable[[str], Any]]] = {
     str: (_str_text, lambda text: text.replace("\ufffd!", "\ufffd")),
     int: (_int_text, lambda text: int(text[1:]) - _INT_END if text.startswith("-") else int(text)),
     UUID: (str, UUID),
-    date: (date.isoformat, date.fromisoformat),
-    datetime: (_datetime_text, datetime.fromisoformat),
+    real_class(date): (date.isoformat, date.fromisoformat),
+    real_class(datetime): (_datetime_text, datetime.fromisoformat),
 }
 
 
@@ -73,7 +75,9 @@ class KeyCodec:
         self._is_str = annotation is str
         self._is_tuple = get_origin(annotation) is tuple
         parts = get_args(annotation) if self._is_tuple else (annotation,)
-        self._types: list[Any] = [part.__supertype__ if isinstance(part, NewType) else part for part in parts]
+        self._types: list[Any] = [
+            real_class(part.__supertype__ if isinstance(part, NewType) else part) for part in parts
+        ]
         if not parts or any(kind not in _FORMATS for kind in self._types):
             raise TypeError(f"{label}: a key is a str, int, UUID, date, datetime or a tuple of them, not {annotation}")
 
@@ -112,10 +116,12 @@ class KeyCodec:
     def _part(self, kind: type, key: Any) -> str:
         # To Python a bool is an int, and a datetime is a date.
         if type(key) is not kind and (
-            not isinstance(key, kind) or isinstance(key, bool) or (kind is date and isinstance(key, datetime))
+            not isinstance(key, kind)
+            or isinstance(key, bool)
+            or isinstance(key, datetime) != issubclass(kind, datetime)
         ):
             raise TypeError(f"{self._label}: expected a key of type {kind.__name__}, got {key!r:.80}")
         try:
             return _FORMATS[kind][0](key)
-        except ValueError as error:
+        except (ValueError, OverflowError) as error:
             raise ValueError(f"{self._label}: {error}") from None

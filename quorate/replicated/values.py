@@ -8,16 +8,38 @@ from __future__ import annotations
 import copy
 import dataclasses
 import inspect
-from collections.abc import Iterator
-from datetime import datetime
+from collections import deque
+from collections.abc import Iterable, Iterator
+from datetime import datetime, time
+from decimal import Decimal
+from enum import Enum
 from functools import lru_cache
+from types import MemberDescriptorType
 from typing import Any
 
 import attrs
 import msgspec
+import msgspec.inspect
 
 SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
-_FAILURES = (msgspec.MsgspecError, TypeError, ValueError, RecursionError)
+_FAILURES = (msgspec.MsgspecError, TypeError, ValueError, ArithmeticError, RecursionError)
+_EXACT = frozenset({str, int, bytes, type(None)})
+_SEQUENCES = (list, tuple, deque)
+_COLLECTIONS = (dict, set, frozenset, *_SEQUENCES)
+_MISSING = msgspec.UNSET
+
+_Place = tuple[Any, Any, Any]
+"""Where a part of a value is: the place of its holder, the holder as it reads back, and the part's name, key or index.
+
+The place of a whole value is `(None, None, annotation)`.
+"""
+_KEY = object()
+"""Stands for the index of a dict's key or a set's member."""
+
+
+def real_class(kind: Any) -> Any:
+    """`date` and `datetime` for the classes that freezegun puts in their place, even in this module."""
+    return kind.__base__ if getattr(kind, "__module__", None) == "freezegun.api" else kind
 
 
 def _is_model(kind: type) -> bool:
@@ -28,6 +50,8 @@ def _is_model(kind: type) -> bool:
 def _dump_model(value: Any) -> Any:
     if _is_model(type(value)):
         return value.model_dump(mode="json", by_alias=False, round_trip=True, warnings=False)
+    if (real := real_class(type(value))) is not type(value):
+        return real.fromisoformat(value.isoformat())
     raise TypeError(f"{type(value).__name__} has no JSON form; use a dataclass, or an attrs, msgspec or Pydantic class")
 
 
@@ -35,6 +59,8 @@ def _load_model(kind: Any, tree: Any) -> Any:
     if kind is object:
         return tree
     if not _is_model(kind):
+        if (real := real_class(kind)) is not kind:
+            return msgspec.convert(tree, real)
         raise TypeError(f"{kind} has no JSON form")
     return kind.model_validate_json(to_json(tree), **_by_name(kind))
 
@@ -54,6 +80,7 @@ class ValueCodec:
 
     def __init__(self, annotation: Any, label: str) -> None:
         self.label = label
+        self._whole: _Place = (None, None, annotation)
         try:
             self._decode = msgspec.json.Decoder(annotation, dec_hook=_load_model).decode
         except TypeError as error:
@@ -81,7 +108,7 @@ class ValueCodec:
     def check_reads_back(self, value: Any, raw: bytes) -> None:
         """Raises TypeError unless these bytes decode to this value."""
         try:
-            _check_same(value, self._decode(raw), "$")
+            _check_same(value, self._decode(raw), self._whole)
         except _FAILURES as error:
             raise self._refusal(error) from None
 
@@ -106,27 +133,197 @@ def _field_names(kind: Any) -> tuple[str, ...] | None:
     return tuple(kind.model_fields) if _is_model(kind) else None
 
 
-def _check_same(value: Any, back: Any, path: str) -> None:
-    """Compare field by field, since a record's own `==` may skip fields or compare identities."""
+def _check_same(value: Any, back: Any, place: _Place) -> None:
+    """Compare part by part: `==` overlooks classes, order, exponents, offsets, and fields that a record leaves out."""
     kind: Any = type(value)
-    if kind in SCALARS and value == back:
+    if kind is not type(back):
+        if kind is int and type(back) is float and value == back:
+            return
+        _check_conversion(value, back, place)
+    elif kind in SCALARS:
+        # Only their text tells 0.0 from -0.0.
+        if value != back or (kind is float and not value and str(value) != str(back)):
+            raise _changed(value, back, place)
         return
-    names = _field_names(kind)
-    if names is not None and kind is type(back):
-        for name in getattr(value, "__dict__", ()):
-            if name not in names and not hasattr(back, name):
-                raise TypeError(f"{kind.__name__} has no field {name!r}")
+    if (names := _field_names(kind)) is not None:
         for name in names:
-            _check_same(getattr(value, name), getattr(back, name), f"{path}.{name}")
-    elif isinstance(value, dict) and isinstance(back, dict) and value.keys() == back.keys():
-        for key, item in value.items():
-            _check_same(item, back[key], f"{path}[...]")
-    elif isinstance(value, list | tuple) and isinstance(value, type(back)) and len(value) == len(back):
-        for item, other in zip(value, back, strict=True):
-            _check_same(item, other, f"{path}[...]")
-    # A time in the hour that repeats in autumn equals no time of another zone.
-    elif value != back and not (isinstance(value, datetime) and isinstance(back, datetime)):
-        raise TypeError(f"{value!r:.80} would be read back as {back!r:.80} - at `{path}`")
+            _check_same(getattr(value, name, _MISSING), getattr(back, name, _MISSING), (place, back, name))
+        _check_attributes(value, back, place)
+    elif isinstance(value, _COLLECTIONS):
+        _check_items(value, back, place)
+        if kind not in _COLLECTIONS:
+            _check_attributes(value, back, place)
+    elif not _is_same_leaf(value, back):
+        raise _changed(value, back, place)
+
+
+def _check_conversion(value: Any, back: Any, place: _Place) -> None:
+    """A value may read back as an equal one of its declared class: 1 as 1.0, a defaultdict as a dict."""
+    kind: Any = type(value)
+    if isinstance(value, bool) or isinstance(back, bool):
+        is_allowed = False
+    elif _field_names(kind) is not None:
+        is_allowed = _generic_origin(value) is _generic_origin(back)
+    elif isinstance(value, type(back)):
+        is_allowed = bool(_declared_types(place))
+    elif isinstance(value, _COLLECTIONS):
+        is_allowed = isinstance(back, kind) or (value == back and not isinstance(value, tuple))
+    else:
+        is_allowed = not (isinstance(value, Enum) and isinstance(back, Enum))
+    if not is_allowed:
+        raise _changed(value, back, place)
+
+
+def _generic_origin(record: Any) -> Any:
+    """Pydantic makes a class of `Page[int]`, whose instances equal those of `Page`."""
+    return getattr(record, "__pydantic_generic_metadata__", {}).get("origin") or type(record)
+
+
+def _check_items(value: Any, back: Any, place: _Place) -> None:
+    if len(value) != len(back) or (isinstance(value, deque) and value.maxlen != back.maxlen):
+        raise _changed(value, back, place)
+    if isinstance(value, _SEQUENCES):
+        if not (_are_exact(value, back) and value == back):
+            for index, (item, other) in enumerate(zip(value, back, strict=True)):
+                _check_same(item, other, (place, back, index))
+        return
+    _check_keys(value, back, place)
+    if isinstance(value, dict):
+        if not (_are_exact(value.values(), back.values()) and value == back):
+            for key, item in value.items():
+                _check_same(item, back[key], (place, back, key))
+        # A TypedDict is a record, which Pydantic puts in the order of its class.
+        if list(value) != list(back) and msgspec.inspect.TypedDictType not in map(type, _declared_types(place)):
+            raise _changed(value, back, place, "; the order differs")
+
+
+def _check_keys(value: Any, back: Any, place: _Place) -> None:
+    """The keys of a dict, or the members of a set."""
+    if not (value.keys() == back.keys() if isinstance(value, dict) else value == back):
+        raise _changed(value, back, place)
+    if not _are_exact(value, back):
+        keys = {key: key for key in back}
+        for key in value:
+            _check_same(key, keys[key], (place, back, _KEY))
+
+
+def _are_exact(items: Iterable[Any], others: Iterable[Any]) -> bool:
+    """Whether `==` is enough, which is much faster."""
+    return _EXACT.issuperset(map(type, items)) and _EXACT.issuperset(map(type, others))
+
+
+def _check_attributes(value: Any, back: Any, place: _Place) -> None:
+    """Check what an object has beside its fields or items.  Private attributes and cached properties may be lost."""
+    kind: Any = type(value)
+    fields, slots = _fields_and_other_slots(kind)
+    attributes = getattr(value, "__dict__", None)
+    others = slots if attributes is None or attributes.keys() <= fields else (*slots, *attributes.keys() - fields)
+    for name in others:
+        if name.startswith("_") or _is_cached_property(getattr(kind, name, None)):
+            continue
+        mine, theirs = getattr(value, name, _MISSING), getattr(back, name, _MISSING)
+        # Such as a lock that `__post_init__` makes, or its link from a child to the parent.
+        if type(mine) is type(theirs) and (_is_opaque(mine) or _is_inside(theirs, (place, back, name))):
+            continue
+        try:
+            _check_same(mine, theirs, (place, back, name))
+        except (TypeError, ValueError):
+            raise TypeError(
+                f"{kind.__name__} has no field {name!r}; declare it with a type, or start its name with _"
+            ) from None
+    if _is_model(kind) and (value.__pydantic_extra__ or back.__pydantic_extra__):
+        _check_items(value.__pydantic_extra__ or {}, back.__pydantic_extra__ or {}, (place, back, "model_extra"))
+
+
+@lru_cache(maxsize=1024)
+def _fields_and_other_slots(kind: Any) -> tuple[frozenset[str], tuple[str, ...]]:
+    fields = frozenset(_field_names(kind) or ())
+    # attrs turns a cached property into a slot, which a `__getattr__` fills.
+    bases = [base for base in kind.__mro__ if not (attrs.has(base) and "__getattr__" in vars(base))]
+    slots = {name for base in bases for name, one in vars(base).items() if isinstance(one, MemberDescriptorType)}
+    # What a defaultdict has is not data.
+    return fields, tuple(name for name in slots - fields - {"default_factory"} if not name.startswith("_"))
+
+
+def _is_cached_property(member: Any) -> bool:
+    """That of functools, or of any library."""
+    return hasattr(member, "__get__") and not hasattr(member, "__set__") and not callable(member)
+
+
+def _is_opaque(value: Any) -> bool:
+    """Whether an object has an identity and no data to compare."""
+    kind: Any = type(value)
+    if inspect.ismethod(value):
+        return True
+    return kind.__eq__ is object.__eq__ and not isinstance(value, Enum) and _field_names(kind) is None
+
+
+def _is_inside(holder: Any, place: _Place) -> bool:
+    """Whether a place is in this holder, at any depth."""
+    return place[0] is not None and (place[1] is holder or _is_inside(holder, place[0]))
+
+
+def _is_same_leaf(value: Any, back: Any) -> bool:
+    if isinstance(value, datetime | time) and isinstance(back, datetime | time):
+        if value.tzinfo is back.tzinfo and value.fold == back.fold:
+            return value == back
+        # An offset says all that `fold` does.  `==` would ignore it, and fail in the hour that repeats in autumn.
+        has_offset = value.utcoffset() is not None
+        return has_offset and value.isoformat() == back.isoformat()
+    if isinstance(value, Decimal):
+        return str(value) == str(back) and (isinstance(back, Decimal) or value == back)
+    return bool(value == back)
+
+
+def _declared_types(place: _Place) -> list[Any]:
+    """The types that are declared for a place, as msgspec describes them.  Empty if it takes any value."""
+    outer, holder, step = place
+    if outer is None:
+        found = _describe(step)
+    elif _is_model(type(holder)):
+        field = type(holder).model_fields.get(step)
+        found = [] if field is None else _describe(field.annotation)
+    else:
+        found = [part for one in _declared_types(outer) for part in _part_types(one, step)]
+    options = [option for one in found for option in getattr(_bare(one), "types", [one])]
+    takes_any = (msgspec.inspect.AnyType(), msgspec.inspect.CustomType(object))
+    return [] if any(_bare(one) in takes_any for one in options) else list(map(_bare, options))
+
+
+def _describe(annotation: Any) -> list[Any]:
+    try:
+        return [_type_info(annotation)]
+    except (TypeError, NameError):
+        return []  # A union that only Pydantic can read.
+
+
+_type_info = lru_cache(maxsize=1024)(msgspec.inspect.type_info)
+
+
+def _bare(described: Any) -> Any:
+    return described.type if isinstance(described, msgspec.inspect.Metadata) else described
+
+
+def _part_types(described: Any, step: Any) -> list[Any]:
+    if isinstance(described, msgspec.inspect.DictType):
+        return [described.key_type if step is _KEY else described.value_type]
+    if isinstance(described, msgspec.inspect.CollectionType):
+        return [described.item_type]
+    if isinstance(described, msgspec.inspect.TupleType):
+        return [one for index, one in enumerate(described.item_types) if index == step]
+    if isinstance(described, msgspec.inspect.TypedDictType) and step is _KEY:
+        return [msgspec.inspect.StrType()]
+    return [field.type for index, field in enumerate(getattr(described, "fields", ())) if step in (index, field.name)]
+
+
+def _changed(value: Any, back: Any, place: _Place, hint: str = "") -> TypeError:
+    if isinstance(value, datetime | time) and value.fold and value.tzinfo is None:
+        hint = "; a time in the hour that repeats needs a time zone"
+    path = ""
+    while place[0] is not None:
+        place, holder, step = place
+        path = ("[...]" if isinstance(holder, _COLLECTIONS) else f".{step}") + path
+    return TypeError(f"{value!r:.80} would be read back as {back!r:.80} - at `${path}`{hint}")
 
 
 def nested(value: Any) -> Iterator[Any]:

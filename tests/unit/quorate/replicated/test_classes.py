@@ -9,6 +9,7 @@ from uuid import UUID, uuid4
 
 import attrs
 import msgspec
+import pydantic
 import pytest
 
 from quorate import Client, Counter, Queue, Replicated, Table, TooLarge, command, query
@@ -295,7 +296,7 @@ def test_annotations_may_be_text_and_classes_may_inherit() -> None:
 @pytest.mark.parametrize("library", ["dataclasses", "attrs", "msgspec", "pydantic"])
 def test_records_of_each_library(library) -> None:
     """They are checked, changed in place, and keep the fields of newer code."""
-    base = pytest.importorskip(library).BaseModel if library == "pydantic" else object
+    base = pydantic.BaseModel if library == "pydantic" else object
 
     class Sale(msgspec.Struct if library == "msgspec" else base):
         id: UUID
@@ -334,7 +335,6 @@ def test_old_code_keeps_new_fields_until_it_deletes_the_row(desk, rewrite, seat,
 
 def test_a_model_is_stored_without_its_aliases() -> None:
     """They belong to the program's web API."""
-    pydantic = pytest.importorskip("pydantic", "2.11")
 
     class User(pydantic.BaseModel):
         first: str = pydantic.Field(alias="firstName")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import sys
+from collections import defaultdict
 from contextlib import suppress
 from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, get_args, get_origin, get_type_hints
@@ -81,11 +82,23 @@ class Replicated:
 
         def __setattr__(self, name: str, value: Any) -> None:
             cls = type(self)
-            if not hasattr(getattr(cls, name, None), "__set__"):
+            declared = getattr(cls, name, None)
+            if self._quorate_rows is None and (isinstance(declared, Method) or inspect.isroutine(declared)):
+                _replace_method(self, name, value)
+                return
+            if not hasattr(declared, "__set__"):
                 close = get_close_matches(name, [one for one in dir(cls) if isinstance(getattr(cls, one), Field)], 1)
                 hint = f"did you mean {close[0]!r}?" if close else "declare it in the class, with its type"
                 raise AttributeError(f"{cls.__name__} has no field {name!r}; {hint}")
             super().__setattr__(name, value)
+
+
+def _replace_method(handle: Replicated, name: str, value: Any) -> None:
+    """Give one handle a test's stand-in for a method."""
+    vars(handle).pop(name, None)
+    # pytest's monkeypatch ends by assigning the original, which is bound to the handle and not to a run's `self`.
+    if getattr(handle, name) != value:
+        vars(handle)[name] = value
 
 
 def _prefix(cls: type[Replicated], instance: str) -> str:
@@ -101,7 +114,7 @@ def _handle(cls: type[T], backend: Backend) -> T:
         except NameError as error:
             raise TypeError(f"{cls.__name__} needs the types of its fields at run time: {error}") from None
     handle = object.__new__(cls)
-    vars(handle)["_quorate_backend"] = backend
+    vars(handle).update(_quorate_backend=backend, _quorate_attributes=defaultdict(dict))
     return handle
 
 

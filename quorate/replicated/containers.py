@@ -5,14 +5,17 @@ A class declares them by annotation.  The objects are views that last for one ru
 
 from __future__ import annotations
 
-from collections.abc import ItemsView, Iterator, MutableMapping, ValuesView
-from itertools import islice
-from typing import Any, Generic, Self, TypeVar
+from collections import deque
+from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from itertools import islice, repeat
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar
 
 from quorate.replicated.layout import KeyCodec
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transaction import prefix_end
 from quorate.replicated.values import ValueCodec
+from storage.kv.protocol import NUMBER_MAX
+from transport.client.errors import BadRequest
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -40,6 +43,13 @@ class Container:
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._key}>"
+
+    def __reduce__(self) -> NoReturn:
+        # A copy of a view would still read and write the same rows.
+        raise TypeError(
+            f"{self._codec.label} cannot be copied or pickled; take dict() of a Table, list() of a Queue, "
+            "or the value of a Counter"
+        )
 
 
 class Table(Container, MutableMapping[K, V]):
@@ -73,23 +83,40 @@ class Table(Container, MutableMapping[K, V]):
         return self._rows.count(self._key, prefix_end(self._key))
 
     def __iter__(self) -> Iterator[K]:
-        return map(self._decoded, self._rows.keys(self._key, prefix_end(self._key)))
+        return self._decoded(self._rows.keys(self._key, prefix_end(self._key)))
 
     def __reversed__(self) -> Iterator[K]:
-        return map(self._decoded, self._rows.keys(self._key, prefix_end(self._key), reverse=True))
+        return self._decoded(self._rows.keys(self._key, prefix_end(self._key), reverse=True))
 
-    def items(self) -> ItemsView[K, V]:
+    def __ior__(self, other: Mapping[K, V] | Iterable[tuple[K, V]]) -> Self:
+        self.update(other)
+        return self
+
+    def keys(self) -> TableKeys[K]:
+        """The keys, in order."""
+        return TableKeys(self)
+
+    def items(self) -> TableItems[K, V]:
         """The keys and values, in the order of the keys."""
-        return _Items(self)
+        return TableItems(self)
 
-    def values(self) -> ValuesView[V]:
+    def values(self) -> TableValues[V]:
         """The values, in the order of their keys."""
-        return _Values(self)
+        return TableValues(self)
 
     def clear(self) -> None:
         """Delete all rows.  Each one counts towards the limit of a call."""
         for key in self._rows.keys(self._key, prefix_end(self._key)):
             self._rows.delete(key, self._codec)
+
+    def delete_stored(self, text: str) -> None:
+        """Delete a row by the text of its key in the store, without the table's prefix.
+
+        This removes a row that another program wrote under a key which is not of this table's type.
+        """
+        if not self._rows.has(self._key + text):
+            raise KeyError(text)
+        self._rows.delete(self._key + text, self._codec)
 
     def range(
         self,
@@ -114,31 +141,53 @@ class Table(Container, MutableMapping[K, V]):
         if stop is not None:
             high = min(high, self._key + self._keys.encode(stop))
         items = self._rows.items(low, high, self._codec, reverse) if low < high else ()
-        return ((self._decoded(key), value) for key, value in islice(items, limit))
+        decode, skip = self._keys.decode, len(self._key)
+        return ((decode(key, skip), value) for key, value in islice(items, limit))
 
-    def _decoded(self, key: str) -> K:
-        decoded: K = self._keys.decode(key[len(self._key) :])
-        return decoded
+    def _decoded(self, keys: Iterator[str]) -> Iterator[K]:
+        return map(self._keys.decode, keys, repeat(len(self._key)))
 
 
-class _Items(ItemsView[K, V]):
+class TableKeys(KeysView[K]):
+    """The keys of a table, as a set that can be reversed."""
+
+    _mapping: Table[K, Any]
+
+    def __reversed__(self) -> Iterator[K]:
+        return reversed(self._mapping)
+
+
+class TableItems(ItemsView[K, V]):
+    """The items of a table, read in pages."""
+
     _mapping: Table[K, V]
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
         return self._mapping.range()
 
+    def __reversed__(self) -> Iterator[tuple[K, V]]:
+        return self._mapping.range(reverse=True)
 
-class _Values(ValuesView[V]):
+
+class TableValues(ValuesView[V]):
+    """The values of a table, read in pages."""
+
     _mapping: Table[Any, V]
 
     def __iter__(self) -> Iterator[V]:
         return (value for _, value in self._mapping.range())
 
+    def __reversed__(self) -> Iterator[V]:
+        return (value for _, value in self._mapping.range(reverse=True))
 
-class Counter(Container):
+    def __contains__(self, value: object) -> bool:
+        return value in iter(self)
+
+
+class Counter(Container):  # noqa: PLW1641 - it changes, so `self.stock in {0, 1}` must raise
     """An integer that starts at 0, and that all processes can add to without conflicts.
 
-    Declare it as `sold: Counter`.
+    Declare it as `sold: Counter`.  Comparisons, `int()` and formatting read its `value`.
     """
 
     __slots__ = ()
@@ -152,14 +201,61 @@ class Counter(Container):
     @property
     def value(self) -> int:
         """The sum so far.  A command that reads it conflicts with the additions of other processes."""
-        value: int = self._rows.get(self._key, self._codec, b"0")
+        self._rows.reader()
+        try:
+            value: int = self._rows.get(self._key, self._codec, b"0")
+        except (TypeError, BadRequest):
+            raise TypeError(
+                f"{self._codec.label} cannot read {self._key!r}: it holds no integer; repair it with reset()"
+            ) from None
         return value
+
+    def reset(self, value: int = 0) -> None:
+        """Set the counter without reading it.  This also repairs a row that holds no integer."""
+        if type(value) is not int:
+            raise TypeError(f"{self._codec.label} holds an int, not {value!r:.80}")
+        if abs(value) > NUMBER_MAX:
+            raise ValueError(f"{self._codec.label} stays within ±(2**63 - 1)")
+        self._rows.writer(self._codec.label).put(self._key, b"%d" % value)
 
     def __bool__(self) -> bool:
         return self.value != 0
 
+    def __int__(self) -> int:
+        return self.value
 
-class Queue(Container, Generic[V]):
+    def __str__(self) -> str:
+        return str(self.value)
+
+    def __format__(self, spec: str) -> str:
+        return format(self.value, spec)
+
+    def __eq__(self, other: object) -> bool:
+        return self.value == other
+
+    def __lt__(self, other: float | Counter) -> bool:
+        return self.value < other
+
+    def __le__(self, other: float | Counter) -> bool:
+        return self.value <= other
+
+    def __gt__(self, other: float | Counter) -> bool:
+        return self.value > other
+
+    def __ge__(self, other: float | Counter) -> bool:
+        return self.value >= other
+
+    # A type checker that saw these would accept `+=`.
+    if not TYPE_CHECKING:
+
+        def __iadd__(self, amount: Any) -> NoReturn:
+            # After `total = self.sold`, `total += 1` would change the counter.
+            raise TypeError(f"{self._codec.label} is changed with add(amount); calculate with its value")
+
+        __isub__ = __iadd__
+
+
+class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     """Items in the order of their commits.  All processes can append without conflicts.
 
     Declare it as `outbox: Queue[Mail]`.
@@ -198,6 +294,12 @@ class Queue(Container, Generic[V]):
 
     def __len__(self) -> int:
         return self._rows.count(self._key, prefix_end(self._key))
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Queue | list | tuple | deque):
+            return NotImplemented
+        items = list(other)
+        return list(islice(self, len(items) + 1)) == items
 
     def __bool__(self) -> bool:
         # Unlike `len`, this does not conflict with an append to a queue that has items.

@@ -70,6 +70,10 @@ class ContainerField(Field):
         return view
 
     def __set__(self, state: Any, value: Any) -> None:
+        # `self.seats |= more` ends by assigning the table to itself.
+        rows = self._rows_of(state)
+        if isinstance(value, Table) and value._rows is rows and value._key == rows.prefix + self._suffix:
+            return
         raise AttributeError(f"{self._label} cannot be assigned; change it through its methods")
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from datetime import UTC, date, datetime
+from operator import call
 from typing import Any, NewType, get_args, get_origin
 from urllib.parse import quote, unquote
 from uuid import UUID
@@ -66,6 +67,15 @@ _FORMATS: dict[type, tuple[Callable[[Any], str], Callable[[str], Any]]] = {
     real_class(datetime): (_datetime_text, datetime.fromisoformat),
 }
 
+_PLAIN: dict[type, tuple[str, Callable[[str], Any]]] = {
+    str: ("[&-\ufffc]*", str),
+    int: (f"[0-9]{{{_DIGITS}}}", int),
+    UUID: ("[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}", UUID),
+    date: ("[0-9]{4}-[0-9]{2}-[0-9]{2}", date.fromisoformat),
+    datetime: (r"[0-9]{4}-[0-9]{2}-[0-9]{2}T(?!24)[0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{6}Z", datetime.fromisoformat),
+}
+"""Texts without escapes that are written back as they are, and how to read them.  They need no other check."""
+
 
 class KeyCodec:
     """Turns the keys of one table into text and back.  `label` names the table in errors."""
@@ -80,6 +90,8 @@ class KeyCodec:
         ]
         if not parts or any(kind not in _FORMATS for kind in self._types):
             raise TypeError(f"{label}: a key is a str, int, UUID, date, datetime or a tuple of them, not {annotation}")
+        self._is_plain = re.compile(_SEPARATOR.join(_PLAIN[kind][0] for kind in self._types)).fullmatch
+        self._readers = [_PLAIN[kind][1] for kind in self._types]
 
     def encode(self, key: Any) -> str:
         """The text of a whole key."""
@@ -99,15 +111,32 @@ class KeyCodec:
             return self.encode(prefix)
         raise TypeError(f"{self._label}: a prefix is the start of a str key, or a tuple shorter than a tuple key")
 
-    def decode(self, text: str) -> Any:
-        """The key that has this text."""
+    def decode(self, row: str, start: int = 0) -> Any:
+        """The key whose text is `row[start:]`.  Raises TypeError if no key has exactly this text."""
+        text = row[start:]
+        if self._is_str and "\ufffd" not in text:
+            return text
         try:
-            if not self._is_tuple:
-                return _FORMATS[self._types[0]][1](text)
-            parts = zip(self._types, text.split(_SEPARATOR), strict=True)
-            return tuple(_FORMATS[kind][1](unquote(part)) for kind, part in parts)
-        except ValueError:
-            raise TypeError(f"{self._label}: the stored key {text!r} has another type; use a new table") from None
+            if self._is_plain(text):
+                if self._is_tuple:
+                    return tuple(map(call, self._readers, text.split(_SEPARATOR)))
+                return self._readers[0](text)
+            key = self._parsed(text)
+            # "7" reads as an int too, but a lookup of 7 would not find that row.
+            if self.encode(key) == text:
+                return key
+        except (ValueError, OverflowError):
+            pass
+        raise TypeError(
+            f"{self._label}: the stored key {row!r} has another type or spelling than this table's keys; "
+            f"remove it with the table's delete_stored({text!r}), or use a new table"
+        )
+
+    def _parsed(self, text: str) -> Any:
+        if not self._is_tuple:
+            return _FORMATS[self._types[0]][1](text)
+        parts = zip(self._types, text.split(_SEPARATOR), strict=True)
+        return tuple(_FORMATS[kind][1](unquote(part)) for kind, part in parts)
 
     def _joined(self, parts: tuple[Any, ...]) -> str:
         texts = map(self._part, self._types, parts)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import sys
 from collections.abc import Callable, Coroutine, Iterator, MappingView
 from contextvars import ContextVar
 from functools import lru_cache, partial, update_wrapper
@@ -10,6 +12,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from quorate.replicated.backends import Backend
 from quorate.replicated.containers import Container
+from quorate.replicated.nested_query import NestedQuery
 from quorate.replicated.query_watch import QueryWatch
 from quorate.replicated.rows import Rows
 from quorate.replicated.transaction import Transaction
@@ -18,8 +21,10 @@ from transport.protocol import Stale
 
 P = ParamSpec("P")
 R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
 
-_running: ContextVar[Rows | None] = ContextVar("quorate_running", default=None)
+_running: ContextVar[Any] = ContextVar("quorate_running", default=None)
+"""The `self` of the method that is running."""
 
 
 class Method(Generic[P, R]):
@@ -47,16 +52,23 @@ class Method(Generic[P, R]):
         backend = handle._quorate_backend
         rows = Rows(transaction, backend.prefix, self.label if self.is_query else None)
         state = object.__new__(type(handle))
-        state.__dict__.update(_quorate_rows=rows, _quorate_backend=backend)
+        state.__dict__.update(
+            _quorate_rows=rows, _quorate_backend=backend, _quorate_attributes=handle._quorate_attributes
+        )
+        if len(handle.__dict__) > 2:
+            # A test has replaced methods of the handle.  Calls through `self` get its stand-ins too.
+            state.__dict__.update((name, value) for name, value in handle.__dict__.items() if callable(value))
         # A run that is discarded must not change the arguments of the next one.
         if kwargs or not SCALARS.issuperset(map(type, args)):
             args, kwargs = self._copied(args, kwargs)
-        token = _running.set(rows)
+        token = _running.set(state)
         try:
             result = self.function(state, *args, **kwargs)
             kind: Any = type(result)
             if _is_lazy(kind):
                 raise TypeError(f"{self.label} cannot return a {kind.__name__}; return a list, a dict or a value")
+            if rows.refusal:
+                raise rows.refusal
             rows.finish()
             return result
         finally:
@@ -72,6 +84,9 @@ class Method(Generic[P, R]):
         elif outer is not None:
             raise TypeError(f"{outer} is a query and cannot call the command {self.label}; make it a @command")
         try:
+            if self.is_query and outer is None:
+                with NestedQuery(rows, (*args, *kwargs.values())):
+                    return self.function(state, *args, **kwargs)
             return self.function(state, *args, **kwargs)
         finally:
             rows.query = outer
@@ -88,6 +103,15 @@ def _is_lazy(kind: type) -> bool:
     return issubclass(kind, Container | Iterator | MappingView | Coroutine)
 
 
+def _awaited(function: F) -> F:
+    """Mark a function that returns a coroutine, so that `unittest.mock` replaces it with an AsyncMock."""
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(function)
+    else:
+        vars(function)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return function
+
+
 class BoundMethod(Generic[P, R]):
     """A command or a query of one object, such as `desk.book`.
 
@@ -95,7 +119,7 @@ class BoundMethod(Generic[P, R]):
     raises a ClientError if the cluster stays away.  After OutcomeUnknown, the command may have taken effect.
     """
 
-    __slots__ = ("_backend", "_method", "_object")
+    __slots__ = ("__dict__", "_backend", "_method", "_object")
 
     def __init__(self, method: Method[P, R], owner: Any) -> None:
         self._method = method
@@ -104,13 +128,21 @@ class BoundMethod(Generic[P, R]):
             self._backend: Backend = owner._quorate_backend
         except AttributeError:
             raise TypeError(f"{method.label} needs a class that derives from Replicated") from None
+        # Each `desk.book` is a new object, and a test's patch of `desk.book.aio` must hold for all of them.
+        self.__dict__ = owner._quorate_attributes[method]
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the method and wait for its result."""
         if self._object._quorate_rows is not None:
             return self._method.run_nested(self._object, args, kwargs)
+        if self._method.function.__name__ in self._object.__dict__:
+            # A test's spy has replaced this method, and passes on a call that may have come through `self`.
+            state = _running.get()
+            if state is not None and state._quorate_backend is self._backend and state._quorate_rows.is_open:
+                return self._method.run_nested(state, args, kwargs)
         return self._backend.run(self._call(args, kwargs)).value
 
+    @_awaited
     def aio(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         """Call the method from asyncio: `await desk.book.aio("A7", "ann")`."""
         return self._run_async(self._call(args, kwargs))
@@ -118,12 +150,20 @@ class BoundMethod(Generic[P, R]):
     async def _run_async(self, call: Callable[[Transaction], R]) -> R:
         return (await self._backend.run_async(call)).value
 
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, BoundMethod):
+            return NotImplemented
+        return self._method is other._method and self._object is other._object
+
+    def __hash__(self) -> int:
+        return hash((self._method, id(self._object)))
+
     def __repr__(self) -> str:
         return f"<{self._method.label} of {self._object!r}>"
 
     def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[Transaction], R]:
         running = _running.get()
-        if running is not None and running.is_open:
+        if running is not None and running._quorate_rows.is_open:
             raise TypeError(
                 f"{self._method.label} would start a transaction inside another; "
                 "a method can call only methods of `self`, and without .aio"
@@ -147,6 +187,7 @@ class BoundQuery(BoundMethod[P, R]):
         """The answer from a copy in this process.  It needs no quorum, and may be old: `age_s` says how old."""
         return self._backend.stale(self._call(args, kwargs))
 
+    @_awaited
     def stale_aio(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Stale[R]]:
         """`stale` for asyncio: `await desk.count.stale_aio()`."""
         return self._backend.stale_async(self._call(args, kwargs))

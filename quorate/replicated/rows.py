@@ -6,7 +6,7 @@ run, the rows that have changed are checked and written to the transaction.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from quorate.replicated.alignment import has_objects
@@ -44,6 +44,10 @@ class Rows:
         self.prefix = prefix
         self.query = query
         self.is_open = True
+        self.on_read: Callable[[Any], None] | None = None
+        """Gets each value that is handed to a query which a command has called."""
+        self.refusal: TypeError | None = None
+        """Why the run must write nothing, even if its method catches the error."""
         self._is_command = query is None
         self._transaction = transaction
         self._rows: dict[str, _Row] = {}
@@ -61,7 +65,7 @@ class Rows:
         """The transaction, to change the field `label` in."""
         transaction = self.reader()
         if self.query is not None:
-            raise self._query_error(label)
+            raise self.query_error(label)
         return transaction
 
     def has(self, key: str) -> bool:
@@ -73,11 +77,15 @@ class Rows:
         """A row's value, or else the decoded default, or else ABSENT."""
         transaction, row = self.reader(), self._rows.get(key)
         if row is not None:
-            return row.value
-        raw = transaction.get(key)
-        if raw is None:
-            raw = default
-        return ABSENT if raw is None else self._load(key, codec, raw)
+            value = row.value
+        else:
+            raw = transaction.get(key)
+            if raw is None:
+                raw = default
+            value = ABSENT if raw is None else self._load(key, codec, raw)
+        if self.on_read:
+            self.on_read(value)
+        return value
 
     def keys(self, start: str, end: str, reverse: bool = False) -> Iterator[str]:
         """The keys of a range."""
@@ -87,7 +95,14 @@ class Rows:
         """The keys and values of a range."""
         for key, raw in self._scan(start, end, reverse):
             row = self._rows.get(key)
-            yield key, self._load(key, codec, raw) if row is None else row.value
+            value = self._load(key, codec, raw) if row is None else row.value
+            if self.on_read:
+                self.on_read(value)
+            yield key, value
+
+    def held(self) -> Iterator[tuple[str, Any]]:
+        """The values that the run has read or assigned, each after the label of its field."""
+        return ((row.codec.label, row.value) for row in self._rows.values())
 
     def count(self, start: str, end: str) -> int:
         """The number of rows in a range."""
@@ -106,6 +121,8 @@ class Rows:
         elif type(value) not in SCALARS:
             self._unread.add(key)
         self._rows[key] = self._assigned[key] = row
+        if old is not None and old.value is ABSENT:
+            self._transaction.put(key, b"null")  # A loop that is under way must find the row again.
 
     def delete(self, key: str, codec: ValueCodec) -> None:
         """Delete a row, with its unknown fields."""
@@ -124,7 +141,7 @@ class Rows:
         if not self._is_command:
             for row in self._rows.values():
                 if to_json(row.value) != row.saved:
-                    raise self._query_error(row.codec.label)
+                    raise self.query_error(row.codec.label)
             return
         self._read_replaced()
         if self._unknown.found:
@@ -134,7 +151,8 @@ class Rows:
             if row.value is not ABSENT:
                 self._save(key, row)
 
-    def _query_error(self, label: str) -> TypeError:
+    def query_error(self, label: str) -> TypeError:
+        """The error for a change of the field `label` by the query that is running."""
         return TypeError(f"{self.query} is a query and cannot change {label}; make it a @command")
 
     def _scan(self, start: str, end: str, reverse: bool) -> Iterator[tuple[str, bytes]]:
@@ -144,7 +162,8 @@ class Rows:
             row = self._rows.get(key)
             if row is None or row.value is not ABSENT:
                 yield key, raw
-                self.reader()
+                if not self.is_open:
+                    self.reader()
 
     def _load(self, key: str, codec: ValueCodec, raw: bytes) -> Any:
         value = codec.decode(raw, key)

@@ -15,6 +15,7 @@ from typing import Final, Protocol, TypeAlias
 from quorate.key_value import _checked_put, _error, _refuse, check_key
 from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, Write
 from storage.kv.commits import added, commit_fault
+from storage.kv.keys import KEY_BYTES_MAX
 from storage.kv.protocol import LIST_LIMIT_MAX, Failed, encode
 from transport.client.errors import TooLarge
 from transport.limits import COMMAND_BYTES_MAX
@@ -24,6 +25,8 @@ _PAGE_GROWTH: Final = 8
 _PROVISIONAL: Final = "\U0010ffff" + secrets.token_hex(7) + "-"
 """Marks the key of an appended row until the store names it. It is random, so that no stored key is the same,
 and has as many bytes as the revision that takes its place."""
+_SHORT_KEY: Final = KEY_BYTES_MAX // 4
+"""So many characters always fit into a key."""
 
 _Candidates: TypeAlias = Iterator[tuple[str, bytes | None]]
 
@@ -83,6 +86,8 @@ class Transaction:
         """Whether it may have read a write of an earlier transaction."""
         self._cursors: dict[tuple[str, str, bool], _Candidates] = {}
         """Scans that are past the deleted rows at their start. Without them, draining a queue takes quadratic time."""
+        self._flips: dict[str, list[int]] = {}
+        """When each key was deleted, or set after that. Time is the number of scans that have begun."""
 
     @property
     def has_writes(self) -> bool:
@@ -114,9 +119,15 @@ class Transaction:
         return {key: self.get(key) for key in keys if key not in self.guessed}
 
     def scan(self, start: str, end: str, reverse: bool = False) -> Iterator[tuple[str, bytes]]:
-        """The rows of a range in order. Only the part that is consumed counts as read."""
+        """The rows of a range that exist both when the scan begins and when it gets to them, in order.
+
+        Only the part that is consumed counts as read.
+        """
         if start >= end:
             return
+        for bound in (start, end):
+            if len(bound) > _SHORT_KEY:
+                check_key(bound.removesuffix("\0"))
         rows = self._candidates(start, end, reverse=reverse)
         place, previous = len(self.read_spans), None
         self.read_spans.append((start, start))
@@ -130,9 +141,11 @@ class Transaction:
                 self.read_spans[place] = start, end
             if stored is not None and len(self.scanned) <= ROWS_READ_MAX:
                 self.scanned.add(key)
-            value = self.get(key) if key in self.writes or key in self.pending.writes else stored
-            if value is not None:
-                yield key, value
+            if key in self.writes or key in self.pending.writes:
+                if (value := self.get(key)) is not None and not self._is_back_since(key, place):
+                    yield key, value
+            elif stored is not None:
+                yield key, stored
         self.read_spans[place] = start, end
 
     def count(self, start: str, end: str) -> int:
@@ -153,6 +166,8 @@ class Transaction:
     def delete(self, key: str) -> None:
         """Remove a key, if it exists."""
         check_key(key)
+        if self._written(key) is not None:
+            self._flip(key)
         self.writes[key] = None
 
     def add(self, key: str, amount: int) -> None:
@@ -174,6 +189,9 @@ class Transaction:
         self.pending.writes.update(self.writes)
 
     def _read(self, key: str) -> bytes | None:
+        # Some sources know that an overlong key is absent, but a call must end alike on all of them.
+        if len(key) > _SHORT_KEY:
+            check_key(key)
         value = self._source.get(key)
         self.read_keys.add(key)
         return value
@@ -206,7 +224,18 @@ class Transaction:
         self._cursors[start, end, reverse], rows = tee(kept)
         return rows
 
+    def _flip(self, key: str) -> None:
+        if self.read_spans:
+            self._flips.setdefault(key, []).append(len(self.read_spans))
+
+    def _is_back_since(self, key: str, scan: int) -> bool:
+        """Whether a key that exists was a deleted one when the scan with this index began."""
+        flips = self._flips.get(key)
+        return flips is not None and (len(flips) - bisect_left(flips, scan + 1)) % 2 == 1
+
     def _set(self, key: str, write: bytes | int) -> None:
+        if self.read_spans and self._written(key) is None:
+            self._flip(key)
         self.writes[key] = write
         if self._cursors:
             self._cursors = {span: rows for span, rows in self._cursors.items() if not span[0] <= key < span[1]}

@@ -157,6 +157,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/reference-http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
     "docs/replicated.md": {
         "Replicated classes": [REPLICATED],
+        "Queues": ["unit/quorate/replicated/test_queues.py::test_the_manuals_command_drops_only_an_unreadable_item"],
         "Watching a query": [REPLICATED],
         "Stale answers": [REPLICATED],
         "Work for one replica": [REPLICATED],

@@ -14,6 +14,7 @@ import pytest
 from quorate import Client, OutcomeUnknown, Queue, Replicated, SyncClient, Table, command, query
 from quorate.testing import Servers, quorate_servers
 from storage.kv import protocol as kv
+from tests.support.pages import blocks
 
 __all__ = ["quorate_servers"]
 
@@ -126,6 +127,19 @@ def test_an_unreadable_item_is_named_and_can_be_dropped(opened: tuple[Shop, Put]
     shop.drop(1)
 
     assert shop.mails() == ["good"]
+
+
+def test_the_manuals_command_drops_only_an_unreadable_item() -> None:
+    page: dict[str, Any] = {"__name__": __name__, "Replicated": Replicated, "Queue": Queue, "command": command}
+    exec(blocks("docs/replicated.md", "Queues")[0].text, page)
+    jobs = page["Jobs"].in_memory()
+    store, prefix = jobs._quorate_backend.source.store, "replicated/jobs/default/waiting/"
+    store.apply(kv.put_many({prefix + "a": b'"text"', prefix + "b": b"1"}))
+
+    jobs.drop_unreadable()
+    jobs.drop_unreadable()
+
+    assert (len(store), bool(store.keyspace.record(f"{prefix}b".encode()))) == (1, True)
 
 
 def test_del_takes_an_index_as_a_list_does(shop: Shop) -> None:

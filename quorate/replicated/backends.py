@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import threading
-from asyncio import CancelledError
+from asyncio import CancelledError, get_running_loop, sleep
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import partial
 from os.path import commonprefix
 from typing import Any, Final, TypeVar
@@ -127,14 +127,17 @@ class MemoryBackend:
         """Run a call twice, as after a conflict.  Only the second run counts."""
         with self._lock:
             with suppress(Exception):
-                call(Transaction(self.source))
+                copy_context().run(call, Transaction(self.source))
             transaction = Transaction(self.source)
-            outcome = Outcome(call(transaction), self.source.commit(transaction), transaction)
+            outcome = Outcome(copy_context().run(call, transaction), self.source.commit(transaction), transaction)
             self._wake_watches()
             return _noted(outcome)
 
     async def run_async(self, call: Callable[[Transaction], R]) -> Outcome[R]:
-        """The same as `run`: there is no network to wait for."""
+        """The same as `run`, but other tasks go first, as with a cluster.  A loop that polls would starve them."""
+        with suppress(RuntimeError):  # Another library than asyncio drives the test.
+            get_running_loop()
+            await sleep(0)
         return self.run(call)
 
     def stale(self, query: Callable[[Transaction], R]) -> Stale[R]:

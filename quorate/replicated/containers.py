@@ -140,9 +140,8 @@ class Table(Container, MutableMapping[K, V]):
             low = max(low, self._key + self._keys.encode(start))
         if stop is not None:
             high = min(high, self._key + self._keys.encode(stop))
-        items = self._rows.items(low, high, self._codec, reverse) if low < high else ()
-        decode, skip = self._keys.decode, len(self._key)
-        return ((decode(key, skip), value) for key, value in islice(items, limit))
+        items = self._rows.items(low, high, self._codec, reverse, self._keys, len(self._key)) if low < high else ()
+        return islice(items, limit)
 
     def _decoded(self, keys: Iterator[str]) -> Iterator[K]:
         return map(self._keys.decode, keys, repeat(len(self._key)))
@@ -181,7 +180,7 @@ class TableValues(ValuesView[V]):
         return (value for _, value in self._mapping.range(reverse=True))
 
     def __contains__(self, value: object) -> bool:
-        return value in iter(self)
+        return any(one is value or one == value for one in self)
 
 
 class Counter(Container):  # noqa: PLW1641 - it changes, so `self.stock in {0, 1}` must raise

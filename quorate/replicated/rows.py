@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from quorate.replicated.alignment import has_objects
+from quorate.replicated.layout import KeyCodec
 from quorate.replicated.transaction import Transaction
 from quorate.replicated.unknown_fields import Draft, Part, UnknownFields
 from quorate.replicated.values import SCALARS, ValueCodec, to_json
@@ -91,14 +92,24 @@ class Rows:
         """The keys of a range."""
         return (key for key, _ in self._scan(start, end, reverse))
 
-    def items(self, start: str, end: str, codec: ValueCodec, reverse: bool = False) -> Iterator[tuple[str, Any]]:
-        """The keys and values of a range."""
+    def items(
+        self,
+        start: str,
+        end: str,
+        codec: ValueCodec,
+        reverse: bool = False,
+        keys: KeyCodec | None = None,
+        skip: int = 0,
+    ) -> Iterator[tuple[Any, Any]]:
+        """The keys and values of a range.  With `keys`, each key is decoded from the character `skip` on."""
         for key, raw in self._scan(start, end, reverse):
+            # The key comes first: a row with a foreign key cannot be repaired by an assignment.
+            decoded = keys.decode(key, skip) if keys else key
             row = self._rows.get(key)
             value = self._load(key, codec, raw) if row is None else row.value
             if self.on_read:
                 self.on_read(value)
-            yield key, value
+            yield decoded, value
 
     def held(self) -> Iterator[tuple[str, Any]]:
         """The values that the run has read or assigned, each after the label of its field."""
@@ -176,10 +187,11 @@ class Rows:
         return value
 
     def _flush(self) -> None:
-        """Hand new rows to the transaction, so that its ranges include them."""
+        """Reserve the places of new rows in the transaction, so that its ranges include them."""
         self._read_replaced()
-        for key, row in self._assigned.items():
-            self._save(key, row)
+        # The method may yet complete a value, so only `finish` checks and writes it.
+        for key in self._assigned:
+            self._transaction.put(key, b"null")
         self._assigned.clear()
 
     def _read_replaced(self) -> None:

@@ -1,10 +1,12 @@
 """Ordinary Python on a table, a counter, a queue or a handle does what it says, or raises."""
 
+import asyncio
 import copy
 import operator
 import pickle
 import random
 from collections import deque
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime
 from typing import Any
@@ -175,6 +177,19 @@ def test_a_loop_visits_the_rows_that_were_there_at_its_start_and_still_are(name,
         assert shop.ask(lambda self: list(getattr(self, name).items())) == sorted(model.items())
 
 
+@pytest.mark.parametrize("look", [bool, len, list])
+def test_a_look_at_a_table_does_not_refuse_a_row_that_is_still_incomplete(shop, look) -> None:
+    """Only what the method leaves is checked."""
+
+    def fill(self):
+        self.items[2] = Item(mock.ANY)
+        look(self.items)
+        self.items[2].count = 2
+
+    shop.change(fill)
+    assert shop.ask(lambda self: self.items[2]) == Item(2)
+
+
 def test_a_loop_skips_a_new_row_that_an_earlier_call_of_its_batch_had_deleted(shop) -> None:
     """A call sees the same rows whether or not it is committed with others."""
     source, pending, key = shop._quorate_backend.source, Pending(), f"{PREFIX}numbers/{2:020d}"
@@ -234,7 +249,7 @@ def test_a_command_changes_rows_before_and_after_a_nested_query(shop) -> None:
 @pytest.mark.parametrize("text", ["7", "seven", "+" + "0" * 19, "-" + "0" * 20, ""])
 def test_a_row_with_a_foreign_key_is_named_and_can_be_deleted(shop, text) -> None:
     """Some of these read as an int, but are not how one is written."""
-    store(shop, "numbers/" + text, b"1")
+    store(shop, "numbers/" + text, b"1" if text == "7" else b"no JSON")
     for read in (list, dict, lambda table: list(table.items())):
         with pytest.raises(TypeError, match="delete_stored") as raised:
             shop.ask(lambda self, read: read(self.numbers), read)
@@ -323,6 +338,16 @@ def test_only_a_handle_s_methods_can_be_replaced(shop) -> None:
     for name in ("note", "price"):
         with pytest.raises(AttributeError, match="has no field"):
             shop.change(setattr, name, 1)
+
+
+async def test_in_memory_a_call_lets_other_tasks_run_and_keeps_its_context_to_itself(shop) -> None:
+    """A call to a cluster does both."""
+    mark = ContextVar("mark", default="caller")
+    await shop.change.aio(lambda _: mark.set("method") and None)
+    assert mark.get() == "caller"
+    sale = asyncio.create_task(shop.sell.aio())
+    prices = [await shop.price.aio() for _ in range(3)]
+    assert prices[-1] == await sale == 4
 
 
 def test_a_long_key_ends_alike_in_memory_and_in_a_cluster() -> None:

@@ -16,6 +16,8 @@ from typing import Any, NewType, get_args, get_origin
 from urllib.parse import quote, unquote
 from uuid import UUID
 
+from msgspec import convert
+
 from quorate.replicated.values import real_class
 
 _DIGITS = 20
@@ -70,7 +72,7 @@ _FORMATS: dict[type, tuple[Callable[[Any], str], Callable[[str], Any]]] = {
 _PLAIN: dict[type, tuple[str, Callable[[str], Any]]] = {
     str: ("[&-\ufffc]*", str),
     int: (f"[0-9]{{{_DIGITS}}}", int),
-    UUID: ("[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}", UUID),
+    UUID: ("[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12}", lambda text: convert(text, UUID)),
     date: ("[0-9]{4}-[0-9]{2}-[0-9]{2}", date.fromisoformat),
     datetime: (r"[0-9]{4}-[0-9]{2}-[0-9]{2}T(?!24)[0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{6}Z", datetime.fromisoformat),
 }
@@ -83,6 +85,7 @@ class KeyCodec:
     def __init__(self, annotation: Any, label: str) -> None:
         self._label = label
         self._is_str = annotation is str
+        self._is_int = annotation is int
         self._is_tuple = get_origin(annotation) is tuple
         parts = get_args(annotation) if self._is_tuple else (annotation,)
         self._types: list[Any] = [
@@ -116,6 +119,8 @@ class KeyCodec:
         text = row[start:]
         if self._is_str and "\ufffd" not in text:
             return text
+        if self._is_int and len(text) == _DIGITS and text.isascii() and text.isdigit():
+            return int(text)
         try:
             if self._is_plain(text):
                 if self._is_tuple:

@@ -6,6 +6,7 @@ import logging
 import os
 import secrets
 import signal
+from collections.abc import Generator
 from zlib import crc32
 
 import pytest
@@ -16,6 +17,30 @@ from transport.telemetry.logs import Rules
 # A test run says the same thing twice: examples are derived from the test itself, and a slow machine is no failure.
 settings.register_profile("quorate", derandomize=True, deadline=None, print_blob=True)
 settings.load_profile("quorate")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """A test or a fixture that skips."""
+    report = yield
+    _fail_a_skip_in_ci(report)
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """A whole file that skips."""
+    report = yield
+    _fail_a_skip_in_ci(report)
+    return report
+
+
+def _fail_a_skip_in_ci(report: pytest.TestReport | pytest.CollectReport) -> None:
+    """A green build means that every test ran."""
+    if os.environ.get("CI") and report.skipped and isinstance(report.longrepr, tuple):
+        path, line, reason = report.longrepr
+        report.outcome = "failed"
+        report.longrepr = f"{path}:{line}: {reason}; no test may skip in CI, so let .ci/run install what it needs"
 
 
 @pytest.fixture(autouse=True)

@@ -176,15 +176,19 @@ async def test_a_node_starts_again_beside_workers_of_before(tmp_path: Path) -> N
         os.kill(worker, 0)  # it lives
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="asyncio itself hangs in such a child, also without Quorate")
-async def test_a_child_that_unwinds_takes_nothing_with_it(tmp_path: Path) -> None:
-    """Its copies of the node and the client are closed: the parent goes on, and what it acknowledges is kept."""
-    port = free_ports(6)
-    with running(UNWINDS, tmp_path, port) as program:
-        said, _ = program.communicate()
+# From Python 3.14 on, asyncio itself hangs in such a child, also without Quorate.
+if sys.version_info < (3, 14):
 
-        assert said == "this node runs in the process that this one was forked from: ask it through a Client\n7 200\n"
-        assert await value_of(tmp_path, port, "c") == b"99"
+    async def test_a_child_that_unwinds_takes_nothing_with_it(tmp_path: Path) -> None:
+        """Its copies of the node and the client are closed: the parent goes on, and keeps what it acknowledges."""
+        port = free_ports(6)
+        with running(UNWINDS, tmp_path, port) as program:
+            said, _ = program.communicate()
+
+            assert (
+                said == "this node runs in the process that this one was forked from: ask it through a Client\n7 200\n"
+            )
+            assert await value_of(tmp_path, port, "c") == b"99"
 
 
 def test_clients_made_before_the_fork_serve_everybody(cluster: Cluster) -> None:

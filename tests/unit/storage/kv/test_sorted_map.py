@@ -115,7 +115,6 @@ def test_blocks_stay_bounded_however_keys_come_and_go() -> None:
     assert len(filled._blocks) < 10
 
 
-@pytest.mark.skipif(gc.is_tracked({}), reason="from Python 3.14 on the collector tracks every dict")
 def test_the_garbage_collector_does_not_see_the_pairs() -> None:
     """A full collection over a million tracked objects stops the server for 100 ms and more."""
     filled = SortedMap()
@@ -124,7 +123,8 @@ def test_the_garbage_collector_does_not_see_the_pairs() -> None:
     list(filled.freeze())
     filled.put(b"00000", b"changed under a view")
 
-    assert not any(gc.is_tracked(block) for block in filled._blocks)
+    # From Python 3.14 on, the collector tracks every dict.
+    assert {gc.is_tracked(block) for block in filled._blocks} == {gc.is_tracked({})}
 
 
 @pytest.mark.parametrize("count", [0, 1, BLOCK_PAIRS_MAX - 1, BLOCK_PAIRS_MAX, BLOCK_PAIRS_MAX + 1, 3000])

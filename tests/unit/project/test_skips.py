@@ -1,0 +1,31 @@
+"""A test may skip on a developer's machine, but not in CI."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.command import ROOT
+
+FILES = {
+    "test_marked.py": "@pytest.mark.skipif(True, reason='no tool')\ndef test_it(): ...",
+    "test_called.py": "def test_it(): pytest.skip('no tool')",
+    "test_imported.py": "pytest.importorskip('no_such_module')",
+}
+
+
+@pytest.mark.parametrize(("ci", "code", "summary"), [("", 0, "3 skipped"), ("true", 1, "1 failed, 2 errors")])
+def test_a_skip_fails_only_in_ci(ci, code, summary, tmp_path) -> None:
+    """By a mark, in a test, or of a whole file."""
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(f"import pytest\n{text}\n")
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-p", "tests.conftest", "--continue-on-collection-errors"],
+        cwd=tmp_path,
+        env=os.environ | {"CI": ci, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (done.returncode, done.stdout.splitlines()[-1].partition(" in ")[0]) == (code, summary), done.stdout

@@ -10,6 +10,7 @@ Keys keep their revisions, version and lease, with these exceptions:
 
 from __future__ import annotations
 
+import re
 import secrets
 import time
 from bisect import bisect_right
@@ -44,6 +45,8 @@ HAS_KEYS: Final = "the store has keys: take it back to the backup with --replace
 
 _KEY_OVERHEAD_BYTES: Final = 64
 """The longest head, a lease's TTL, and the lengths."""
+_QUEUE_ITEM: Final = re.compile(r"replicated/[^/]+/[^/]+/[^/]+/[0-9]{24,}")
+_APPENDS_LAST_LEVEL: Final = 4
 
 
 class Survey:
@@ -54,9 +57,11 @@ class Survey:
         self.parts = 0
         self.large_key = ""
         """A key whose value is too large for a cluster below level 3."""
+        self.has_queues = False
         renumbered = []
         for pairs in backup.pairs():
             self.large_key = next((key for key, value in pairs if len(value) > OLD_VALUE_BYTES_MAX), self.large_key)
+            self.has_queues = self.has_queues or any(_QUEUE_ITEM.fullmatch(key) for key, _ in pairs)
             self.parts += len([*_cuts(pairs)])
             renumbered += [
                 (kv.create_revision, kv.key)
@@ -83,6 +88,12 @@ def restore_keys(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool,
             alive = LeaseLeasesResponse(ResponseHeader())
         except Refused:  # by a key file for some prefixes
             say("with a key file for some prefixes, keys arrive in batches and get new revisions", err=True)
+            if survey.has_queues and status["level"] < _APPENDS_LAST_LEVEL:
+                say(
+                    "warning: below level 4, appends can replace the restored items of a queue: upgrade every server "
+                    "before programs append, or restore with a key file for all keys",
+                    err=True,
+                )
             return None
         count = status["store_keys"]
         if count and not force:

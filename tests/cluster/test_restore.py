@@ -10,9 +10,10 @@ from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.kv.etcd_protocol import RangeRequest
 from storage.kv.protocol import encode
 from storage.kv.store import KeyValueStore
+from tests.support.bank import Bank
 from tests.support.command import run
 from tests.support.releases import LEVEL_2, PREVIOUS
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.cluster
 
@@ -100,6 +101,37 @@ def test_a_key_file_restores_what_it_may_write(cluster, tmp_path):
     assert server.put("next", "") == 2
     assert restore_as("writer", "write").code == 0
     assert server.put("next", "") > 1 << 50
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("earlier", [PREVIOUS], indirect=True)
+def test_a_tenants_restored_queue_keeps_its_order_from_level_4_on(cluster, earlier, tmp_path):
+    """Its items are numbered above the store's revision. Below that level the restore warns."""
+    cluster.key = key = tmp_path / "cluster.key"
+    tenant, file = str(tmp_path / "tenant.key"), tmp_path / "b"
+    run("keys", "generate", str(key))
+    run("keys", "generate", tenant, "--client-of", str(key), "--role", "write", "--prefix", "replicated/bank/")
+    with file.open("wb") as output:
+        backup = BackupWriter(output, Head(99, "0a" * 8, 0.0, "0.3.0"))
+        backup.add([(f"replicated/bank/default/outbox/{99:019}00000", b'"old"')])
+        backup.end()
+    server = cluster.add()
+    current, server.program = server.program, earlier
+    server.start()
+    cluster.agree()
+    restore = "restore", str(file), "--force", "--address", server.address, "--key", tenant
+    assert "appends can replace" in run(*restore).err
+
+    server.stop()
+    server.program = current
+    server.start()
+    wait_until("the level has risen", lambda: server.ask("status")["level"] >= 4)
+    again = run(*restore)
+    assert (again.code, "warning" in again.err) == (0, False)
+    with SyncClient(server.address, key=tenant, timeout_s=DEADLINE_S) as client:
+        bank = Bank.on(client)
+        bank.post("new")
+        assert bank.next_mail() == "old"
 
 
 @pytest.mark.long

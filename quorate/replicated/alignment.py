@@ -13,14 +13,17 @@ from typing import Any
 
 import msgspec
 
-from quorate.replicated.values import SCALARS, ValueCodec, to_json
-from quorate.replicated.values import _field_names as field_names
+from quorate.replicated.values import SCALARS, ValueCodec, field_names, to_json
 
 _SEQUENCES = (list, tuple, set, frozenset, deque)
 _COLLECTIONS = (dict, *_SEQUENCES)
 
 parse = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text.encode())).decode
 """The tree of some JSON.  A number keeps all its digits."""
+
+
+class Envelope(dict[str, Any]):
+    """The fields of a record, which its serializer writes one level down."""
 
 
 def canonical(tree: Any) -> bytes:
@@ -115,7 +118,11 @@ def children(value: Any, tree: Any) -> dict[Any, Any] | None:
     if not is_record(value):
         return None
     names, held = wire_names(kind), members(value)
-    return {name: held.get(names.get(name, name)) for name in tree}
+    found = {name: held.get(names.get(name, name)) for name in tree}
+    for name, item in tree.items():
+        if isinstance(item, dict) and names.get(name, name) not in held and item and item.keys() <= held.keys():
+            found[name] = Envelope({field: held[field] for field in item})
+    return found
 
 
 def unwrapped(value: Any) -> Any:
@@ -162,19 +169,18 @@ def stored_items(value: Any, items: dict[Any, Any], known: list[Any], stored: li
     if in_order and len(known) == 1:
         return stored
     own = [(type(item), to_json(tree)) for item, tree in zip(items.values(), known, strict=True)]
-    if in_order and all(read_as(kind, tree) == raw for (kind, raw), tree in zip(own, stored, strict=True)):
+    kinds, contents = {kind for kind, _ in own}, set(own)
+    # A tree may give no item when it is read alone: it is generic, has a random default, or a validator changes it.
+    readings = [{(kind, read_as(kind, tree)) for kind in kinds} & contents for tree in stored]
+    if in_order and all(
+        own[index] in reading if reading else _agree(stored[index], known[index])
+        for index, reading in enumerate(readings)
+    ):
         return stored
     sources: dict[tuple[type, bytes | None], list[Any]] = defaultdict(list)
-    for kind in {kind for kind, _ in own}:
-        for tree in stored:
-            sources[kind, read_as(kind, tree)].append(tree)
-    if not all(content in sources for content in own):
-        # An item alone reads differently: it is generic, has a random default, or is changed by the record around it.
-        if in_order and all(map(_agree, stored, known)):
-            return stored
-        for content, tree in zip(own, known, strict=True):
-            if content not in sources:
-                sources[content] = [other for other in stored if _agree(other, tree)]
+    for tree, reading in zip(stored, readings, strict=True):
+        for content in reading or {own[index] for index, item in enumerate(known) if _agree(tree, item)}:
+            sources[content].append(tree)
     found = [sources[content] for content in own]
     if any(not trees or any(tree != trees[0] for tree in trees) for trees in found):
         return None

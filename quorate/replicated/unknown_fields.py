@@ -10,7 +10,7 @@ A `TypedDict` drops unknown keys too, so a dict counts as a record here.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import ChainMap, Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import Enum
@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from quorate.replicated.alignment import (
+    Envelope,
     canonical,
     children,
     has_surplus,
@@ -49,8 +50,15 @@ class Part:
     """The objects in a record's fields, which a copy of the record shares."""
     is_opaque: bool = False
     """There are unknown fields in it whose records cannot be told, so it can only be kept as it is."""
+    records: list[Any] = field(default_factory=list)
+    """The records in an opaque part."""
     has_unknown: bool = False
     """At any depth."""
+
+    def own_fields(self) -> dict[Any, Any]:
+        """The unknown fields, with those in the record's envelope."""
+        envelopes = (inner.fields for inner in self.inner.values() if isinstance(inner.value, Envelope))
+        return dict(ChainMap(self.fields, *envelopes))
 
 
 @dataclass(slots=True)
@@ -116,10 +124,11 @@ class UnknownFields:
         return ((draft.key, _checked(draft, *plan)) for draft, plan in plans)
 
     def _register(self, part: Part) -> None:
-        if type(part.value) not in SCALARS:
-            self._parts[id(part.value)] = part
-        if part.is_opaque:
-            self._in_opaque.update(id(item) for item in parts_of(part.value)[1:] if is_record(item))
+        if type(part.value) not in SCALARS and not isinstance(part.value, Envelope):
+            first = self._parts.setdefault(id(part.value), part)
+            if (first.has_unknown or part.has_unknown) and first.stored != part.stored:
+                self._in_opaque.add(id(part.value))  # A validator has given one object for two records.
+        self._in_opaque.update(map(id, part.records))
         for inner in part.inner.values():
             self._register(inner)
 
@@ -135,8 +144,10 @@ def _find(value: Any, known: Any, stored: Any) -> Part:
     if inner is not None and isinstance(known, list) and not is_record(value):
         places = stored_items(value, inner, known, stored)
     if inner is None or places is None:
-        were_merged = isinstance(value, set | frozenset) and len(known) < len(stored)
-        part.is_opaque = part.has_unknown = has_surplus(stored, known) or (were_merged and len(parts_of(value)) > 1)
+        records = _records_in(value)
+        were_merged = bool(records) and isinstance(value, set | frozenset) and len(known) < len(stored)
+        if were_merged or has_surplus(stored, known):
+            part.is_opaque, part.has_unknown, part.records = True, True, records
         return part
     names = wire_names(type(value))
     if isinstance(known, dict):
@@ -149,6 +160,10 @@ def _find(value: Any, known: Any, stored: Any) -> Part:
             part.inner[place] = _find(item, known[place], places[place])
     part.has_unknown = bool(part.fields) or any(item.has_unknown for item in part.inner.values())
     return part
+
+
+def _records_in(value: Any) -> list[Any]:
+    return [item for item in parts_of(value)[1:] if is_record(item)]
 
 
 def _array_length(record: Any) -> int:
@@ -190,29 +205,30 @@ class _Merge:
         """A record may be a copy of one that is gone, and then the fields of that one would be lost or swapped."""
         gone: dict[tuple[type, Any, int], list[Part]] = defaultdict(list)
         for part in self._parts.values():
-            if part.fields and id(part.value) not in self._alive:
+            if part.own_fields() and id(part.value) not in self._alive:
                 for name, item in part.held.items():
                     if _is_telling(item):
                         gone[type(part.value), name, id(item)].append(part)
         for draft, record, inherited in self._new if gone else ():
-            if draft.was_deleted or (inherited is not None and _may_be_copy(record, inherited)):
+            if inherited is not None and _is_made_from(record, inherited):
                 continue
             for name, item in members(record).items():
                 for part in gone.get((type(record), name, id(item)), ()):
-                    if inherited is None:
-                        is_doubt = part not in self._inherited
+                    if inherited is not None:
+                        is_doubt = _is_made_from(record, part) and part.own_fields() != inherited.own_fields()
                     else:
-                        is_doubt = not _is_interned(item) and part.fields != inherited.fields
+                        is_like = _is_made_from if draft.was_deleted else _may_be_copy
+                        is_doubt = part not in self._inherited and is_like(record, part)
                     if is_doubt:
                         kind = type(record).__name__
-                        why = f"a new {kind} may be a copy of one that had {_listed(part)} in another place"
+                        why = f"a new {kind} may be a copy of one that is gone, and had {_listed(part)}"
                         raise _refusal(draft, f"{why}; {_COPIED}")
 
     def _visit(self, draft: Draft, value: Any, tree: Any, before: Part | None, additions: list[_Addition]) -> None:
         value = unwrapped(value)
         part = self._part_for(value, before)
         if part is not None and part.is_opaque:
-            if canonical(tree) == canonical(part.known) and _same_order(value, tree, part):
+            if self._is_unchanged(value, tree, part):
                 additions.append(_Addition(part, value, tree))
                 return
             if tree:
@@ -222,10 +238,8 @@ class _Merge:
             self._refuse_hidden(value)
             return
         if is_record(value):
-            if id(value) not in self._were_read:
-                self._new.append((draft, value, part))
+            self._note_record(draft, value, part)
             if part is not None and part.fields:
-                self._inherited.add(part)
                 additions.append(_Addition(part, value, tree))
         earlier = {} if part is None else part.inner
         if part is not None and part.has_unknown and isinstance(tree, list) and not is_record(value):
@@ -235,6 +249,21 @@ class _Merge:
                 self._visit(draft, item, tree[place], earlier.get(place), additions)
         if any(item is None and tree[place] is not None for place, item in inner.items()):
             self._refuse_hidden(value, shown=inner.values(), part=part)
+
+    def _note_record(self, draft: Draft, record: Any, part: Part | None) -> None:
+        if id(record) not in self._were_read and not isinstance(record, Envelope):
+            self._new.append((draft, record, part))
+        if part is not None:
+            self._inherited.add(part)
+
+    def _is_unchanged(self, value: Any, tree: Any, part: Part) -> bool:
+        """Whether a value is the opaque part that was read, or a deep copy of it."""
+        now, then = [id(item) for item in _records_in(value)], [id(item) for item in part.records]
+        if isinstance(value, set | frozenset):
+            is_equal, has_its_records = canonical(tree) == canonical(part.known), set(now) == set(then)
+        else:
+            is_equal, has_its_records = tree == part.known, now == then
+        return is_equal and (has_its_records or self._were_read.isdisjoint(now))
 
     def _part_for(self, value: Any, before: Part | None) -> Part | None:
         """An object's own part, or else the one that it inherits."""
@@ -249,8 +278,11 @@ class _Merge:
             return before
         if type(value) is not type(before.value) and not (isinstance(value, dict) and isinstance(before.value, dict)):
             return None
-        # The fields of a record that has moved went with it.
-        return before if id(before.value) not in self._alive or _may_be_copy(value, before) else None
+        if id(before.value) not in self._alive or _is_made_from(value, before):
+            return before
+        if before.own_fields() and _may_be_copy(value, before):
+            raise _DoubtError(f"a new {type(value).__name__} may be a copy of the one that it has displaced; {_COPIED}")
+        return None  # The fields have moved away with their record.
 
     def _refuse_hidden(self, value: Any, shown: Iterable[Any] = (), part: Part | None = None) -> None:
         """A serializer has written a value in a form in which its records cannot be found."""
@@ -259,18 +291,32 @@ class _Merge:
         reached = {id(item) for child in shown for item in parts_of(child)} | ({id(value)} if shown else set())
         for item in parts_of(value):
             hidden = self._parts.get(id(item))
-            if hidden is not None and hidden.fields and id(item) not in reached:
+            if id(item) in self._in_opaque and id(item) not in reached:
+                raise _DoubtError(_opaque(item))
+            if hidden is not None and hidden.own_fields() and id(item) not in reached:
                 raise _DoubtError(
                     f"a serializer leaves no place for {_listed(hidden)} of {type(item).__name__}; "
                     "run this command with code that knows them"
                 )
+
+    def _can_inherit(self, item: Any) -> bool:
+        """Whether an item is a new record or has one.  Those that were read bring their own fields."""
+        if type(item) in SCALARS or id(item) in self._were_read:
+            return False
+        return any(is_record(inner) and id(inner) not in self._were_read for inner in parts_of(item))
+
+    def _has_orphans(self, part: Part) -> bool:
+        """Whether a part has unknown fields, at any depth, whose record is gone."""
+        if not part.has_unknown or id(part.value) in self._alive:
+            return False
+        return bool(part.fields) or part.is_opaque or any(map(self._has_orphans, part.inner.values()))
 
     def _earlier_items(self, value: Any, items: dict[Any, Any], tree: list[Any], part: Part) -> dict[Any, Part]:
         """The part that each new item of a list, tuple or set takes the place of."""
         old, items = part.inner, {place: unwrapped(item) for place, item in items.items()}
         present = {id(item) for item in items.values()}
         gone = {place: inner for place, inner in old.items() if id(inner.value) not in present}
-        new = [place for place, item in items.items() if type(item) not in SCALARS and id(item) not in self._were_read]
+        new = [place for place, item in items.items() if self._can_inherit(item)]
         if not new or not any(inner.has_unknown for inner in gone.values()):
             return {}
         keeps_places = (
@@ -280,14 +326,16 @@ class _Merge:
         )
         if keeps_places and (len(gone) == 1 or tree == part.known or hasattr(value, "_fields")):
             return gone
+        if not any(map(self._has_orphans, gone.values())):
+            return {}
         gone = {place: inner for place, inner in gone.items() if id(inner.value) not in self._alive}
-        found = _pair_equal({place: (items[place], tree[place]) for place in new}, gone)
+        found = _pair_equal({place: (items[place], tree[place]) for place in new}, gone, keeps_places)
         if keeps_places:
             taken = set(found.values())
             left = {place: inner for place, inner in gone.items() if inner not in taken}
             for place in new:
                 rivals = [inner for inner in left.values() if type(inner.value) is type(items[place])]
-                if place in found or not any(inner.has_unknown for inner in rivals):
+                if place in found or not any(map(self._has_orphans, rivals)):
                     continue
                 own = left.get(place)
                 likeness = -1 if own not in rivals else _likeness(tree[place], own)
@@ -298,7 +346,7 @@ class _Merge:
         return found
 
 
-def _pair_equal(new: dict[Any, tuple[Any, Any]], gone: dict[Any, Part]) -> dict[Any, Part]:
+def _pair_equal(new: dict[Any, tuple[Any, Any]], gone: dict[Any, Part], keeps_places: bool) -> dict[Any, Part]:
     """Pair new items with the equal ones that are gone, as after a deep copy."""
     old: dict[tuple[type, bytes], list[Part]] = defaultdict(list)
     for part in gone.values():
@@ -309,9 +357,9 @@ def _pair_equal(new: dict[Any, tuple[Any, Any]], gone: dict[Any, Part]) -> dict[
     found = {}
     for content, heirs in places.items():
         parts = old.get(content, [])
-        if any(part.has_unknown for part in parts) and (
-            len(heirs) > len(parts) or any(part.stored != parts[0].stored for part in parts)
-        ):
+        stay = keeps_places and [gone.get(place) for place in heirs] == parts
+        differ = len(heirs) > len(parts) or any(part.stored != parts[0].stored for part in parts)
+        if differ and not stay and any(part.has_unknown for part in parts):
             raise _DoubtError(f"items that look alike were replaced by copies; {_COPIED}")
         found.update(zip(heirs, parts, strict=False))
     return found
@@ -327,9 +375,20 @@ def _likeness(tree: Any, part: Part | None) -> int:
     return 0
 
 
-def _may_be_copy(record: Any, part: Part) -> bool:
+def _shared(record: Any, part: Part) -> list[Any]:
     """`replace`, `evolve` and `model_copy` put the very objects of the original into the copy."""
-    return any(item is part.held.get(name) and _is_telling(item) for name, item in members(record).items())
+    return [item for name, item in members(record).items() if name in part.held and item is part.held[name]]
+
+
+def _is_made_from(record: Any, part: Part) -> bool:
+    """Whether a new record holds an object that it can only have from the old one."""
+    return any(_is_telling(item) and not _is_interned(item) for item in _shared(record, part))
+
+
+def _may_be_copy(record: Any, part: Part) -> bool:
+    """Small numbers and letters are shared by chance too, so they count only if at most one field differs."""
+    shared = _shared(record, part)
+    return _is_made_from(record, part) or (any(map(_is_telling, shared)) and len(shared) >= len(part.held) - 1)
 
 
 def _is_telling(item: Any) -> bool:
@@ -342,10 +401,6 @@ def _is_telling(item: Any) -> bool:
 def _is_interned(item: Any) -> bool:
     """Python has one object for each small number and for each letter."""
     return -5 <= item <= 256 if isinstance(item, int) else isinstance(item, str | bytes) and len(item) == 1
-
-
-def _same_order(value: Any, tree: Any, part: Part) -> bool:
-    return isinstance(value, set | frozenset) or bool(tree == part.known)
 
 
 def _checked(draft: Draft, tree: Any, additions: list[_Addition]) -> bytes:
@@ -371,7 +426,7 @@ def _checked(draft: Draft, tree: Any, additions: list[_Addition]) -> bytes:
         raw = encode({*kept, name}.__contains__)
         if _reads_back(draft, raw):
             kept.add(name)
-        elif not (_is_readable(draft, raw) or _was_used(part, name[1])):
+        elif not (_has_same_classes(draft, raw) or _was_used(part, name[1])):
             why = f"{name[0].__name__} cannot be read here with {name[1]!r:.80}"
             raise _refusal(draft, f"{why}; run this command with code that knows that field")
     return encode(kept.__contains__)
@@ -402,12 +457,13 @@ def _reads_back(draft: Draft, raw: bytes) -> bool:
     return True
 
 
-def _is_readable(draft: Draft, raw: bytes) -> bool:
+def _has_same_classes(draft: Draft, raw: bytes) -> bool:
+    """False if a field makes the row unreadable, or makes a union choose another member."""
     try:
-        draft.codec.decode(raw, draft.key)
+        back = draft.codec.decode(raw, draft.key)
     except TypeError:
         return False
-    return True
+    return Counter(map(type, _records_in([back]))) == Counter(map(type, _records_in([draft.value])))
 
 
 def _was_used(part: Part, name: Any) -> bool:
@@ -419,7 +475,7 @@ def _was_used(part: Part, name: Any) -> bool:
 
 
 def _listed(part: Part) -> str:
-    return f"{', '.join(map(repr, part.fields)):.80}" if isinstance(part.stored, dict) else "further fields"
+    return f"{', '.join(map(repr, part.own_fields())):.80}" if isinstance(part.stored, dict) else "further fields"
 
 
 def _opaque(value: Any) -> str:

@@ -122,7 +122,7 @@ def _one_line(error: Exception) -> str:
 
 
 @lru_cache(maxsize=1024)
-def _field_names(kind: Any) -> tuple[str, ...] | None:
+def field_names(kind: Any) -> tuple[str, ...] | None:
     """The fields of a record's class; None for any other class."""
     if dataclasses.is_dataclass(kind):
         return tuple(field.name for field in dataclasses.fields(kind))
@@ -145,7 +145,7 @@ def _check_same(value: Any, back: Any, place: _Place) -> None:
         if value != back or (kind is float and not value and str(value) != str(back)):
             raise _changed(value, back, place)
         return
-    if (names := _field_names(kind)) is not None:
+    if (names := field_names(kind)) is not None:
         for name in names:
             _check_same(getattr(value, name, _MISSING), getattr(back, name, _MISSING), (place, back, name))
         _check_attributes(value, back, place)
@@ -162,7 +162,7 @@ def _check_conversion(value: Any, back: Any, place: _Place) -> None:
     kind: Any = type(value)
     if isinstance(value, bool) or isinstance(back, bool):
         is_allowed = False
-    elif _field_names(kind) is not None:
+    elif field_names(kind) is not None:
         is_allowed = _generic_origin(value) is _generic_origin(back)
     elif isinstance(value, type(back)):
         is_allowed = bool(_declared_types(place))
@@ -237,7 +237,7 @@ def _check_attributes(value: Any, back: Any, place: _Place) -> None:
 
 @lru_cache(maxsize=1024)
 def _fields_and_other_slots(kind: Any) -> tuple[frozenset[str], tuple[str, ...]]:
-    fields = frozenset(_field_names(kind) or ())
+    fields = frozenset(field_names(kind) or ())
     # attrs turns a cached property into a slot, which a `__getattr__` fills.
     bases = [base for base in kind.__mro__ if not (attrs.has(base) and "__getattr__" in vars(base))]
     slots = {name for base in bases for name, one in vars(base).items() if isinstance(one, MemberDescriptorType)}
@@ -255,7 +255,7 @@ def _is_opaque(value: Any) -> bool:
     kind: Any = type(value)
     if inspect.ismethod(value):
         return True
-    return kind.__eq__ is object.__eq__ and not isinstance(value, Enum) and _field_names(kind) is None
+    return kind.__eq__ is object.__eq__ and not isinstance(value, Enum) and field_names(kind) is None
 
 
 def _is_inside(holder: Any, place: _Place) -> bool:
@@ -329,7 +329,7 @@ def _changed(value: Any, back: Any, place: _Place, hint: str = "") -> TypeError:
 def nested(value: Any) -> Iterator[Any]:
     """Every record and collection in a value, at any depth."""
     kind: Any = type(value)
-    if (names := _field_names(kind)) is not None:
+    if (names := field_names(kind)) is not None:
         items = [getattr(value, name, None) for name in names]
     elif isinstance(value, dict | list | tuple | set | frozenset):
         items = list(value.values() if isinstance(value, dict) else value)
@@ -349,7 +349,7 @@ def copy_data(value: Any) -> Any:
         return {key: copy_data(item) for key, item in value.items()}
     if kind in (list, tuple):
         return kind(map(copy_data, value))
-    if kind in (set, bytearray) or isinstance(value, dict | list | tuple) or _field_names(kind) is not None:
+    if kind in (set, bytearray) or isinstance(value, dict | list | tuple) or field_names(kind) is not None:
         try:
             return copy.deepcopy(value)
         except TypeError:

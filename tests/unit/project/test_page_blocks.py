@@ -161,7 +161,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Watching a query": [REPLICATED],
         "Stale answers": [REPLICATED],
         "Work for one replica": [REPLICATED],
-        "Versions": ["unit/quorate/replicated/test_versions.py::test_the_migration_indexes_what_old_code_has_booked"],
+        "Migrations": ["unit/quorate/replicated/test_versions.py::test_the_migration_indexes_what_old_code_has_booked"],
     },
     "docs/upgrades.md": {"Upgrade from 0.2.0": [OPERATORS]},
 }

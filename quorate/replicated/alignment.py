@@ -9,9 +9,10 @@ import operator
 from collections import defaultdict, deque
 from collections.abc import Iterator
 from functools import lru_cache
-from typing import Any
+from typing import Any, Literal, get_args, get_origin
 
 import msgspec
+import msgspec.inspect
 
 from quorate.replicated.values import SCALARS, ValueCodec, field_names, to_json
 
@@ -99,6 +100,27 @@ def wire_names(kind: Any) -> dict[str, str]:
     """The name in Python for each name in a record's JSON."""
     names = field_names(kind) or ()
     return dict(zip(getattr(kind, "__struct_encode_fields__", names), names, strict=True))
+
+
+@lru_cache(maxsize=1024)
+def constants(kind: Any) -> list[Any]:
+    """The defaults and the `Literal` values of a class.  Records that have nothing to do with each other share them."""
+    if hasattr(kind, "model_fields"):
+        fields = kind.model_fields.values()
+        return [item for field in fields for item in (field.default, *_literals(field.annotation))]
+    try:
+        described = getattr(msgspec.inspect.type_info(kind), "fields", ())
+    except (TypeError, NameError):
+        return []  # Only a Pydantic model can hold this class.
+    types = [member for field in described for member in getattr(field.type, "types", [field.type])]
+    values = [item for member in types if isinstance(member, msgspec.inspect.LiteralType) for item in member.values]
+    return [*values, *(field.default for field in described)]
+
+
+def _literals(annotation: Any) -> list[Any]:
+    if get_origin(annotation) is Literal:
+        return list(get_args(annotation))
+    return [item for argument in get_args(annotation) for item in _literals(argument)]
 
 
 def children(value: Any, tree: Any) -> dict[Any, Any] | None:

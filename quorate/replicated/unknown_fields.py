@@ -22,6 +22,7 @@ from quorate.replicated.alignment import (
     Envelope,
     canonical,
     children,
+    constants,
     has_surplus,
     is_record,
     members,
@@ -207,7 +208,7 @@ class _Merge:
         for part in self._parts.values():
             if part.own_fields() and id(part.value) not in self._alive:
                 for name, item in part.held.items():
-                    if _is_telling(item):
+                    if _is_telling(item, part.value):
                         gone[type(part.value), name, id(item)].append(part)
         for draft, record, inherited in self._new if gone else ():
             if inherited is not None and _is_made_from(record, inherited):
@@ -299,11 +300,12 @@ class _Merge:
                     "run this command with code that knows them"
                 )
 
-    def _can_inherit(self, item: Any) -> bool:
-        """Whether an item is a new record or has one.  Those that were read bring their own fields."""
+    def _can_inherit(self, item: Any, collections: bool) -> bool:
+        """Whether an item is a new record or has one.  A new dict or list counts only with `collections`."""
         if type(item) in SCALARS or id(item) in self._were_read:
             return False
-        return any(is_record(inner) and id(inner) not in self._were_read for inner in parts_of(item))
+        new = (inner for inner in parts_of(item) if id(inner) not in self._were_read)
+        return any(collections or (is_record(inner) and not isinstance(inner, dict)) for inner in new)
 
     def _has_orphans(self, part: Part) -> bool:
         """Whether a part has unknown fields, at any depth, whose record is gone."""
@@ -316,7 +318,8 @@ class _Merge:
         old, items = part.inner, {place: unwrapped(item) for place, item in items.items()}
         present = {id(item) for item in items.values()}
         gone = {place: inner for place, inner in old.items() if id(inner.value) not in present}
-        new = [place for place, item in items.items() if self._can_inherit(item)]
+        collections = any(map(_has_unknown_keys, gone.values()))
+        new = [place for place, item in items.items() if self._can_inherit(item, collections)]
         if not new or not any(inner.has_unknown for inner in gone.values()):
             return {}
         keeps_places = (
@@ -344,6 +347,12 @@ class _Merge:
                 assert own is not None
                 found[place] = own
         return found
+
+
+def _has_unknown_keys(part: Part) -> bool:
+    """Whether a dict or a collection, at any depth, has something unknown that belongs to no record in it."""
+    is_owner = part.is_opaque or (isinstance(part.value, dict) and bool(part.fields))
+    return is_owner or any(map(_has_unknown_keys, part.inner.values()))
 
 
 def _pair_equal(new: dict[Any, tuple[Any, Any]], gone: dict[Any, Part], keeps_places: bool) -> dict[Any, Part]:
@@ -382,18 +391,21 @@ def _shared(record: Any, part: Part) -> list[Any]:
 
 def _is_made_from(record: Any, part: Part) -> bool:
     """Whether a new record holds an object that it can only have from the old one."""
-    return any(_is_telling(item) and not _is_interned(item) for item in _shared(record, part))
+    return any(_is_telling(item, record) and not _is_interned(item) for item in _shared(record, part))
 
 
 def _may_be_copy(record: Any, part: Part) -> bool:
     """Small numbers and letters are shared by chance too, so they count only if at most one field differs."""
     shared = _shared(record, part)
-    return _is_made_from(record, part) or (any(map(_is_telling, shared)) and len(shared) >= len(part.held) - 1)
+    return _is_made_from(record, part) or (
+        any(_is_telling(item, record) for item in shared) and len(shared) >= len(part.held) - 1
+    )
 
 
-def _is_telling(item: Any) -> bool:
-    """Unrelated records share None, flags, zeros and empty values all the time."""
-    if item is None or isinstance(item, bool | Enum):
+def _is_telling(item: Any, record: Any) -> bool:
+    """Unrelated records share None, flags, constants, zeros and empty values all the time."""
+    kind: Any = type(record)
+    if item is None or isinstance(item, bool | Enum) or any(item is constant for constant in constants(kind)):
         return False
     return bool(item) if isinstance(item, int | str | bytes | tuple | frozenset) else True
 

@@ -3,7 +3,7 @@
 import copy  # noqa: F401 - the programs use it
 import json
 from dataclasses import dataclass, field, replace  # noqa: F401
-from typing import Any, Generic, TypedDict, TypeVar
+from typing import Any, Generic, Literal, TypedDict, TypeVar
 
 import attrs
 import msgspec
@@ -317,3 +317,28 @@ def test_a_shared_small_number_gives_a_new_record_no_fields() -> None:
     shop.refuses("rows['b'], rows['a'] = rows['a'], Item('cc', 4)", "displaced")
     stored = shop.run("rows['b'] = rows['a']; rows['a'] = replace(rows['a'], count=5)")
     assert stored == {"a": item("aa", 1, 5), "b": item("aa", 1, 4)}
+
+
+@dataclass
+class Job:
+    """All its records share a literal and a default."""
+
+    name: str
+    state: Literal["in progress", "done"]
+    queue: str = "the default"
+
+
+class JobModel(pydantic.BaseModel):
+    """The same for Pydantic."""
+
+    name: str
+    state: Literal["in progress", "done"]
+    queue: str = "the default"
+
+
+@pytest.mark.parametrize("kind", [Job, JobModel])
+def test_a_shared_constant_does_not_make_a_copy(kind) -> None:
+    """The new record neither inherits nor is refused."""
+    shop = Shop(kind, a={"name": "old", "state": "in progress", "serial": 1})
+    stored = shop.run(f"rows['b'] = rows['a']; rows['a'] = {kind.__name__}(name='new', state=rows['b'].state)")
+    assert (stored["a"].get("serial"), stored["b"]["serial"]) == (None, 1)

@@ -92,17 +92,17 @@ class Table(Container, MutableMapping[K, V]):
         self.update(other)
         return self
 
-    def keys(self) -> TableKeys[K]:
+    def keys(self) -> KeysView[K]:
         """The keys, in order."""
-        return TableKeys(self)
+        return _Keys(self)
 
-    def items(self) -> TableItems[K, V]:
+    def items(self) -> ItemsView[K, V]:
         """The keys and values, in the order of the keys."""
-        return TableItems(self)
+        return _Items(self)
 
-    def values(self) -> TableValues[V]:
+    def values(self) -> ValuesView[V]:
         """The values, in the order of their keys."""
-        return TableValues(self)
+        return _Values(self)
 
     def clear(self) -> None:
         """Delete all rows.  Each one counts towards the limit of a call."""
@@ -147,7 +147,7 @@ class Table(Container, MutableMapping[K, V]):
         return map(self._keys.decode, keys, repeat(len(self._key)))
 
 
-class TableKeys(KeysView[K]):
+class _Keys(KeysView[K]):
     """The keys of a table, as a set that can be reversed."""
 
     _mapping: Table[K, Any]
@@ -156,7 +156,7 @@ class TableKeys(KeysView[K]):
         return reversed(self._mapping)
 
 
-class TableItems(ItemsView[K, V]):
+class _Items(ItemsView[K, V]):
     """The items of a table, read in pages."""
 
     _mapping: Table[K, V]
@@ -168,7 +168,7 @@ class TableItems(ItemsView[K, V]):
         return self._mapping.range(reverse=True)
 
 
-class TableValues(ValuesView[V]):
+class _Values(ValuesView[V]):
     """The values of a table, read in pages."""
 
     _mapping: Table[Any, V]

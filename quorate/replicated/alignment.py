@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import operator
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Literal, get_args, get_origin
 
@@ -90,9 +91,11 @@ def has_objects(value: Any, objects: list[Any]) -> bool:
     return len(present) == len(objects) and all(map(operator.is_, present, objects))
 
 
-@lru_cache(maxsize=1024)
-def _has_parts(kind: Any) -> bool:
+def _can_have_parts(kind: Any) -> bool:
     return issubclass(kind, _COLLECTIONS) or field_names(kind) is not None
+
+
+_has_parts: Callable[[Any], bool] = lru_cache(maxsize=1024)(_can_have_parts)
 
 
 @lru_cache(maxsize=1024)
@@ -145,6 +148,20 @@ def children(value: Any, tree: Any) -> dict[Any, Any] | None:
         if isinstance(item, dict) and names.get(name, name) not in held and item and item.keys() <= held.keys():
             found[name] = Envelope({field: held[field] for field in item})
     return found
+
+
+def omitted(record: Any, tree: dict[str, Any]) -> dict[str, tuple[Any, Any]]:
+    """The records that a record's JSON leaves out since they equal a default, each with its own tree."""
+    kind: Any = type(record)
+    names, held = wire_names(kind), members(record)
+    if any(isinstance(item, dict | list) and name not in names and name not in held for name, item in tree.items()):
+        return {}  # A serializer may have written them under other names.
+    missing = {name: held[field] for name, field in names.items() if name not in tree}
+    with suppress(TypeError, ValueError, msgspec.MsgspecError):
+        return {
+            name: (item, parse(to_json(item))) for name, item in missing.items() if any(map(is_record, parts_of(item)))
+        }
+    return {}  # An excluded field need not have a JSON form.
 
 
 def unwrapped(value: Any) -> Any:

@@ -26,6 +26,7 @@ from quorate.replicated.alignment import (
     has_surplus,
     is_record,
     members,
+    omitted,
     parse,
     parts_of,
     read_as,
@@ -150,9 +151,13 @@ def _find(value: Any, known: Any, stored: Any) -> Part:
         if were_merged or has_surplus(stored, known):
             part.is_opaque, part.has_unknown, part.records = True, True, records
         return part
-    names = wire_names(type(value))
+    kind: Any = type(value)
+    names = wire_names(kind)
     if isinstance(known, dict):
         part.fields = {name: item for name, item in stored.items() if name not in known and name not in names}
+        for name, (item, tree) in omitted(value, known).items():
+            if name in stored:
+                part.inner[name] = _find(item, tree, stored[name])
     elif is_record(value):
         part.fields = dict(list(enumerate(stored))[_array_length(value) :])
     for place, item in inner.items():
@@ -248,8 +253,21 @@ class _Merge:
         for place, item in inner.items():
             if type(item) not in SCALARS or isinstance(tree[place], dict | list):
                 self._visit(draft, item, tree[place], earlier.get(place), additions)
+        shown = [*inner.values(), *self._visit_omitted(draft, value, tree, earlier, additions)]
         if any(item is None and tree[place] is not None for place, item in inner.items()):
-            self._refuse_hidden(value, shown=inner.values(), part=part)
+            self._refuse_hidden(value, shown, part)
+
+    def _visit_omitted(
+        self, draft: Draft, value: Any, tree: Any, earlier: dict[Any, Part], additions: list[_Addition]
+    ) -> list[Any]:
+        """A record that equals a default is written after all, if it has unknown fields.  Returns all such records."""
+        left_out = omitted(value, tree) if isinstance(tree, dict) else {}
+        for name, (item, inner) in left_out.items():
+            count = len(additions)
+            self._visit(draft, item, inner, earlier.get(name), additions)
+            if len(additions) > count:
+                tree[name] = inner
+        return [item for item, _ in left_out.values()]
 
     def _note_record(self, draft: Draft, record: Any, part: Part | None) -> None:
         if id(record) not in self._were_read and not isinstance(record, Envelope):
@@ -363,7 +381,7 @@ def _pair_equal(new: dict[Any, tuple[Any, Any]], gone: dict[Any, Part], keeps_pl
     places: dict[tuple[type, bytes], list[Any]] = defaultdict(list)
     for place, (item, tree) in new.items():
         places[type(item), to_json(tree)].append(place)
-    found = {}
+    found: dict[Any, Part] = {}
     for content, heirs in places.items():
         parts = old.get(content, [])
         stay = keeps_places and [gone.get(place) for place in heirs] == parts
@@ -457,8 +475,8 @@ def _fill(addition: _Addition, original: Any, keeps: Callable[[tuple[type, Any]]
     if fields:
         # With `omit_defaults`, an array ends before its last known field.
         values = msgspec.structs.astuple(value)
-        omitted = _array_length(value) - len(tree)
-        tree.extend((*values[len(values) - omitted :], *fields.values()))
+        missing = _array_length(value) - len(tree)
+        tree.extend((*values[len(values) - missing :], *fields.values()))
 
 
 def _reads_back(draft: Draft, raw: bytes) -> bool:

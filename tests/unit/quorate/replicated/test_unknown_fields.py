@@ -342,3 +342,20 @@ def test_a_shared_constant_does_not_make_a_copy(kind) -> None:
     shop = Shop(kind, a={"name": "old", "state": "in progress", "serial": 1})
     stored = shop.run(f"rows['b'] = rows['a']; rows['a'] = {kind.__name__}(name='new', state=rows['b'].state)")
     assert (stored["a"].get("serial"), stored["b"]["serial"]) == (None, 1)
+
+
+def test_a_record_that_equals_its_default_is_stored_for_its_unknown_fields() -> None:
+    """Old code would leave it out."""
+
+    class Sparse(pydantic.BaseModel):
+        count: int
+        top: Item = Item("aa")
+
+        @pydantic.model_serializer(mode="wrap")
+        def shorten(self, write: Any) -> dict[str, Any]:
+            return {"count": self.count} if self.top == Item("aa") else write(self)
+
+    shop = Shop(Sparse, k={"count": 1, "top": A1}, plain={"count": 1})
+    stored = shop.run("rows['k'].count = rows['plain'].count = 2")
+    assert stored == {"k": {"count": 2, "top": A1}, "plain": {"count": 2}}
+    assert shop.run("rows['plain'].top = rows.pop('k').top") == {"plain": {"count": 2, "top": A1}}

@@ -56,7 +56,7 @@ class Oracle:
 
     def show(self, shop: Any, version: str) -> str:
         """The state of a shop, be it plain or replicated."""
-        parts = dict(shop.rows.items()), list(shop.queue), shop.spare
+        parts = dict(sorted(shop.rows.items())), list(shop.queue), shop.spare
         return ", ".join(self.schema.show(part, version) for part in parts)
 
     def reset(self, state: str) -> None:
@@ -147,7 +147,8 @@ class Oracle:
         if _is(source, "tuple"):
             self._run(f"{path} = {path}[::-1]")
         elif _is(source, "dict"):
-            self._run(f"{path} = dict(zip(sorted({path}), [{path}[key] for key in sorted({path})][::-1]))")
+            forms = ["dict(zip({0}, reversed({0}.values())))", "dict(reversed({0}.items()))"]
+            self._run(f"{path} = {self.random.choice(forms).format(path)}")
         elif len(numbers := sorted({one.n for one in source.value})) == len(source.value):
             n = self.random.choice(numbers)
             if target := self._pick(lambda one: _is(one, "list", "dict") and one.kind.item == source.kind.item):

@@ -60,7 +60,7 @@ SCALARS = (
     Scalar("datetime.datetime", (_time("03:04:00+00:00"), _time("03:04:05.000006+02:00"), _time("09:00:00"))),
     Scalar("list[int]", ("[]", "[1]", "[2, 1, 2]"), ("[None]",)),
     Scalar("set[str]", ("set()", "{'a'}", "{'a', 'b', 'c', 'd'}")),
-    Scalar("dict[str, int]", ("{}", "{'a': 1}", "{'b': 2, 'ref': 3}"), ("{1: 1}",)),
+    Scalar("dict[str, int]", ("{}", "{'a': 1}", "{'ref': 3, 'b': 2}"), ("{1: 1}",)),
 )
 HASHABLE = SCALARS[:10]
 LOWERED = Scalar("str", ("''", "'a'", "'b'"), ("'LOUD'",))
@@ -267,7 +267,7 @@ class Schema:
         if record := self.records.get(type(value).__name__):
             return _call(record, {name: self.show(getattr(value, name), version) for name in record.fields(version)})
         if isinstance(value, dict):
-            return "{" + ", ".join(f"{key!r}: {self.show(value[key], version)}" for key in sorted(value)) + "}"
+            return "{" + ", ".join(f"{key!r}: {self.show(one, version)}" for key, one in value.items()) + "}"
         if isinstance(value, list | tuple | set):
             items = [self.show(item, version) for item in value]
             return _collection(type(value).__name__, sorted(set(items)) if isinstance(value, set) else items)

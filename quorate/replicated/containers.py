@@ -16,6 +16,7 @@ from quorate.replicated.transaction import prefix_end
 from quorate.replicated.values import ValueCodec
 from storage.kv.protocol import NUMBER_MAX
 from transport.client.errors import BadRequest
+from transport.telemetry.logs import with_log_text
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -318,9 +319,11 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
             # An error that is not about the item, such as the use of a view after its call, comes again here.
             index = self._rows.count(self._key, passed)
             name = self._codec.label.rpartition(".")[2]
-            raise TypeError(
-                f"{error}; to drop the item, catch this error in a command and run `del self.{name}[{index}]` there, "
-                "or remove its key with `quorate kv delete`"
+            remedy = f"to drop the item, catch this error in a command and run `del self.{name}[{index}]` there"
+            # A singleton's loop ends with this error, and only its log tells of that.
+            raise with_log_text(
+                TypeError(f"{error}; {remedy}, or remove its key with `quorate kv delete`"),
+                f"{self._codec.label} cannot read its item {index}; {remedy}",
             ) from None
 
     def _note_head(self, key: str) -> None:

@@ -184,6 +184,9 @@ class Rows:
             row = self._rows[key] = _Row(codec, value, known)
             if self._is_command:
                 row.objects, row.before = self._unknown.read(value, raw, known)
+                if known != raw and to_json(codec.decode(raw, key)) != known:
+                    # A default such as `uuid4` has filled a new field.  The next call must read the same.
+                    row.saved = None
         return value
 
     def _flush(self) -> None:

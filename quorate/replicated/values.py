@@ -93,7 +93,7 @@ class ValueCodec:
         except (msgspec.DecodeError, ValueError) as error:
             raise TypeError(
                 f"{self.label} cannot read {key!r}: {_one_line(error)}; "
-                "give a new field a default, and a field with a new type a new name"
+                "give a new field a default and a field with a new type a new name, or replace or delete a wrong row"
             ) from None
 
     def encode(self, value: Any) -> bytes:

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Hashable
 from pathlib import Path
 from traceback import extract_tb, format_tb, walk_tb
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from transport.errors import QuorateError
 from transport.util.text import escaped
@@ -24,12 +24,15 @@ from transport.util.text import escaped
 if TYPE_CHECKING:
     from asyncio import TimerHandle
 
+E = TypeVar("E", bound=BaseException)
+
 BURST: Final = 64
 PERIOD_S: Final = 30.0
 KINDS_MAX: Final = 1_000
 """The limit on tracked kinds of lines, beyond which all counts reset.  Only other libraries reach it."""
 
 _OWN: Final = frozenset({"actors", "commands", "quorate", "storage", "transport"})
+_LOG_TEXT: Final = "_quorate_log_text"
 _ASYNCIO: Final = "asyncio"
 _CALLBACK: Final = "in callback"
 
@@ -44,10 +47,18 @@ def logger(name: str, *first: Callable[[logging.LogRecord], bool], burst: int = 
     return found
 
 
+def with_log_text(error: E, text: str) -> E:
+    """The error, with a text for logs in place of its own, which quotes stored data."""
+    setattr(error, _LOG_TEXT, text)
+    return error
+
+
 def describe_error(error: BaseException) -> str:
     """An exception in one line that is fit for a log."""
     kind = type(error).__name__
-    if isinstance(error, QuorateError) or type(error).__module__.partition(".")[0] in _OWN:
+    if (fit := getattr(error, _LOG_TEXT, None)) is not None:
+        text = escaped(fit)
+    elif isinstance(error, QuorateError) or type(error).__module__.partition(".")[0] in _OWN:
         text = escaped(" ".join(str(error).split()))
     elif isinstance(error, OSError):
         text = os.strerror(error.errno) if isinstance(error.errno, int) else ""

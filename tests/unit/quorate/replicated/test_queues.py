@@ -15,6 +15,7 @@ from quorate import Client, OutcomeUnknown, Queue, Replicated, SyncClient, Table
 from quorate.testing import Servers, quorate_servers
 from storage.kv import protocol as kv
 from tests.support.pages import blocks
+from transport.telemetry.logs import trace_of
 
 __all__ = ["quorate_servers"]
 
@@ -127,6 +128,19 @@ def test_an_unreadable_item_is_named_and_can_be_dropped(opened: tuple[Shop, Put]
     shop.drop(1)
 
     assert shop.mails() == ["good"]
+
+
+def test_a_log_names_an_unreadable_item_by_its_place_and_quotes_no_data(opened: tuple[Shop, Put]) -> None:
+    shop, put = opened
+    put("secret", b"7")
+
+    with pytest.raises(TypeError, match="secret") as raised:
+        shop.next_mail()
+
+    logged = trace_of(raised.value)
+    assert "Shop.outbox cannot read its item 0" in logged
+    assert "`del self.outbox[0]`" in logged
+    assert "secret" not in logged
 
 
 def test_the_manuals_command_drops_only_an_unreadable_item() -> None:

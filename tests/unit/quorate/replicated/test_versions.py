@@ -2,11 +2,13 @@
 
 import asyncio
 import re
+from dataclasses import dataclass, field
 from types import SimpleNamespace
+from uuid import UUID, uuid4
 
 import pytest
 
-from quorate import Client, SyncClient
+from quorate import Client, Replicated, SyncClient, Table, command, query
 from quorate.testing import Servers
 from tests.unit.project.sources import ROOT
 
@@ -62,3 +64,38 @@ def test_no_answer_or_exception_rests_on_a_deleted_row(address, page) -> None:
             desk.book("B", "bob")
         other.kv.delete("replicated/desk/default/seats/B")
         assert desk.book("B", "bob").who == "bob"
+
+
+@dataclass
+class Login:
+    """A record whose new field has no constant default."""
+
+    who: str
+    token: UUID = field(default_factory=uuid4)
+
+
+class Site(Replicated, name="site"):
+    """Reads rows from before that field."""
+
+    logins: Table[str, Login]
+
+    @command
+    def hand_out(self, key: str) -> UUID:
+        return self.logins[key].token
+
+    @query
+    def token(self, key: str) -> UUID:
+        return self.logins[key].token
+
+
+@pytest.mark.parametrize("more", ["", ',"newer":1'])
+def test_a_random_default_that_a_command_has_read_is_stored(address, more) -> None:
+    """Otherwise each call would see another one.  A field of still newer code stays."""
+    with SyncClient(address, timeout_s=60) as client:
+        site, key = Site.on(client), "replicated/site/default/logins/a"
+        client.kv.put(key, f'{{"who":"ann"{more}}}')
+
+        token = site.hand_out("a")
+
+        assert site.token("a") == site.hand_out("a") == token
+        assert client.kv.get(key).value.decode() == f'{{"who":"ann","token":"{token}"{more}}}'

@@ -10,7 +10,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Literal, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 import msgspec.inspect
@@ -70,19 +70,36 @@ def members(record: Any) -> dict[Any, Any]:
 
 
 def parts_of(value: Any) -> list[Any]:
-    """A value, and every record and collection in it."""
+    """A value, and every record and collection in it.  Commands call this for each row, so it skips what it can."""
     found = [value]
+    leaves: list[Any] = []
     for part in found:
         kind: Any = type(part)
-        if (names := field_names(kind)) is not None:
+        if (names := _deep_fields(kind)) is not None:
             for name in names:
                 if _has_parts(type(item := getattr(part, name, None))):
                     found.append(item)
         elif isinstance(part, _COLLECTIONS):
             items = part.values() if isinstance(part, dict) else part
-            if not SCALARS.issuperset(map(type, items)):
+            kinds: set[Any] = set(map(type, items))
+            if len(kinds) == 1 and _deep_fields(*kinds) == ():
+                leaves += items
+            elif not kinds <= SCALARS:
                 found += [item for item in items if _has_parts(type(item))]
-    return found
+    return found + leaves
+
+
+@lru_cache(maxsize=1024)
+def _deep_fields(kind: Any) -> tuple[str, ...] | None:
+    """The fields of a record's class that may hold a record or a collection; None for any other class."""
+    names = field_names(kind)
+    if names is None:
+        return None
+    try:
+        declared = get_type_hints(kind)
+    except (NameError, TypeError):
+        return names
+    return tuple(name for name in names if not any(declared.get(name) is scalar for scalar in SCALARS))
 
 
 def has_objects(value: Any, objects: list[Any]) -> bool:

@@ -97,8 +97,7 @@ class UnknownFields:
 
     def read(self, value: Any, stored: bytes, known: bytes) -> tuple[list[Any], Part | None]:
         """Note a value before the method gets it.  Returns its objects, and its part if it has unknown fields."""
-        is_flat = known.find(b"{", 1) < 0 and known.find(b"[", 1) < 0
-        objects = [value] if is_flat and unwrapped(value) is value else parts_of(value)
+        objects = parts_of(value)
         self._read.append(objects)
         part = self.replaced(value, stored, known)
         if part is not None:

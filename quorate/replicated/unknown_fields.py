@@ -83,6 +83,7 @@ class _DoubtError(Exception):
 
 
 _COPIED = "change that record in place, or remove, move and replace records in separate commands"
+_IN_PLACE = "read the row and change it in place within the command, or `del` it first to drop those fields"
 
 
 class UnknownFields:
@@ -122,6 +123,7 @@ class UnknownFields:
         merge = _Merge(self._parts, self._in_opaque, were_read, alive)
         plans = [(draft, merge.plan(draft)) for draft in drafts]
         merge.refuse_stray_copies()
+        merge.refuse_moved_equals()
         return ((draft.key, _checked(draft, *plan)) for draft, plan in plans)
 
     def _register(self, part: Part) -> None:
@@ -192,6 +194,8 @@ class _Merge:
         self._inherited: set[Part] = set()
         self._new: list[tuple[Draft, Any, Part | None]] = []
         """The records that the method made, and the part that each inherits."""
+        self._unplaced: list[tuple[Draft, Any, Any]] = []
+        """Those that inherit nothing, each with its JSON."""
 
     def plan(self, draft: Draft) -> tuple[Any, list[_Addition]]:
         """A row's new JSON, and what to add to it."""
@@ -229,6 +233,24 @@ class _Merge:
                         why = f"a new {kind} may be a copy of one that is gone, and had {_listed(part)}"
                         raise _refusal(draft, f"{why}; {_COPIED}")
 
+    def refuse_moved_equals(self) -> None:
+        """A value that was edited outside the call may have a record in another place than the stored row has."""
+        lost: dict[str, dict[tuple[type, bytes], Part]] = {}
+        for draft, record, tree in self._unplaced:
+            if draft.key not in lost:
+                orphans = () if draft.before is None else self._orphans(draft.before)
+                lost[draft.key] = {(type(part.value), canonical(part.known)): part for part in orphans}
+            if lost[draft.key] and (part := lost[draft.key].get((type(record), canonical(tree)))):
+                why = f"a new {type(record).__name__} equals one that had {_listed(part)} in another place"
+                raise _refusal(draft, f"{why}; {_IN_PLACE}")
+
+    def _orphans(self, part: Part) -> Iterator[Part]:
+        """The records whose unknown fields nothing has taken."""
+        if part.own_fields() and part not in self._inherited and id(part.value) not in self._alive:
+            yield part
+        for inner in part.inner.values():
+            yield from self._orphans(inner)
+
     def _visit(self, draft: Draft, value: Any, tree: Any, before: Part | None, additions: list[_Addition]) -> None:
         value = unwrapped(value)
         part = self._part_for(value, before)
@@ -243,7 +265,7 @@ class _Merge:
             self._refuse_hidden(value)
             return
         if is_record(value):
-            self._note_record(draft, value, part)
+            self._note_record(draft, value, tree, part)
             if part is not None and part.fields:
                 additions.append(_Addition(part, value, tree))
         earlier = {} if part is None else part.inner
@@ -268,9 +290,11 @@ class _Merge:
                 tree[name] = inner
         return [item for item, _ in left_out.values()]
 
-    def _note_record(self, draft: Draft, record: Any, part: Part | None) -> None:
+    def _note_record(self, draft: Draft, record: Any, tree: Any, part: Part | None) -> None:
         if id(record) not in self._were_read and not isinstance(record, Envelope):
             self._new.append((draft, record, part))
+            if part is None:
+                self._unplaced.append((draft, record, tree))
         if part is not None:
             self._inherited.add(part)
 
@@ -363,6 +387,12 @@ class _Merge:
                     raise _DoubtError(f"several items of a list were replaced at once; {_COPIED}")
                 assert own is not None
                 found[place] = own
+        elif id(value) not in self._were_read and self._were_read.isdisjoint(present):
+            # The whole collection may have been edited outside the call, where its items have no identity.
+            taken = set(found.values())
+            lost = {type(inner.value) for inner in gone.values() if inner not in taken and self._has_orphans(inner)}
+            if any(type(items[place]) in lost for place in new if place not in found):
+                raise _DoubtError(f"a new {type(value).__name__} has items that may be changed old ones; {_IN_PLACE}")
         return found
 
 

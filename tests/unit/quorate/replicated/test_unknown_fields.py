@@ -359,3 +359,15 @@ def test_a_record_that_equals_its_default_is_stored_for_its_unknown_fields() -> 
     stored = shop.run("rows['k'].count = rows['plain'].count = 2")
     assert stored == {"k": {"count": 2, "top": A1}, "plain": {"count": 2}}
     assert shop.run("rows['plain'].top = rows.pop('k').top") == {"plain": {"count": 2, "top": A1}}
+
+
+@pytest.mark.parametrize("read", ["", "rows['k']; "])
+def test_a_row_that_was_edited_outside_the_call_loses_no_field_in_silence(read) -> None:
+    """Its records are all new, so only their content and their places tell which is which."""
+    shop = Shop(Order, k=order(todo=[A1, B3]))
+    shop.refuses(f"{read}rows['k'] = Order([Item('aa', 4), Item('bb'), Item('cc')])", "may be changed old ones")
+    shop.refuses(f"{read}rows['k'] = Order([Item('aa', 4)])", "may be changed old ones")
+    shop.refuses(f"{read}rows['k'] = Order([Item('aa')], [Item('bb')])", "in another place")
+    assert shop.run(f"{read}rows['k'] = Order([Item('aa', 4), Item('bb')])")["k"]["todo"] == [item("aa", 1, 4), B3]
+    assert shop.run(f"{read}rows['k'] = Order([Item('cc'), Item('aa', 4), Item('bb')])")["k"]["todo"][2] == B3
+    assert shop.run(f"{read}rows['k'] = Order([Item('bb')])")["k"]["todo"] == [B3]

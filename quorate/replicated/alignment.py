@@ -35,6 +35,17 @@ def canonical(tree: Any) -> bytes:
     return b"[%b]" % b",".join(sorted(map(canonical, tree))) if isinstance(tree, list) else to_json(tree)
 
 
+def content_of(value: Any, tree: Any) -> bytes:
+    """A form of a value's tree that does not depend on the order of its sets.  The order of a list counts."""
+    value = unwrapped(value)
+    if isinstance(value, set | frozenset):
+        return canonical(tree)
+    inner = children(value, tree) if isinstance(tree, dict | list) else None
+    if inner is None:
+        return to_json(tree)
+    return b"(%b)" % b",".join(to_json(place) + content_of(item, tree[place]) for place, item in inner.items())
+
+
 def has_surplus(stored: Any, known: Any) -> bool:
     """Whether one tree has a name, at any depth, that the other lacks."""
     return not set(_paths(stored, ())) <= set(_paths(known, ()))

@@ -23,6 +23,7 @@ from quorate.replicated.alignment import (
     canonical,
     children,
     constants,
+    content_of,
     has_surplus,
     is_record,
     members,
@@ -406,10 +407,10 @@ def _pair_equal(new: dict[Any, tuple[Any, Any]], gone: dict[Any, Part], keeps_pl
     """Pair new items with the equal ones that are gone, as after a deep copy."""
     old: dict[tuple[type, bytes], list[Part]] = defaultdict(list)
     for part in gone.values():
-        old[type(part.value), to_json(part.known)].append(part)
+        old[type(part.value), content_of(part.value, part.known)].append(part)
     places: dict[tuple[type, bytes], list[Any]] = defaultdict(list)
     for place, (item, tree) in new.items():
-        places[type(item), to_json(tree)].append(place)
+        places[type(item), content_of(item, tree)].append(place)
     found: dict[Any, Part] = {}
     for content, heirs in places.items():
         parts = old.get(content, [])

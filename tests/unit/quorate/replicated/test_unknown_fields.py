@@ -371,3 +371,12 @@ def test_a_row_that_was_edited_outside_the_call_loses_no_field_in_silence(read) 
     assert shop.run(f"{read}rows['k'] = Order([Item('aa', 4), Item('bb')])")["k"]["todo"] == [item("aa", 1, 4), B3]
     assert shop.run(f"{read}rows['k'] = Order([Item('cc'), Item('aa', 4), Item('bb')])")["k"]["todo"][2] == B3
     assert shop.run(f"{read}rows['k'] = Order([Item('bb')])")["k"]["todo"] == [B3]
+
+
+def test_copies_of_twins_keep_their_places_however_their_sets_are_ordered() -> None:
+    """0 and 8 collide in a small set, so it keeps the order in which they were added."""
+    twins = [{"x": [0, 8], "serial": 1}, {"x": [8, 0], "serial": 2}]
+    stored = Shop(list[Box[set[int]]], k=twins).run("rows['k'] = [Box(set([8, 0])), Box(set([0, 8]))]")
+    assert [twin["serial"] for twin in stored["k"]] == [1, 2]
+    stored = Shop(list[Box[list[int]]], k=twins).run("rows['k'] = [Box([8, 0]), Box([0, 8])]")
+    assert stored["k"] == twins[::-1]

@@ -81,7 +81,7 @@ class Oracle:
         keeping += [self.regroup, self.scan]
         adding = [self.edit, self.reorder, self.insert, self.twin, self.twin, self.scan]
         alone = [self.assign, self.assign_row, self.replace, self.copy, self.slide, self.hand_over, self.spoil]
-        alone += [self.rebuild]
+        alone += [self.rebuild, self.save, self.save]
         had_doubt = self._doubt()
         while not change.lines:
             kinds, most = self.random.choice([(keeping, 3), (adding, 3), (alone, 1)])
@@ -206,6 +206,23 @@ class Oracle:
             how, which = self.random.choice(["copy", "deepcopy"]), self.random.choice(["::-1", "1:"])
             self._run(f"{place.path} = [copy.{how}(one) for one in {place.path}[{which}]]")
             self._may_be_refused("copies take the place of other items")
+
+    def save(self) -> None:
+        """Store a row that an earlier call returned and the caller has changed: all its objects are new."""
+        if not (row := self._pick(lambda one: one.path[:-5] == "self.rows")):
+            return
+        inside = [place for place in self._walk(row) if place.path != row.path or _is(place, "list")]
+        fields = [one for one in inside if isinstance(one.kind, Scalar) and one.can_assign and one.path[-2:] != ".n"]
+        lists = [one for one in inside if _is(one, "list") and one.value]
+        if fields:
+            place = self.random.choice(fields)
+            self._run(f"{place.path} = {self._make(place.kind)}")
+        if lists and self.random.random() < 0.6:
+            place = self.random.choice(lists)
+            self._run(place.path + self.random.choice([".pop()", f".append({self._make(place.kind.item)})"]))
+        if any(_is(one, "list", "tuple", "set") for one in inside):
+            self._may_be_refused("only their content tells which items the new ones were")
+        self._change.lines = [f"{row.path} = {self.schema.show(row.value, self._change.version)}"]
 
     def slide(self) -> None:
         if place := self._pick(lambda one: _is(one, "list") and len(one.value) > 1):

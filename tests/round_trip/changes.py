@@ -239,7 +239,21 @@ class Oracle:
     def _assign(self, place: Place) -> None:
         self._run(f"{place.path} = {self._make(place.kind)}")
         if self._is_old:
-            self._inherit(place.value, eval(place.path, {"self": self.shop}))  # noqa: S307 - the test's own source
+            after = place._replace(value=eval(place.path, {"self": self.shop}))  # noqa: S307 - the test's own source
+            gone, new = self._contents(place), self._contents(after)
+            if any(content == other and path != at for path, content in new.items() for at, other in gone.items()):
+                self._may_be_refused("a new record is just what `replace` makes of one that was elsewhere")
+            self._inherit(place.value, after.value)
+
+    def _contents(self, place: Place) -> dict[str, list[str]]:
+        """Each record's class and its known fields but `n`, by its path.  Records with only defaults are left out."""
+        found = {}
+        for path, _, value, _ in self._walk(place):
+            if record := self._record(value):
+                shown = {name: self.schema.show(getattr(value, name), "old") for name in record.old if name != "n"}
+                if any(text != getattr(record.old[name], "values", [None])[0] for name, text in shown.items()):
+                    found[path] = [record.annotation, *shown.values()]
+        return found
 
     def _inherit(self, old: Any, new: Any) -> None:
         """The manual's one departure from plain Python: a new record inherits from one of its type at its key."""

@@ -8,16 +8,14 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from attrs import define
-from msgspec import Struct
 
 from storage.kv import etcd_protocol as etcd
 from storage.kv.history import KeyChange, KeyChanges
 from storage.kv.keys import ALL_KEYS, Span, is_one_key, shared_prefix
-from storage.kv.protocol import Changes, Failed, Query, encode
+from storage.kv.protocol import Changes, Failed, encode
 from storage.kv.records import key_value
 from storage.kv.store import change_of
 from transport.protocol import Code, Response, encode_payload
-from transport.util.decoding import Decode, decoder
 
 if TYPE_CHECKING:
     from actors.runtime.actor import Sender
@@ -25,20 +23,6 @@ if TYPE_CHECKING:
 _MEASURED_CHANGES = 16
 
 _revision = attrgetter("revision")
-
-
-class RawWatch(Struct, tag="raw_watch", array_like=True, frozen=True):
-    """A watch of this server's feed (actors/etcd/feed.py), answered with `KeyChanges` or etcd's `Refusal`.
-
-    until: if not 0, it is also answered when the history has no change of the span up to this revision.
-    """
-
-    span: Span
-    after: int
-    until: int = 0
-
-
-decode_watch: Decode[Query | etcd.RangeWatch | RawWatch] = decoder(Query | etcd.RangeWatch | RawWatch)
 
 
 @define(eq=False)

@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from actors.app import STORE
-from actors.gateway.pending_watches import RawWatch, decode_watch
 from storage.kv import etcd_protocol as etcd
 from storage.kv.commit_protocol import Commit, Fetch
 from storage.kv.keys import ALL_KEYS, Span, key_bytes, key_text, shared_prefix, span_of
@@ -36,6 +35,7 @@ from storage.kv.protocol import (
     decode_command,
     decode_query,
 )
+from storage.kv.watch_protocol import RawWatch, decode_watch
 from transport.keys import Role
 from transport.operations import operation
 from transport.protocol import Request, decode_commands

@@ -34,7 +34,7 @@ from typing import TYPE_CHECKING, Final
 from attrs import define
 
 from actors.gateway.budget import SMALL_BYTES, Places
-from actors.gateway.pending_watches import ChangesFor, PendingWatch, PendingWatches, RawWatch, decode_watch
+from actors.gateway.pending_watches import ChangesFor, PendingWatch, PendingWatches
 from actors.gateway.requests import Answer, refusal
 from actors.raft.messages import Follow, Read
 from storage.envelope import RAW
@@ -42,6 +42,7 @@ from storage.kv.etcd_protocol import RangeWatch
 from storage.kv.history import KeyChanges
 from storage.kv.keys import ALL_KEYS, Span, is_one_key, span_of
 from storage.kv.protocol import ChangesIn, Failed, Watch, encode, watch
+from storage.kv.watch_protocol import RawWatch, decode_watch
 from transport.protocol import STALE, Code, Response, decode_payload
 from transport.util.decoding import UNDECODABLE, Decode, decoder
 from transport.wire import WireError

@@ -64,7 +64,7 @@ class RaftTiming:
     election_min_s, election_max_s: a follower that hears no leader for a random time between the two asks for votes.
         With shorter times a busy machine elects for no reason.
     spread_s: when a lone entry also goes to the followers that its commit did not need; 0 for at once
-        (actors/raft/leader.py).
+        (actors/raft/core/leader.py).
     snapshot_entries, snapshot_bytes: a snapshot is due after so much was applied since the last one.
     tail_entries: entries kept behind a snapshot, so that a slow follower gets entries and no snapshot.
     stable_s: how long a standby must have been healthy before it votes (autopilot's ServerStabilizationTime).

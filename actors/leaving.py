@@ -13,7 +13,7 @@ from typing import Any
 
 from actors.gossip.messages import LeaveRequest
 from actors.identity import Identity
-from actors.raft.messages import RaftStatusRequest, RaftView, TransferLeadership, ViewRequest
+from actors.raft.core.messages import RaftStatusRequest, RaftView, TransferLeadership, ViewRequest
 from actors.reconciler.messages import ReconcilerStatusRequest
 from actors.runtime.actor import AskError
 from actors.runtime.system import System

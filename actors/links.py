@@ -12,7 +12,7 @@ from actors.gossip.messages import LookElsewhere, NoLink, SuspectDead
 from actors.identity import Identity
 from actors.keyring.keyring import Keyring
 from actors.keyring.messages import UseRing
-from actors.raft.messages import KeepLinks, PeerGone
+from actors.raft.core.messages import KeepLinks, PeerGone
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.system import System
 from transport.limits import LinkLimits

@@ -18,8 +18,8 @@ from tempfile import TemporaryDirectory
 from zlib import crc32
 
 from actors.config import NodeConfig
-from actors.raft.applier import Applier
-from actors.raft.entries import encode_commands
+from actors.raft.apply.applier import Applier
+from actors.raft.core.entries import encode_commands
 from actors.server.node import Node
 from storage.digests import ResultChecksums, StateDigest, compared_result
 from storage.disk.raft_db import RaftDb

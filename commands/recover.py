@@ -19,9 +19,9 @@ from click.core import ParameterSource
 from msgspec import convert
 
 from actors.gossip.member import Status
-from actors.raft.configuration import HISTORIES_FROM_LEVEL
+from actors.raft.core.configuration import HISTORIES_FROM_LEVEL
+from actors.raft.core.witnesses import describe
 from actors.raft.recovery import Peer, Recovery, RecoveryError, Standing, names, plan_recovery
-from actors.raft.witnesses import describe
 from commands.common.environment import environment
 from commands.common.option_types import FILE, FOLDER, TEXT, TIMEOUT
 from commands.common.printing import plain, say_lines

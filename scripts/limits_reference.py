@@ -86,7 +86,10 @@ SECTIONS: Final = {
             "refused, at [level 2](upgrades.md#levels-and-formats)",
         ),
         Limit(
-            "backups that read one server at a time", _count, "actors.raft.backups VIEWS_MAX", "one of them starts over"
+            "backups that read one server at a time",
+            _count,
+            "actors.raft.apply.backups VIEWS_MAX",
+            "one of them starts over",
         ),
         Limit(
             "clients whose rate a server remembers",
@@ -381,7 +384,7 @@ SECTIONS: Final = {
         ),
     ),
     "Servers and members": (
-        Limit("servers in the Raft configuration", _count, "actors.raft.configuration SERVERS_MAX", "refused"),
+        Limit("servers in the Raft configuration", _count, "actors.raft.core.configuration SERVERS_MAX", "refused"),
         Limit("`--bootstrap-expect`", _count, "actors.config BOOTSTRAP_EXPECT_MAX", "refused"),
         Limit("servers of `cluster up`", _count, "commands.local_cluster SERVERS_MAX", "refused"),
         Limit("members of a cluster", _count, "actors.gossip.state MEMBERS_MAX", "new ones cannot join"),

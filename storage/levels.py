@@ -2,8 +2,9 @@
 
 Every server applies the same log and must reach the same state, also while servers of two releases run beside each
 other. So what a release brings that the one before does not know is of a new level. The cluster's level is part of
-the Raft configuration; the leader raises it when every server knows the next one (actors/raft/membership_changes.py).
-A server that does not know a log's level neither opens that log nor accepts its entries.
+the Raft configuration; the leader raises it when every server knows the next one
+(actors/raft/core/membership_changes.py). A server that does not know a log's level neither opens that log nor accepts
+its entries.
 
 What each level has brought: docs/upgrades.md.
 

@@ -13,7 +13,7 @@ from actors.etcd.json_api import JsonApi
 from actors.etcd.services import Services
 from actors.gateway.messages import Finish
 from actors.http.actor import HttpActor, log
-from actors.raft.messages import LeaderChanged, WhoLeads
+from actors.raft.core.messages import LeaderChanged, WhoLeads
 from actors.runtime.actor import Context, Died, Sender, handles
 from transport.wire import Json
 

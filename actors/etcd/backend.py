@@ -49,7 +49,7 @@ from transport.util.decoding import decoder
 
 if TYPE_CHECKING:
     from actors.identity import Identity
-    from actors.raft.messages import LeaderChanged
+    from actors.raft.core.messages import LeaderChanged
     from actors.runtime.actor import Context
 
 TIMEOUT_S: Final = 7.0

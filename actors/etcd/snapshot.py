@@ -1,7 +1,7 @@
 """Maintenance/Snapshot: a backup (storage/backup/file_format.py) as a stream, for `etcdctl snapshot save`.
 
-The keys come page by page from a frozen view (actors/raft/backups.py), as for the command `backup`.  The next page is
-read when the client has taken the one before.
+The keys come page by page from a frozen view (actors/raft/apply/backups.py), as for the command `backup`.  The next
+page is read when the client has taken the one before.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from actors.etcd import messages as m
 from actors.etcd.backend import TIMEOUT_S, Backend
 from actors.etcd.errors import EtcdError
 from actors.etcd.store_client import PAGE_BYTES_MAX
-from actors.raft.backups import UNREAD_S, VIEWS_MAX
+from actors.raft.apply.backups import UNREAD_S, VIEWS_MAX
 from quorate.version import __version__
 from storage.backup.file_format import BackupPage, BackupWriter, Head
 from storage.kv.etcd_protocol import ResponseHeader, RevisionsRequest

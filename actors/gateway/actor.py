@@ -37,7 +37,7 @@ from actors.gateway.requests import (
 from actors.gateway.screening import UNSCREENED_BYTES_MAX, why_too_large
 from actors.gateway.watches import WATCH_KEYS_FROM, Watches
 from actors.gossip.messages import MemberChanged
-from actors.raft.messages import AppliedUpTo, Follow, LeaderChanged, Read, Results, WhoLeads
+from actors.raft.core.messages import AppliedUpTo, Follow, LeaderChanged, Read, Results, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
 from transport.operations import OPERATIONS, operation
 from transport.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response

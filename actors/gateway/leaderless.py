@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from actors.gossip.member import Status
 from actors.gossip.messages import GossipStatusRequest, MembersRequest
-from actors.raft.messages import RaftStatusRequest
+from actors.raft.core.messages import RaftStatusRequest
 from actors.runtime.actor import AskError
 from transport.util.text import counted
 

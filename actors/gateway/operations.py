@@ -50,8 +50,8 @@ from actors.gossip.messages import (
 from actors.keyring.messages import KeysList, KeysStep
 from actors.leaving import LeaveError
 from actors.persistence import PersistenceStatusRequest
-from actors.raft.differences import Keep, Verify
-from actors.raft.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
+from actors.raft.apply.differences import Keep, Verify
+from actors.raft.core.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
 from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
 from transport.errors import QuorateError

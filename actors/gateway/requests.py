@@ -30,7 +30,7 @@ from actors.gateway.budget import fits_spare
 from actors.gateway.histogram import Histogram
 from actors.gateway.messages import Forward, Forwarded
 from actors.gateway.write_window import SMALL_WRITE_BYTES, WriteWindow
-from actors.raft.messages import LeaderChanged, Propose, Read, Results
+from actors.raft.core.messages import LeaderChanged, Propose, Read, Results
 from storage.backup.staging import decode_step
 from storage.envelope import (
     ENVELOPE_BYTES_MAX,

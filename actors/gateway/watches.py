@@ -36,7 +36,7 @@ from attrs import define
 from actors.gateway.budget import SMALL_BYTES, Places
 from actors.gateway.pending_watches import ChangesFor, PendingWatch, PendingWatches
 from actors.gateway.requests import Answer, refusal
-from actors.raft.messages import Follow, Read
+from actors.raft.core.messages import Follow, Read
 from storage.envelope import RAW
 from storage.kv.etcd_protocol import RangeWatch
 from storage.kv.history import KeyChanges

@@ -1,8 +1,9 @@
 """The raft actor: Raft among the other actors of a server.
 
-The core (core.py) decides, and this actor carries it out: it hands the core what arrives, and after each batch of
-messages it sends, writes, applies and answers, in the order of turn.py. A proposal that finds the server idle is so
-appended at once, and while a turn runs the next batch gathers. Snapshots take longer than a turn (snapshot_tasks.py).
+The core (actors/raft/core/core.py) decides, and this actor carries it out: it hands the core what arrives, and after
+each batch of messages it sends, writes, applies and answers, in the order of turn.py. A proposal that finds the server
+idle is so appended at once, and while a turn runs the next batch gathers. Snapshots take longer than a turn
+(snapshot_tasks.py).
 """
 
 import gc
@@ -15,15 +16,16 @@ from typing import Any
 from actors.config import NodeConfig
 from actors.gossip.messages import FoundCluster, MemberChanged
 from actors.identity import Identity
-from actors.raft.applier import Applier, Query
-from actors.raft.backups import Views
-from actors.raft.comparison import Comparison
-from actors.raft.configuration import Configuration, Server
-from actors.raft.core import RaftCore
-from actors.raft.differences import Compare, CompareWanted, Digests, Keep, RefillWanted, Verdict, Verify
-from actors.raft.disk import RETRY_S, Disk
-from actors.raft.loading import Loading
-from actors.raft.messages import (
+from actors.raft.apply.applier import Applier, Query
+from actors.raft.apply.backups import Views
+from actors.raft.apply.comparison import Comparison
+from actors.raft.apply.differences import Compare, CompareWanted, Digests, Keep, RefillWanted, Verdict, Verify
+from actors.raft.apply.loading import Loading
+from actors.raft.apply.own_machine import WAY_OUT, EntryMark, OwnMachines
+from actors.raft.apply.replays import Replays, StateLostError
+from actors.raft.core.configuration import Configuration, Server
+from actors.raft.core.core import RaftCore
+from actors.raft.core.messages import (
     Append,
     AppendReply,
     AppliedUpTo,
@@ -59,9 +61,8 @@ from actors.raft.messages import (
     VoteRequest,
     WhoLeads,
 )
-from actors.raft.own_machine import WAY_OUT, EntryMark, OwnMachines
+from actors.raft.disk import RETRY_S, Disk
 from actors.raft.proposals import Proposals, Repeats
-from actors.raft.replays import Replays, StateLostError
 from actors.raft.snapshot_tasks import ChunkSender, Preloader, SnapshotMaker, SnapshotRestorer
 from actors.raft.status import raft_status, raft_view
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local

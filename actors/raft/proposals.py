@@ -11,9 +11,9 @@ from typing import Final
 from attrs import define, field
 from msgspec import Struct
 
-from actors.raft.applier import Applier
-from actors.raft.core import RaftCore
-from actors.raft.entries import ForeignEntryError, batches, decode_commands, wrapped_bytes_max
+from actors.raft.apply.applier import Applier
+from actors.raft.core.core import RaftCore
+from actors.raft.core.entries import ForeignEntryError, batches, decode_commands, wrapped_bytes_max
 from actors.raft.turn import LogClock
 from storage.envelope import SESSION
 from transport.protocol import Numbers, numbers_of
@@ -59,7 +59,8 @@ class Repeats:
 
     1. A copy is not appended when each of its commands is applied, or on its way in the log.
     2. It is answered with what the session remembers once the log is applied that far. If another leader's entries have
-       taken the place, nothing is remembered, and it is refused like any proposal that was lost so (applier.py).
+       taken the place, nothing is remembered, and it is refused like any proposal that was lost so
+       (actors/raft/apply/applier.py).
     3. A new leader looks through what it has of its predecessors' entries: their clients ask again just then.
     """
 

@@ -11,7 +11,8 @@ Whether to recover at all only an operator can know (commands/recover.py). Rules
 3. The entry's term is above every term that anybody can have reached, and in the order of the last entries: of
    several survivors the one whose log is furthest is elected, as if there had been an election among them before.
 4. From level 3 on the configuration is marked as recovered, and the first leader begins a new history of the store
-   (membership_changes.py). That takes the time, which cannot be in this entry: survivors must write the same bytes.
+   (actors/raft/core/membership_changes.py). That takes the time, which cannot be in this entry: survivors must write
+   the same bytes.
 
 A server that runs can ask the others first (actors/server/survivor.py).  Their silence proves nothing, but an answer
 can prove the operator wrong: `why_not_recover`.
@@ -26,7 +27,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from actors.raft.configuration import (
+from actors.raft.core.configuration import (
     HISTORIES_FROM_LEVEL,
     ChangeRefusedError,
     Configuration,
@@ -34,8 +35,8 @@ from actors.raft.configuration import (
     Server,
     checked,
 )
-from actors.raft.entries import encode_configuration
-from actors.raft.journal import FRESH_ANCHOR_INDEX
+from actors.raft.core.entries import encode_configuration
+from actors.raft.core.journal import FRESH_ANCHOR_INDEX
 from storage.disk.raft_messages import RaftLoaded
 from transport.errors import QuorateError
 

@@ -10,13 +10,13 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from actors.config import RaftTiming
-from actors.raft.applier import Applier
-from actors.raft.core import RaftCore
-from actors.raft.messages import (
+from actors.raft.apply.applier import Applier
+from actors.raft.core.core import RaftCore
+from actors.raft.core.messages import (
     SnapshotChunk,
     Tick,
 )
-from actors.raft.witnesses import label
+from actors.raft.core.witnesses import label
 from actors.runtime.actor import AskError, Context, Sender
 from storage.backup.restorable_machine import RestorableMachine, StagingMachine
 from storage.disk.raft_messages import (

@@ -7,11 +7,11 @@ from typing import Any, Final
 
 from msgspec.structs import asdict
 
-from actors.raft.applier import Applier
-from actors.raft.configuration import Server
-from actors.raft.core import RaftCore
+from actors.raft.apply.applier import Applier
+from actors.raft.core.configuration import Server
+from actors.raft.core.core import RaftCore
+from actors.raft.core.messages import RaftView, ServerView
 from actors.raft.disk import Disk
-from actors.raft.messages import RaftView, ServerView
 
 BEHIND_MAX_S: Final = 5.0
 """A server has caught up if it has applied all that was committed so long ago.  Its own commit index cannot tell: that

@@ -9,11 +9,11 @@ from typing import Final
 
 from attrs import define
 
-from actors.raft.applier import Applier, Query
-from actors.raft.core import RaftCore
-from actors.raft.entries import encode_commands, time_of
-from actors.raft.journal import FRESH_ANCHOR_INDEX
-from actors.raft.messages import Read, SnapshotChunk
+from actors.raft.apply.applier import Applier, Query
+from actors.raft.core.core import RaftCore
+from actors.raft.core.entries import encode_commands, time_of
+from actors.raft.core.journal import FRESH_ANCHOR_INDEX
+from actors.raft.core.messages import Read, SnapshotChunk
 from storage.disk.raft_messages import RaftWrite
 from transport.protocol import ATTESTED, LINEARIZABLE, Word, encode_word
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from actors.events.messages import Decided
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
-from actors.raft.messages import Configure, LeaderChanged, ProbeDisks, RaftView, ViewRequest, WhoLeads
+from actors.raft.core.messages import Configure, LeaderChanged, ProbeDisks, RaftView, ViewRequest, WhoLeads
 from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer, StopNotice, WhoStops
 from actors.reconciler.plan import Decision, Planner, Policy
 from actors.reconciler.readiness import Readiness

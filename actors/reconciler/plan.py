@@ -15,8 +15,8 @@ The rules, in the order in which they get the one change of a pass:
 
 No server is removed, or loses its vote, unless a majority of the voters is up before and after.  The leader never is.
 
-A server that answers but does not store (actors/raft/stalled_peers.py) is failing, just as a silent one is.  An idle
-cluster cannot tell, so no vote changes before the voters that it then depends on have stored something.
+A server that answers but does not store (actors/raft/core/stalled_peers.py) is failing, just as a silent one is.  An
+idle cluster cannot tell, so no vote changes before the voters that it then depends on have stored something.
 
 A change that Raft has refused, such as the 65th server of a configuration that holds 64, comes after all others from
 then on.  It is tried again when there are no others.
@@ -32,8 +32,8 @@ from msgspec.structs import replace
 
 from actors.config import NodeConfig
 from actors.gossip.member import Member, Status
-from actors.raft.configuration import SERVERS_MAX
-from actors.raft.messages import Configure, RaftView, ServerView
+from actors.raft.core.configuration import SERVERS_MAX
+from actors.raft.core.messages import Configure, RaftView, ServerView
 from actors.reconciler.zones import evens_out, zone_of
 
 STALE_S = 60.0

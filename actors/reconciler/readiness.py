@@ -10,7 +10,7 @@ from math import inf
 
 from attrs import define
 
-from actors.raft.messages import RaftView
+from actors.raft.core.messages import RaftView
 from actors.reconciler.plan import ENOUGH_VOTERS, Policy, has_answered
 
 

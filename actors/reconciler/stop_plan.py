@@ -16,7 +16,7 @@ from typing import Literal
 from attrs import define, field, frozen
 
 from actors.gossip.member import Member, Status
-from actors.raft.messages import RaftView, ServerView
+from actors.raft.core.messages import RaftView, ServerView
 from actors.reconciler.messages import StopNotice
 from actors.reconciler.plan import Policy, has_answered, is_working
 

@@ -375,7 +375,7 @@ class Node:
 
     async def _wait_for_change(self, applied: int | None) -> bool:
         """Wait for another leader or entries after `applied`, at most `_LOOK_S`; returns whether this node runs."""
-        from actors.raft.messages import AwaitChange
+        from actors.raft.core.messages import AwaitChange
 
         if self._is_open and self._restarting.locked():
             await asyncio.sleep(_LOOK_S)

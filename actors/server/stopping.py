@@ -18,7 +18,7 @@ from actors.gateway.messages import Finish, OperatorRequest
 from actors.gossip.member import Status
 from actors.gossip.messages import MembersRequest, MembersView
 from actors.leaving import LeaveError, Leaving
-from actors.raft.messages import RaftStatusRequest, RaftView, TakeSnapshot, TransferLeadership, ViewRequest
+from actors.raft.core.messages import RaftStatusRequest, RaftView, TakeSnapshot, TransferLeadership, ViewRequest
 from actors.reconciler.messages import StopNotice, WhoStops
 from actors.reconciler.plan import Policy
 from actors.reconciler.stop_plan import Handover, Step

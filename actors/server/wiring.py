@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from actors.gateway.store_guard import StoreGuard
     from actors.gossip.actor import Process
     from actors.keyring.keyring import Keyring
-    from actors.raft.replays import Replays
+    from actors.raft.apply.replays import Replays
     from actors.runtime.actor import Actor, Context
     from actors.runtime.system import System
     from storage.disk.data_dir import DataDir
@@ -151,8 +151,8 @@ class Wiring:
 
     def _raft(self, context: Context, *, found_cluster: bool) -> Actor:
         from actors.raft.actor import RaftActor
-        from actors.raft.own_machine import EntryMark, OwnMachines
-        from actors.raft.replays import Replays
+        from actors.raft.apply.own_machine import EntryMark, OwnMachines
+        from actors.raft.apply.replays import Replays
         from storage.backup.restorable_store import RestorableStore
         from storage.kv.store import KeyValueStore
 

@@ -1,7 +1,7 @@
 """Reading all keys of a cluster at one revision, while it is written to and while servers fail.
 
-One server keeps a frozen view for the backup (actors/raft/backups.py).  If that server fails, a file is begun anew
-at another one.  A pipe cannot be, and servers of earlier releases keep no views: then the keys are listed at the
+One server keeps a frozen view for the backup (actors/raft/apply/backups.py).  If that server fails, a file is begun
+anew at another one.  A pipe cannot be, and servers of earlier releases keep no views: then the keys are listed at the
 backup's revision, which works while the history reaches that far, and shows neither leases nor versions.
 
 A program's own state is read from such a view too.  In a pipe it ends with its server.

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from actors.raft.configuration import Configuration
+from actors.raft.core.configuration import Configuration
 from storage.disk.raft_db import FILE_NAME, RaftDb
 from storage.kv.snapshot import read_snapshot
 from storage.levels import LEVEL

@@ -11,7 +11,7 @@ from io import BytesIO
 import pytest
 
 from actors.etcd.backend import Backend
-from actors.raft.backups import VIEWS_MAX
+from actors.raft.apply.backups import VIEWS_MAX
 from quorate import Client
 from storage.backup.file_format import BackupError, BackupReader
 from tests.support.doors import Grpc, Guarded, Json, Refusal

@@ -8,8 +8,8 @@ import re
 import pytest
 
 from actors.config import RAFT_TIMING
+from actors.raft.core.snapshots import WINDOW_CHUNKS
 from actors.raft.snapshot_tasks import TAIL_BYTES_MAX
-from actors.raft.snapshots import WINDOW_CHUNKS
 from quorate.client import Client
 from tests.support.cluster import Cluster
 from tests.support.server import Server

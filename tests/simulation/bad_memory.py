@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from actors.gateway.requests import PROPOSE
-from actors.raft.comparison import STATE_S
+from actors.raft.apply.comparison import STATE_S
 from storage.kv.protocol import put
 from storage.kv.records import value_of
 from tests.simulation.availability import why_votes_are_wrong

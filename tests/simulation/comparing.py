@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from attrs import evolve
 
-from actors.raft.comparison import Comparison
-from actors.raft.differences import Digests
+from actors.raft.apply.comparison import Comparison
+from actors.raft.apply.differences import Digests
 from tests.simulation.invariants import Invariant, violated
 
 if TYPE_CHECKING:

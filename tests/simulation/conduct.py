@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import define, field
 
-from actors.raft.entries import decode_commands
-from actors.raft.messages import (
+from actors.raft.core.entries import decode_commands
+from actors.raft.core.messages import (
     Append,
     AppendReply,
     Heartbeat,
@@ -32,7 +32,7 @@ from tests.simulation.invariants import Invariant, violated
 from transport.protocol import numbers_of
 
 if TYPE_CHECKING:
-    from actors.raft.core import RaftCore
+    from actors.raft.core.core import RaftCore
 
 SLACK_S = 1e-6
 _FROM_LEADER = (Append, Heartbeat, SnapshotChunk)

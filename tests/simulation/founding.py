@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from actors.raft.configuration import Configuration
+from actors.raft.core.configuration import Configuration
 from storage.disk.raft_messages import SnapshotSave
 from storage.levels import LEVEL
 from tests.simulation.disk import SimDisk

@@ -12,7 +12,7 @@ from actors.runtime.actor import Sender
 from tests.simulation.watching import SimWatches
 
 if TYPE_CHECKING:
-    from actors.raft.messages import LeaderChanged, Results
+    from actors.raft.core.messages import LeaderChanged, Results
     from tests.simulation.guarded import GuardedProcess
     from transport.protocol import Request
 

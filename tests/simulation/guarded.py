@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from actors.gateway.messages import Forward, Forwarded
 from actors.gateway.requests import PROPOSE, READ
+from actors.raft.apply.replays import StateLostError
+from actors.raft.core.messages import Configure, LeaderChanged, Propose, Read, Results, SnapshotChunk
 from actors.raft.disk import RETRY_S, Disk
-from actors.raft.messages import Configure, LeaderChanged, Propose, Read, Results, SnapshotChunk
-from actors.raft.replays import StateLostError
 from actors.raft.status import raft_status
 from actors.raft.turn import answer_local
 from actors.runtime.actor import Sender

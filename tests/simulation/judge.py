@@ -15,9 +15,9 @@ from typing import Protocol
 
 from attrs import define, field
 
-from actors.raft.configuration import Configuration
-from actors.raft.entries import configuration_of, is_configuration
-from actors.raft.messages import AppendReply, SnapshotReply, VoteReply, VoteRequest
+from actors.raft.core.configuration import Configuration
+from actors.raft.core.entries import configuration_of, is_configuration
+from actors.raft.core.messages import AppendReply, SnapshotReply, VoteReply, VoteRequest
 from storage.disk.log_table import Entry
 from tests.simulation.disk import SimDisk
 from tests.simulation.invariants import Invariant, violated

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 import msgspec
 from attrs import define, field
 
-from actors.raft.configuration import Configuration
-from actors.raft.entries import configuration_of, is_configuration, time_of
+from actors.raft.core.configuration import Configuration
+from actors.raft.core.entries import configuration_of, is_configuration, time_of
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import SnapshotSave
 from storage.kv.protocol import Answered, Changed, KvResult, Leased, Page, decode_result

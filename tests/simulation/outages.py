@@ -10,7 +10,7 @@ from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from actors.raft.stuck_disk import STUCK_TIMEOUTS
+from actors.raft.core.stuck_disk import STUCK_TIMEOUTS
 from actors.reconciler.zones import TAG
 from tests.simulation.agreement import leader_of
 from tests.simulation.availability import describe_votes, why_votes_are_wrong

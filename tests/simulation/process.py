@@ -87,7 +87,7 @@ class Process(ABC):
     def change(self, kind: str, id_: str) -> bool:
         """As an operator wants it, change the configuration, if it leads and may; says whether there is such a change.
 
-        kind: as in Configure (actors/raft/messages.py).
+        kind: as in Configure (actors/raft/core/messages.py).
         """
 
     @abstractmethod

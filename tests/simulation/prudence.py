@@ -15,8 +15,8 @@ from tests.simulation.invariants import Invariant, violated
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from actors.raft.configuration import Server
-    from actors.raft.messages import Configure
+    from actors.raft.core.configuration import Server
+    from actors.raft.core.messages import Configure
     from tests.simulation.process import Process
     from tests.simulation.simulation import Simulation
 

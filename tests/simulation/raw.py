@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 from unittest import mock
 
 from actors.gossip.member import Status
-from actors.raft.configuration import Configuration
+from actors.raft.core.configuration import Configuration
 from actors.runtime.actor import Sender
 from storage.disk.log_table import Entry
 from storage.kv.protocol import put

@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-from actors.raft.messages import Configure, LeaderChanged
+from actors.raft.core.messages import Configure, LeaderChanged
 from actors.raft.status import raft_view
 from actors.reconciler.actor import NEXT_PASS_S, PASS_EVERY_S, WAITING_PASS_S
 from actors.reconciler.messages import StopNotice

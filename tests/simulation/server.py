@@ -16,16 +16,16 @@ from attrs import define, field
 from msgspec.structs import replace
 
 from actors.config import RaftTiming
-from actors.raft.applier import Answer, Applier, Query
-from actors.raft.comparison import Comparison
-from actors.raft.configuration import Configuration
-from actors.raft.core import RaftCore
-from actors.raft.entries import time_of
-from actors.raft.messages import SnapshotChunk
+from actors.raft.apply.applier import Answer, Applier, Query
+from actors.raft.apply.comparison import Comparison
+from actors.raft.core.configuration import Configuration
+from actors.raft.core.core import RaftCore
+from actors.raft.core.entries import time_of
+from actors.raft.core.messages import SnapshotChunk
+from actors.raft.core.witnesses import label
 from actors.raft.proposals import Proposals, Repeats
 from actors.raft.snapshot_tasks import TAIL_BYTES_MAX
 from actors.raft.turn import LogClock, Turn
-from actors.raft.witnesses import label
 from storage.digests import compared_state_of
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave

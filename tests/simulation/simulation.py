@@ -18,8 +18,8 @@ from unittest import mock
 
 from actors.gateway.messages import Forward, Forwarded
 from actors.gossip.member import Status
-from actors.raft import leader as leader_module
-from actors.raft.configuration import Server
+from actors.raft.core import leader as leader_module
+from actors.raft.core.configuration import Server
 from actors.runtime.actor import Sender
 from storage import chunk_stream
 from tests.linearizability.checker import Answer, check

@@ -9,7 +9,7 @@ from unittest import mock
 
 import pytest
 
-from actors.raft.journal import Journal
+from actors.raft.core.journal import Journal
 from tests.simulation.__main__ import main
 from tests.unit.project.sources import ROOT
 

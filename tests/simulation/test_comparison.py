@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from actors.gateway.requests import PROPOSE
 from actors.gossip.member import Status
-from actors.raft import comparison, differences
-from actors.raft.applier import Applier
-from actors.raft.differences import Compare, Verdict
-from actors.raft.messages import Read, TimeoutNow
+from actors.raft.apply import comparison, differences
+from actors.raft.apply.applier import Applier
+from actors.raft.apply.differences import Compare, Verdict
+from actors.raft.core.messages import Read, TimeoutNow
 from actors.raft.status import raft_view
 from actors.raft.turn import answer_local
 from storage.envelope import RAW

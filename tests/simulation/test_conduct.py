@@ -8,13 +8,13 @@ from unittest import mock
 
 import pytest
 
-from actors.raft.core import Terms
-from actors.raft.election import Election
-from actors.raft.engine import Engine
-from actors.raft.leader import Leader, Progress
-from actors.raft.messages import VoteRequest
-from actors.raft.state import RaftState
-from actors.raft.transfer import Transfer
+from actors.raft.core.core import Terms
+from actors.raft.core.election import Election
+from actors.raft.core.engine import Engine
+from actors.raft.core.leader import Leader, Progress
+from actors.raft.core.messages import VoteRequest
+from actors.raft.core.state import RaftState
+from actors.raft.core.transfer import Transfer
 from tests.simulation.invariants import Invariant
 from tests.simulation.runner import run_seed
 

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 from attrs import evolve
 
-from actors.raft import configuration
+from actors.raft.core import configuration
 from actors.reconciler.plan import Policy
 from tests.simulation.clock import START_S
 from tests.simulation.simulation import Simulation

@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from actors.raft.applier import Applier
+from actors.raft.apply.applier import Applier
 from tests.simulation.mutate import caught
 from tests.simulation.mutations import ALL
 from tests.simulation.mutations.table import Mutation, Patch
@@ -39,7 +39,7 @@ def test_mutation_is_caught(name: str) -> None:
     assert caught(mutation, SEEDS_MAX, jobs=1)
 
 
-@pytest.mark.parametrize("story", ["", "actors/raft/test_guard_clients.py"])
+@pytest.mark.parametrize("story", ["", "actors/raft/core/test_guard_clients.py"])
 def test_mutation_that_no_longer_fits_is_not_caught(story: str) -> None:
     """It breaks every run and every story, and shows nothing of what it was to switch off."""
     assert not caught(Mutation(20, "takes_too_little", "", _takes_too_little, story=story), SEEDS_MAX, jobs=1)

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from actors.gossip.member import Member
-from actors.raft.messages import Configure, RaftView
+from actors.raft.core.messages import Configure, RaftView
 from actors.reconciler.plan import Decision, Planner
 from tests.simulation.invariants import Invariant, Violation
 from tests.simulation.prudence import MISSED_S

@@ -9,7 +9,7 @@ from unittest import mock
 
 from attrs import evolve
 
-from actors.raft.entries import decode_commands
+from actors.raft.core.entries import decode_commands
 from storage.envelope import SESSION
 from tests.simulation.clients import SimClient
 from tests.simulation.clock import START_S

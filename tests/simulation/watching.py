@@ -22,7 +22,7 @@ from attrs import evolve
 from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.requests import Answer
 from actors.gateway.watches import WATCH, Watches
-from actors.raft.messages import Follow, Read
+from actors.raft.core.messages import Follow, Read
 from actors.raft.turn import NEWS_S
 from actors.runtime.actor import Sender
 from storage.envelope import RAW

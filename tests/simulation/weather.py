@@ -9,7 +9,7 @@ from math import inf
 from attrs import evolve, frozen
 
 from actors.config import RaftTiming
-from actors.raft import leader as leader_module
+from actors.raft.core import leader as leader_module
 from actors.reconciler.plan import Policy
 from storage.sessions import SessionLimits
 from tests.simulation.network import KINDS, Network

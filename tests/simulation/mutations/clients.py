@@ -5,13 +5,13 @@ from typing import Any
 from unittest.mock import PropertyMock, patch
 
 from actors.raft import turn as attesting
-from actors.raft.applier import Applier, Query
-from actors.raft.core import RaftCore
-from actors.raft.leader import Leader
-from actors.raft.messages import Heartbeat, ReadIndexReply
+from actors.raft.apply.applier import Applier, Query
+from actors.raft.core.core import RaftCore
+from actors.raft.core.leader import Leader
+from actors.raft.core.messages import Heartbeat, ReadIndexReply
+from actors.raft.core.reads import Reads
+from actors.raft.core.state import RaftState
 from actors.raft.proposals import Repeats
-from actors.raft.reads import Reads
-from actors.raft.state import RaftState
 from storage.sessions import SessionMachine
 from tests.simulation.mutations.table import Patch, Table
 from transport.client import quorum_reads as client_attested
@@ -20,7 +20,7 @@ from transport.protocol import Word, encode_word
 MUTATIONS = Table()
 
 
-@MUTATIONS.row(18, story="actors/raft/test_guard_clients.py::test_row_18_failing_command_is_an_answer")
+@MUTATIONS.row(18, story="actors/raft/core/test_guard_clients.py::test_row_18_failing_command_is_an_answer")
 def a_failing_command_stops_the_server() -> Patch:
     """an exception of the state machine is let through (the simulated store raises none)"""
     return patch.object(Applier, "_apply_one", lambda self, command, index: ("ok", self._machine.apply(command)))
@@ -54,7 +54,7 @@ def a_read_is_not_confirmed() -> Patch:
     return patch.object(Reads, "_finish_round", finish)
 
 
-@MUTATIONS.row(20, story="actors/raft/test_guard_clients.py::test_row_20_read_waits_for_a_round_of_heartbeats")
+@MUTATIONS.row(20, story="actors/raft/core/test_guard_clients.py::test_row_20_read_waits_for_a_round_of_heartbeats")
 def an_earlier_round_confirms_a_read() -> Patch:
     """answers to heartbeats that were sent before a read arrived count for it (few simulated runs show it)"""
 

@@ -6,11 +6,12 @@ from unittest.mock import PropertyMock, patch
 from msgspec.structs import replace
 
 from actors.persistence import PersistenceActor
-from actors.raft import stuck_disk, turn
-from actors.raft.engine import Engine
-from actors.raft.journal import Journal
-from actors.raft.leader import Leader
-from actors.raft.stuck_disk import StuckDisk
+from actors.raft import turn
+from actors.raft.core import stuck_disk
+from actors.raft.core.engine import Engine
+from actors.raft.core.journal import Journal
+from actors.raft.core.leader import Leader
+from actors.raft.core.stuck_disk import StuckDisk
 from actors.raft.turn import LogClock
 from actors.runtime.actor import Sender
 from actors.runtime.jobs import Job, Jobs
@@ -56,7 +57,7 @@ def an_older_terms_entry_is_committed_by_counting() -> Patch:
     return patch.object(Engine, "advance_commit", advance)
 
 
-@MUTATIONS.row(22, story="actors/raft/test_guard_membership_changes.py::test_change_waits_for_the_disk_and_goes")
+@MUTATIONS.row(22, story="actors/raft/core/test_guard_membership_changes.py::test_change_waits_for_the_disk_and_goes")
 def a_change_leaves_before_it_is_on_the_leaders_disk() -> Patch:
     """a change is sent before the leader's own disk has it (it takes a crash in that very moment)"""
     return patch.object(Leader, "_has_unsaved_change", PropertyMock(return_value=False))
@@ -101,13 +102,13 @@ def a_snapshot_waits_for_the_write_before() -> Patch:
     return patch.object(Journal, "can_wait", PropertyMock(return_value=True))
 
 
-@MUTATIONS.row(10, story="actors/raft/test_stuck_disk.py::test_a_leader_whose_disk_is_stuck_hands_over")
+@MUTATIONS.row(10, story="actors/raft/core/test_stuck_disk.py::test_a_leader_whose_disk_is_stuck_hands_over")
 def a_stuck_leader_leads_on() -> Patch:
     """a leader whose disk is stuck keeps the others from electing (a storm's disks go on in the end)"""
     return patch.object(StuckDisk, "must_hand_over", return_value=False)
 
 
-@MUTATIONS.row(10, story="actors/raft/test_stuck_disk.py::test_the_lead_stays_where_all_disks_are_slow")
+@MUTATIONS.row(10, story="actors/raft/core/test_stuck_disk.py::test_the_lead_stays_where_all_disks_are_slow")
 def slow_disks_pass_the_lead_around() -> Patch:
     """a leader hands over to servers whose disks are nearly as slow (a storm has many elections anyway)"""
     return patch.object(stuck_disk, "SLOWER", 0)

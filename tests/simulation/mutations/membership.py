@@ -5,13 +5,13 @@ from unittest.mock import PropertyMock, patch
 
 from msgspec.structs import replace
 
-from actors.raft.configuration import ConfigurationLog
-from actors.raft.election import Election
-from actors.raft.engine import Engine
-from actors.raft.leader import Leader
-from actors.raft.membership_changes import MembershipChanges
-from actors.raft.messages import Configure
-from actors.raft.state import RaftState
+from actors.raft.core.configuration import ConfigurationLog
+from actors.raft.core.election import Election
+from actors.raft.core.engine import Engine
+from actors.raft.core.leader import Leader
+from actors.raft.core.membership_changes import MembershipChanges
+from actors.raft.core.messages import Configure
+from actors.raft.core.state import RaftState
 from tests.simulation.mutations.table import Patch, Table
 
 MUTATIONS = Table()

@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 from attrs import evolve
 
-from actors.raft.messages import RaftView, ServerView
-from actors.raft.stalled_peers import StalledPeers
+from actors.raft.core.messages import RaftView, ServerView
+from actors.raft.core.stalled_peers import StalledPeers
 from actors.reconciler import plan, readiness
 from actors.reconciler.plan import Cluster, Policy, Proposals
 from actors.reconciler.readiness import Readiness

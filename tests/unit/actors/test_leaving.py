@@ -8,7 +8,7 @@ from actors import leaving
 from actors.gossip.messages import LeaveRequest
 from actors.identity import Identity
 from actors.leaving import LeaveError, Leaving
-from actors.raft.messages import RaftStatusRequest, RaftView, ServerView, ViewRequest
+from actors.raft.core.messages import RaftStatusRequest, RaftView, ServerView, ViewRequest
 from actors.reconciler.messages import ReconcilerStatusRequest
 from actors.runtime.actor import Actor, Context, Sender, handles
 from tests.unit.actors.runtime.harness import Stage, linked

@@ -10,7 +10,7 @@ from actors.identity import Identity
 from actors.keyring.keyring import Keyring
 from actors.keyring.messages import UseRing
 from actors.links import LINGER_MS, LinksActor
-from actors.raft.messages import PeerGone
+from actors.raft.core.messages import PeerGone
 from actors.runtime.actor import handles
 from tests.unit.actors.keyring.sample_keys import INSTALLED, SETTLED_OLD
 from tests.unit.actors.runtime.harness import Player, Stage

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from actors.gateway.operations import Operations
 from actors.gateway.requests import READ
 from actors.gossip import coordinates
-from actors.raft.configuration import Configuration
-from actors.raft.entries import ForeignEntryError, decode_commands, encode_commands, time_of
+from actors.raft.core.configuration import Configuration
+from actors.raft.core.entries import ForeignEntryError, decode_commands, encode_commands, time_of
 from storage import envelope
 from storage.kv import protocol as kv_protocol
 from storage.kv.store import KeyValueStore

@@ -61,7 +61,7 @@ def test_a_file_that_a_page_names_is_there() -> None:
 
 
 def test_what_a_page_names_in_a_file_is_there() -> None:
-    """`actors/raft/core.py` `_won`: the file defines a function or a class of that name."""
+    """`actors/raft/core/core.py` `_won`: the file defines a function or a class of that name."""
     unknown = [
         f"{name(path)}: {file} {what}"
         for path in PAGES

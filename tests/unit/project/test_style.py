@@ -26,6 +26,8 @@ CORE_FOLDERS = {
     "actors/gossip": {"actor.py"},
     "actors/keyring": {"actor.py"},
     "actors/raft": {"actor.py", "snapshot_tasks.py"},
+    "actors/raft/apply": set[str](),
+    "actors/raft/core": set[str](),
     "actors/reconciler": {"actor.py"},
 }
 CORE_FILES = (

@@ -11,7 +11,7 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.methods import METHODS
 from actors.etcd.services import Services
 from actors.gateway.admission import Admission
-from actors.raft.messages import LeaderChanged
+from actors.raft.core.messages import LeaderChanged
 
 WATCH = next(method for method in METHODS if method.name == "Watch/Watch")
 

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from actors.etcd.store_client import EtcdStore
-from actors.raft.applier import Applier
-from actors.raft.entries import encode_commands
+from actors.raft.apply.applier import Applier
+from actors.raft.core.entries import encode_commands
 from storage.envelope import RAW
 from storage.kv import etcd_protocol as etcd
 from storage.kv import protocol as kv

@@ -27,7 +27,7 @@ from actors.gossip.messages import (
 )
 from actors.identity import Identity
 from actors.leaving import LeaveError
-from actors.raft.messages import (
+from actors.raft.core.messages import (
     LeaderChanged,
     Propose,
     RaftStatusRequest,

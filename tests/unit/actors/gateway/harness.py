@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from actors.gateway.messages import Forward, Forwarded
 from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.requests import PROPOSE, READ, Answer, Effect, GatewayCore, ToGateway, ToRaft
-from actors.raft.messages import LeaderChanged, Propose, Read, Results
+from actors.raft.core.messages import LeaderChanged, Propose, Read, Results
 from actors.runtime.actor import Sender
 from storage.envelope import EXPIRED, MALFORMED, OPEN, RAW, SESSION
 from transport.protocol import LINEARIZABLE, Request, Response, decode_payload, encode_payload

@@ -8,7 +8,7 @@ from pathlib import Path
 from actors.config import NodeConfig
 from actors.gateway.messages import Finish
 from actors.gateway.request_limits import GatewayLimits
-from actors.raft.messages import AppliedUpTo
+from actors.raft.core.messages import AppliedUpTo
 from storage.kv.protocol import Change, Changes, decode_result, put, watch
 from storage.kv.store import KeyValueStore
 from tests.unit.actors.gateway.fakes import ONE, TWO, Server

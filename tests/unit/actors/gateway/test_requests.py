@@ -8,7 +8,7 @@ import pytest
 
 from actors.gateway.messages import Forward
 from actors.gateway.requests import READ
-from actors.raft.messages import Results
+from actors.raft.core.messages import Results
 from storage.envelope import SESSION
 from tests.support.calls import python_calls
 from tests.unit.actors.gateway.harness import CLIENT, FIRST_KEY, OTHER, Bench

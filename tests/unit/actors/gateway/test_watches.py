@@ -11,7 +11,7 @@ import pytest
 from actors.gateway.request_limits import GatewayLimits
 from actors.gateway.requests import Answer
 from actors.gateway.watches import LATE_S, WATCH, Watches
-from actors.raft.messages import Follow, Read
+from actors.raft.core.messages import Follow, Read
 from actors.runtime.actor import Sender
 from storage.kv import history, store
 from storage.kv.protocol import Change, Changes, Failed, KvResult, decode_result, delete, put, put_many, watch

@@ -12,7 +12,7 @@ from actors.config import NodeConfig
 from actors.identity import Identity
 from actors.persistence import PersistenceActor
 from actors.raft.actor import RaftActor
-from actors.raft.messages import Heartbeat, LeaderChanged, Propose, RaftStatusRequest, Results
+from actors.raft.core.messages import Heartbeat, LeaderChanged, Propose, RaftStatusRequest, Results
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.supervisor import Strategy
 from storage.disk.data_dir import DataDir

@@ -13,10 +13,10 @@ from typing import TypeVar
 from attrs import define, field, frozen
 
 from actors.config import RaftTiming
-from actors.raft.configuration import Configuration, Server
-from actors.raft.entries import encode_commands
-from actors.raft.messages import Configure, SnapshotChunk
-from actors.raft.state import RaftState
+from actors.raft.core.configuration import Configuration, Server
+from actors.raft.core.entries import encode_commands
+from actors.raft.core.messages import Configure, SnapshotChunk
+from actors.raft.core.state import RaftState
 from storage.disk.raft_messages import SnapshotSave
 from storage.levels import LEVEL
 from storage.state_machine import StateMachine

@@ -9,8 +9,8 @@ import pytest
 
 from actors.gossip.member import Member
 from actors.gossip.messages import FoundCluster, MemberChanged
-from actors.raft.configuration import ConfigurationLog
-from actors.raft.messages import Heartbeat
+from actors.raft.core.configuration import ConfigurationLog
+from actors.raft.core.messages import Heartbeat
 from storage.disk.data_dir import DataDir
 from storage.levels import LEVEL
 from tests.unit.actors.raft.actor_harness import house

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from actors.raft.journal import Journal
-from actors.raft.messages import Propose
+from actors.raft.core.journal import Journal
+from actors.raft.core.messages import Propose
 from actors.raft.proposals import GATHERED_MAX, PASSING_BYTES, WRITE_BYTES
 from actors.raft.snapshot_tasks import STEP_CHUNKS_MAX
 from storage.disk.raft_db import RaftDb

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from actors.raft.configuration import Configuration, Dispute, Party, Server
-from actors.raft.entries import configuration_of, encode_commands, encode_configuration, is_configuration
+from actors.raft.core.configuration import Configuration, Dispute, Party, Server
+from actors.raft.core.entries import configuration_of, encode_commands, encode_configuration, is_configuration
 from actors.raft.recovery import (
     TERMS,
     Evidence,

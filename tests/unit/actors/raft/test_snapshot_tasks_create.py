@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from actors.config import RaftTiming
-from actors.raft.applier import Applier
+from actors.raft.apply.applier import Applier
 from actors.raft.snapshot_tasks import DAY_S, LOOK_PERIOD_S, PAUSE_AFTER_FAILURE_S, SnapshotMaker, _next_chunk
 from actors.runtime.actor import Context
 from storage.disk.raft_messages import SnapshotSave

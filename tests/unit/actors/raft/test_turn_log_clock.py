@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from actors.raft.applier import Applier
-from actors.raft.entries import time_of
+from actors.raft.apply.applier import Applier
+from actors.raft.core.entries import time_of
 from actors.raft.turn import END_RETRY_S, STALLED_S, STAMP_S, LogClock
 from storage.kv.protocol import grant
 from storage.kv.store import KeyValueStore

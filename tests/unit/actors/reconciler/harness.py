@@ -12,8 +12,8 @@ from attrs import define, field
 from msgspec.structs import replace
 
 from actors.gossip.member import Member
-from actors.raft.configuration import ChangeRefusedError, Configuration, Server
-from actors.raft.messages import Configure, RaftView, ServerView
+from actors.raft.core.configuration import ChangeRefusedError, Configuration, Server
+from actors.raft.core.messages import Configure, RaftView, ServerView
 from actors.reconciler.plan import Decision, Planner, Policy
 
 NOW = 100.0

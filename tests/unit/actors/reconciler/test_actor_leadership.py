@@ -6,8 +6,8 @@ from attrs import define, field
 
 from actors.events.messages import Decided
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
-from actors.raft.configuration import SERVERS_MAX, ChangeRefusedError
-from actors.raft.messages import Configure, LeaderChanged, RaftView, ViewRequest, WhoLeads
+from actors.raft.core.configuration import SERVERS_MAX, ChangeRefusedError
+from actors.raft.core.messages import Configure, LeaderChanged, RaftView, ViewRequest, WhoLeads
 from actors.reconciler.actor import ASK_TIMEOUT_S, PASS_EVERY_S, WAITING_PASS_S, Reconciler
 from actors.reconciler.messages import ReconcilerStatusRequest, RemoveServer
 from actors.runtime.actor import Actor, Context, Sender, handles

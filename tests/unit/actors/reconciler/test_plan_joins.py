@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from actors.raft.messages import ServerView
+from actors.raft.core.messages import ServerView
 from actors.reconciler.plan import Planner
 from tests.unit.actors.reconciler.harness import (
     LATER_S,

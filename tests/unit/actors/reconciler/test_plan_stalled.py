@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from actors.raft.messages import ServerView
+from actors.raft.core.messages import ServerView
 from actors.reconciler.plan import ENOUGH_VOTERS, STALLED, Planner
 from actors.reconciler.readiness import Readiness
 from actors.reconciler.stop_plan import Handover

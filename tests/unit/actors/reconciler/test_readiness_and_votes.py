@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.raft.configuration import SERVERS_MAX
+from actors.raft.core.configuration import SERVERS_MAX
 from actors.reconciler.plan import Planner
 from actors.reconciler.readiness import Readiness
 from tests.unit.actors.reconciler.harness import LATER_S, NOW, Stage, member, policy, server, view

@@ -10,7 +10,7 @@ from actors.gateway.messages import Finish, OperatorRequest
 from actors.gossip.member import Member
 from actors.gossip.messages import MembersRequest, MembersView
 from actors.identity import Identity
-from actors.raft.messages import RaftStatusRequest, RaftView, ServerView, TransferLeadership, ViewRequest
+from actors.raft.core.messages import RaftStatusRequest, RaftView, ServerView, TransferLeadership, ViewRequest
 from actors.reconciler.messages import StopNotice, WhoStops
 from actors.runtime.actor import Context, Sender, handles
 from actors.server.stopping import Stopping

@@ -9,7 +9,7 @@ from io import BytesIO
 
 import pytest
 
-from actors.raft.backups import UNREAD_S, VIEWS_MAX, Views
+from actors.raft.apply.backups import UNREAD_S, VIEWS_MAX, Views
 from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head, Pair
 from storage.kv.keyspace import Keyspace
 

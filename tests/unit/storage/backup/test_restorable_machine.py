@@ -2,7 +2,7 @@
 
 import pytest
 
-from actors.raft.own_machine import OwnMachines
+from actors.raft.apply.own_machine import OwnMachines
 from storage.backup.staging import IDLE_MS, Abort, Begin, Commit, Part
 from storage.envelope import MALFORMED, RAW, RESTORE
 from tests.support.guests import Guests

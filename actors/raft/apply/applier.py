@@ -1,0 +1,326 @@
+"""From committed entries to answers: the state machine, and the proposals and reads that wait for it.
+
+No clock and no I/O. Rules:
+
+1. A proposal waits for the entry at its (index, term). If another term's entry is applied at that index, the proposal
+   is certainly lost and may be tried again. If a snapshot jumps over the index, or this server proposes something else
+   there as leader of a later term, its outcome is unknown.
+2. A command that fails alike on every server gets an answer (``failed``). After any other exception the entry may be
+   applied in part, so the state is dropped: nothing reads or saves it any more (replays.py).
+3. A second copy of commands that are on their way waits for the index of the first (actors/raft/proposals.py), and gets
+   its results.
+4. Answers to queries may be large. So a turn makes READ_BYTES_PER_TURN of them, and the queries behind those are
+   answered in the turns that follow, in their order.
+5. Of long queries a turn answers one at most, after it let up to PUT_OFF_MAX turns pass while something was written
+   or others read much. So a crowd that lists keeps no write waiting, and no flood keeps a list waiting for ever.
+6. While queries wait, a get of a large value is a long query too: small ones go past it.
+"""
+
+import heapq
+from collections import deque
+from collections.abc import Collection, Sequence
+from typing import NoReturn
+from zlib import crc32
+
+from actors.raft.apply.replays import Place, StateLostError
+from actors.raft.apply.revokes import Revokes
+from actors.raft.core.configuration import Beginning, decode_beginning
+from actors.raft.core.entries import CONFIGURATION, ForeignEntryError, configuration_of, decode_commands, time_of
+from storage.digests import ResultChecksums, compared_result
+from storage.disk.log_table import Entry
+from storage.envelope import is_long_read
+from storage.kv.protocol import asks_much
+from storage.sessions import CommandError, SessionMachine
+from storage.state_machine import Levelled, Remembering, StateMachine, Timed, Weighing, fault_of
+from transport.protocol import Numbers
+from transport.telemetry.logs import logger
+
+_log = logger("quorate.raft")
+
+Answer = tuple[int, str, bytes]
+"""(the gateway's key, code, result)."""
+
+Query = tuple[int, bytes]
+"""(the gateway's key, query)."""
+
+_Waiting = tuple[int, int, Query, bytes]
+"""A read: (the index it waits for, how many came before it, the query, what its answer begins with)."""
+
+READ_BYTES_PER_TURN = 1 << 20
+"""Once a turn's answers to queries pass this, the next query has to wait: heartbeats and writes come in between."""
+
+LIST_BYTES = READ_BYTES_PER_TURN // 64
+"""An answer to a list counts as at least so many bytes."""
+
+_QUERY_WEIGHT = 32
+"""A byte of a transaction counts for so many of an answer: the largest one fills a turn."""
+LARGE_BYTES = READ_BYTES_PER_TURN // 8
+"""The size from which an answer counts as large."""
+
+PUT_OFF_MAX = 8
+"""Turns that go before a long query while something is written, or others read much."""
+QUIET_TURNS = 3
+"""After this many turns without a write, none is assumed to be replicating."""
+
+NOT_APPLIED = "not_leader"
+UNKNOWN = "outcome_unknown"
+
+
+class _Dropped:
+    """Stands in for a state machine whose state is lost."""
+
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
+        raise RuntimeError("the state was dropped")
+
+    apply = read = snapshot = restore = _refuse
+
+
+_DROPPED = _Dropped()
+
+
+class Applier:
+    """One server's state machine, and everything that waits for it. failing: commands to answer as failed."""
+
+    def __init__(self, machine: StateMachine, failing: Collection[Place] = ()) -> None:
+        self._use(machine)
+        self._failing = failing
+        self.holds_reads = False
+        """Whether queries wait for `replace`, since a snapshot is being restored into the very object in use."""
+        self._copies: list[tuple[int, int, Numbers]] = []
+        """Second copies: (the index that they wait for, the gateway's key, which commands)."""
+        self._pending: deque[tuple[int, int, Sequence[int]]] = deque()
+        """Proposals: (index, term, the gateway's keys), by index."""
+        self._reads: list[_Waiting] = []
+        self._reads_seen = 0
+        self._due: deque[tuple[Query, bytes]] = deque()
+        """Short queries whose index is applied, for one of the next turns."""
+        self._long: deque[tuple[Query, bytes]] = deque()
+        """Long queries whose index is applied."""
+        self._put_off = 0
+        self.quiet_turns = QUIET_TURNS
+        """How many turns there were since something was written."""
+        self.has_due = False
+        """Whether queries wait for the next turn."""
+        self.needs_age = False
+        """Whether one of the answers comes with the age of the state. Those of writes and attested reads do not."""
+        self._read_bytes = 0
+        """The size of this turn's answers to queries."""
+        self.next_end_ms = None if self._timed is None else self._timed.next_end_ms
+        """When, by the log's time, something in the state machine ends next."""
+        self.applied = 0
+        self.bytes_since_snapshot = 0
+        self.answers: list[Answer] = []
+
+    @property
+    def machine(self) -> StateMachine:
+        """The state machine itself."""
+        return self._machine
+
+    @property
+    def time_ms(self) -> int:
+        """The log's time, as far as it is applied."""
+        return 0 if self._timed is None else self._timed.time_ms
+
+    def expect(self, index: int, term: int, keys: Sequence[int]) -> None:
+        """The commands of these keys are the entry (index, term), in order."""
+        # This server's log has another entry there now. A server that still has the first one may yet become leader
+        # and commit it (Raft, figure 8).
+        while self._pending and self._pending[-1][0] >= index:
+            self._resolve(self._pending.pop()[2], UNKNOWN)
+        self._pending.append((index, term, keys))
+
+    def replace(self, machine: StateMachine, index: int, level: int = 1) -> None:
+        """Go on with a state machine that was restored from the snapshot at ``index``, of a cluster at this level."""
+        self._resolve([key for _, (key, _, _) in self.revokes.held], UNKNOWN)
+        self._use(machine)
+        self.holds_reads = False
+        self.enter(level)
+        while self._pending and self._pending[0][0] <= index:
+            self._resolve(self._pending.popleft()[2], UNKNOWN)
+        self.next_end_ms = None if self._timed is None else self._timed.next_end_ms
+        self.applied = index
+        self.bytes_since_snapshot = 0
+        self._answer_copies()
+        self._answer_reads()
+
+    def apply(self, entries: Sequence[Entry]) -> None:
+        """Apply committed entries, in order. Raises StateLostError."""
+        for data, index, term in entries:
+            position, checksum = None, 0
+            try:
+                keys = self._claim(index, term) if self._pending else ()
+                for position, command in enumerate(self._begin(data, index)):
+                    code, result = self._apply_one(command, index, position)
+                    checksum = crc32(compared_result(result) if code == "ok" else b"failed", checksum)
+                    if position < len(keys):
+                        answer = keys[position], code, result
+                        if not self.revokes.hold(answer, command):
+                            self.answers.append(answer)
+                position = None
+                self.checksums.add(checksum)
+                if self._timed is not None:
+                    self.next_end_ms = self._timed.next_end_ms
+            except BaseException as error:
+                # Also at an exit or an interrupt: the program may yet stop its node, which makes a snapshot.
+                self._use(_DROPPED)
+                if isinstance(error, SystemExit | KeyboardInterrupt):
+                    raise
+                raise StateLostError(index, position, error) from error
+            self.applied = index
+            self.bytes_since_snapshot += len(data)
+        if self.revokes.held:
+            self.answers += self.revokes.take_finished()
+        if self._copies:
+            self._answer_copies()
+        if self._reads:
+            self._answer_reads()
+
+    def remembers(self, session: bytes, sequence: int) -> bool:
+        """Whether a session's command was applied before."""
+        return self._remembering is not None and self._remembering.recall(session, sequence, sequence + 1) is not None
+
+    def recall_at(self, index: int, key: int, numbers: Numbers) -> None:
+        """Answer with the results that a session's commands had, as soon as ``index`` is applied."""
+        self._copies.append((index, key, numbers))
+        if index <= self.applied:
+            self._answer_copies()
+
+    def read_at(self, index: int, query: Query, word: bytes = b"") -> None:
+        """Answer a query as soon as ``index`` is applied; the answer begins with ``word``."""
+        if index <= self.applied:
+            self.read_now(query, word)
+        else:
+            self._reads_seen += 1
+            heapq.heappush(self._reads, (index, self._reads_seen, query, word))
+
+    def read_now(self, query: Query, word: bytes = b"") -> None:
+        """Answer a query from the state as it is, in this turn or one of the next."""
+        is_crowded = self._read_bytes >= READ_BYTES_PER_TURN or bool(self._due)
+        if is_long_read(query[1]) or ((is_crowded or self._long) and self._is_large(query[1])):
+            self._long.append((query, word))
+            self.has_due = True
+        elif is_crowded:
+            self._due.append((query, word))
+            self.has_due = True
+        else:
+            self._read(query, word)
+
+    def read_on(self) -> None:
+        """Answer queries that were put off, as far as this turn allows."""
+        while self._due and self._read_bytes < READ_BYTES_PER_TURN:
+            self._read(*self._due.popleft())
+        if self._long:
+            others_go_first = self.quiet_turns < QUIET_TURNS or self._read_bytes >= READ_BYTES_PER_TURN
+            if others_go_first and self._put_off < PUT_OFF_MAX:
+                self._put_off += 1
+            else:
+                self._put_off = 0
+                self._read(*self._long.popleft())
+        self.has_due = bool(self._due or self._long)
+
+    def say(self, key: int, word: bytes) -> None:
+        """Answer a query with ``word`` alone."""
+        self.answers.append((key, "ok", word))
+
+    def refuse(self, keys: Sequence[int], code: str, why: bytes = b"") -> None:
+        """Answer without applying anything."""
+        self._resolve(keys, code, why)
+
+    def take_answers(self) -> list[Answer]:
+        """The answers since the last call. To be called once, at the end of a turn."""
+        answers, self.answers = self.answers, []
+        self._read_bytes, self.needs_age = 0, False
+        return answers
+
+    def _use(self, machine: StateMachine) -> None:
+        self._machine = machine
+        self.revokes = Revokes(machine)
+        self.checksums = ResultChecksums()
+        self._timed = machine if isinstance(machine, Timed) else None
+        self._remembering = machine if isinstance(machine, Remembering) else None
+        self._weighing = machine if isinstance(machine, Weighing) else None
+
+    def _read(self, query: Query, word: bytes) -> None:
+        if self.holds_reads:
+            self.read_at(self.applied + 1, query, word)
+            return
+        key, body = query
+        try:
+            answer = word + self._machine.read(body)
+        except Exception as error:
+            _log.exception("a query failed")
+            self.answers.append((key, "failed", fault_of(error).encode()))
+        else:
+            # A list may have looked at many keys for a short answer, and so may a long transaction.
+            self._read_bytes += max(len(answer), max(LIST_BYTES, _QUERY_WEIGHT * len(body)) if asks_much(body) else 0)
+            self.answers.append((key, "ok", answer))
+            self.needs_age |= not word
+
+    def _is_large(self, query: bytes) -> bool:
+        return self._weighing is not None and self._weighing.answer_bytes(query) >= LARGE_BYTES
+
+    def _claim(self, index: int, term: int) -> Sequence[int]:
+        if not self._pending or self._pending[0][0] > index:
+            return ()
+        _, expected, keys = self._pending.popleft()
+        if expected == term:
+            return keys
+        self._resolve(keys, NOT_APPLIED)
+        return ()
+
+    def enter(self, level: int) -> None:
+        """Apply what follows as a cluster of this level does."""
+        if isinstance(self._machine, Levelled):
+            self._machine.at_cluster_level(level)
+
+    def _begin(self, data: bytes, index: int) -> list[bytes]:
+        """Take an entry's time and level; returns its commands."""
+        time_ms = time_of(data)
+        if time_ms is not None and self._timed is not None and time_ms > self._timed.time_ms:
+            self._timed.advance(time_ms)
+        if data.startswith(CONFIGURATION):
+            self._configure(decode_beginning(configuration_of(data)))
+        try:
+            return decode_commands(data)
+        except ForeignEntryError as error:
+            _log.error("entry %d is skipped on every server: %s", index, error)
+            return []
+
+    def _configure(self, entry: Beginning) -> None:
+        self.enter(entry.level)
+        if isinstance(self._machine, SessionMachine):
+            if entry.lease_seed:
+                self._machine.seed_lease_ids(entry.lease_seed)
+            if entry.recovered_us is not None:
+                self._machine.recovered(entry.recovered_us)
+
+    def _apply_one(self, command: bytes, index: int, position: int) -> tuple[str, bytes]:
+        try:
+            if self._failing and (index, position) in self._failing and isinstance(self._machine, SessionMachine):
+                return "ok", self._machine.fail(command)
+            return "ok", self._machine.apply(command)
+        except CommandError as error:
+            # Its cause: its own text is for the client, and may quote the command.
+            _log.error("a command of entry %d failed", index, exc_info=error.__cause__)
+            return "failed", str(error).encode()
+
+    def _resolve(self, keys: Sequence[int], code: str, why: bytes = b"") -> None:
+        self.answers.extend((key, code, why) for key in keys)
+
+    def _answer_copies(self) -> None:
+        copies, self._copies = self._copies, []
+        for copy in copies:
+            index, key, numbers = copy
+            if index > self.applied:
+                self._copies.append(copy)
+                continue
+            machine = self._remembering
+            result = None if machine is None else machine.recall(numbers.session, numbers.first, numbers.end)
+            if result is None:
+                self.answers.append((key, NOT_APPLIED, b""))
+            elif not self.revokes.hold((key, "ok", result)):
+                self.answers.append((key, "ok", result))
+
+    def _answer_reads(self) -> None:
+        while self._reads and self._reads[0][0] <= self.applied:
+            self.read_now(*heapq.heappop(self._reads)[2:])

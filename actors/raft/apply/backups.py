@@ -1,0 +1,132 @@
+"""The server's side of a backup: a frozen view of the store or of a program's own state, read page by page.
+
+A view shares its memory with the store (storage/kv/sorted_map.py), and stays the same however much is written
+meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from actors.raft.apply.applier import Applier
+from actors.raft.core.messages import BackupRequest
+from storage.backup.file_format import BackupPage, Pair, StatePage
+from storage.backup.restorable_machine import RestorableMachine
+from storage.kv.keys import ALL_KEYS, key_bytes, key_text
+from storage.kv.keyspace import Keyspace
+from storage.kv.protocol import LIST_BYTES_MAX
+from storage.kv.records import key_value, record_of, value_of
+from storage.state_machine import fault_of
+from transport.telemetry.logs import logger
+
+PAGE_KEYS: Final = 4_096
+PAGE_BYTES: Final = 512 << 10
+"""A page of chunks ends once it has passed this, so that it fits into one command of a restore."""
+VIEWS_MAX: Final = 4
+"""The limit on views, each of which may pin a whole old store.  One more evicts the least recently read."""
+UNREAD_S: Final = 60.0
+"""A view that is not read for so long is dropped."""
+
+_log = logger("quorate.raft")
+
+
+class View:
+    """A frozen view of the keys."""
+
+    def __init__(self, keys: Keyspace) -> None:
+        self._revision, self._time_ms = keys.revision, keys.time_ms
+        self._records = keys.records.copy()
+        self._leases = keys.leases.of_key.copy()
+
+    def page(self, start: str) -> BackupPage:
+        """The keys from `start` on."""
+        pairs: list[Pair] = []
+        ttls_ms: dict[str, int] = {}
+        heads: list[bytes] = []
+        size = 0
+        for key, record in self._records.pairs(key_bytes(start), ALL_KEYS[1]):
+            text = key_text(key)
+            if len(pairs) >= PAGE_KEYS or size >= LIST_BYTES_MAX:
+                return BackupPage(self._revision, pairs, ttls_ms, text, heads)
+            value = value_of(record)
+            pairs.append((text, value))
+            size += len(text) + len(record)
+            if key in self._leases:
+                ttls_ms[text] = self._leases[key].ttl_ms
+                size += len(text)
+                heads.append(self._leased_head(key, record))
+            else:
+                heads.append(record[: len(record) - len(value)])
+        return BackupPage(self._revision, pairs, ttls_ms, "", heads)
+
+    def _leased_head(self, key: bytes, record: bytes) -> bytes:
+        """A record of level 1 does not name its lease.  One that has ended is not named, so that it stays ended."""
+        lease, fields = self._leases[key], key_value(key, record, with_value=False)
+        fields.lease = lease.id if lease.ends_ms > self._time_ms else 0
+        return record_of(fields)
+
+
+class StateView:
+    """A program's own state as it is now, at this index of the log."""
+
+    def __init__(self, machine: RestorableMachine, index: int) -> None:
+        self._index, self._time_ms = index, machine.time_ms
+        self._chunks = iter(machine.backup())
+        self._next = ""
+
+    def page(self, start: str) -> StatePage | None:
+        """The next chunks; None if `start` asks for others, since a snapshot can be read only once."""
+        if start != self._next:
+            return None
+        chunks: list[bytes] = []
+        size = 0
+        for chunk in self._chunks:
+            chunks.append(chunk)
+            size += len(chunk)
+            if len(chunks) >= PAGE_KEYS or size >= PAGE_BYTES:
+                self._next = str(int(start or 0) + 1)
+                return StatePage(self._index, self._time_ms, chunks, self._next)
+        return StatePage(self._index, self._time_ms, chunks)
+
+
+class Views:
+    """The views of the backups in progress."""
+
+    def __init__(self) -> None:
+        self.open: dict[int, tuple[View | StateView, float]] = {}
+        """By the backup's number, with the time of its last page; the oldest first."""
+
+    def page(self, now: float, number: int, start: str, keys: Keyspace) -> BackupPage | StatePage | None:
+        """A page of a backup, which begins with the keys as they are now; None if its view was dropped."""
+        return self._page(now, number, start, lambda: View(keys))
+
+    def state_page(self, now: float, asked: BackupRequest, applier: Applier) -> object:
+        """A page of a program's own state, or a refusal if its `snapshot` fails."""
+        machine = applier.machine
+        if not isinstance(machine, RestorableMachine):
+            return None
+        try:
+            if asked.of == "emptiness":
+                return StatePage(applier.applied, machine.time_ms, is_empty=machine.is_empty())
+            return self._page(now, asked.view, asked.start, lambda: StateView(machine, applier.applied))
+        except Exception as error:
+            _log.exception("the state machine cannot make a snapshot for a backup")
+            return {"ok": False, "reason": f"{machine.app}.snapshot fails: {fault_of(error)}"}
+
+    def _page(
+        self, now: float, number: int, start: str, begin: Callable[[], View | StateView]
+    ) -> BackupPage | StatePage | None:
+        if start and number not in self.open:
+            return None
+        view = self.open.pop(number)[0] if start else begin()
+        page = view.page(start)
+        if page is not None and page.next:
+            self.open[number] = view, now
+            self.expire(now)
+        return page
+
+    def expire(self, now: float) -> None:
+        """Drop the views that are too many, or were not read for long."""
+        latest = [*self.open.items()][-VIEWS_MAX:]
+        self.open = {number: (view, read_at) for number, (view, read_at) in latest if now < read_at + UNREAD_S}

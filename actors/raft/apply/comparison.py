@@ -1,0 +1,580 @@
+"""Comparing replicas: the leader asks all servers for digests at one index, and tells them which differ. No I/O.
+
+1. A round names the last index of the leader's log. The question travels in order with the entries, so no server has
+   applied beyond it. Nothing is written to the log.
+2. Each round compares the results of the entries since the last one. Some also compare the state, a chunk a step, and
+   so seldom that this takes ``STATE_SHARE`` of the time.
+3. A store that a majority with enough witnesses (actors/raft/core/witnesses.py) outvotes goes into quarantine
+   (actors/raft/core/state.py), and asks the leader for a snapshot. A leader whose own state is in doubt refills no
+   server.
+4. Otherwise stores are in dispute, and none is replaced until witnesses or an operator decide. For a program's own
+   state machine a difference is only reported.
+5. A difference stands until the server's state is found equal to the majority's.
+6. Nothing is compared below level 3: earlier releases do not know the messages.
+7. A leader of 0.3.0 takes every server for a witness. So its verdict puts no store into quarantine here, and a store
+   that came as a snapshot tells it nothing until the others have been found equal.
+"""
+
+from collections.abc import Callable
+from math import inf
+from typing import Any, Final
+
+from attrs import define, field
+from msgspec.structs import replace
+
+from actors.raft.apply.applier import Applier
+from actors.raft.apply.differences import (
+    Compare,
+    CompareWanted,
+    Difference,
+    Digests,
+    RefillWanted,
+    Verdict,
+    differing,
+    holders_of,
+    right_value,
+    unequal_results,
+)
+from actors.raft.core.configuration import Dispute
+from actors.raft.core.core import RaftCore
+from actors.raft.core.witnesses import Lineage, describe, dispute_after
+from storage.digests import StateDigest
+from storage.state_machine import fault_of
+from transport.telemetry.logs import logger
+
+FROM_LEVEL: Final = 3
+ROUND_S: Final = 1.0
+"""The pause between two rounds, and between two requests of a follower."""
+STATE_S: Final = 5.0
+"""The shortest period at which a state that changes is compared."""
+IDLE_STATE_S: Final = 600.0
+"""The comparison period of an unchanged state: memory can go bad by itself."""
+STATE_SHARE: Final = 0.005
+STEP_SHARE: Final = 0.25
+"""The share of the time that a digest takes while it is being made."""
+REST_AFTER_STALL_S: Final = 24 * 3600.0
+"""A program's snapshot that holds the server up for long can cause an election, so it is asked for seldom."""
+PATIENCE_S: Final = 5.0
+"""A leader waits so long for the others, and twice as long as its own answer took."""
+
+Report = Callable[[dict[str, Any]], object]
+
+_log = logger("quorate.raft")
+
+
+class Digester:
+    """Works out this server's answer to the latest Compare, and calls ``answer`` with it.
+
+    stall_s: a state machine that twice in a row takes so long to freeze its state is left alone for a day.
+    """
+
+    def __init__(
+        self, applier: Applier, now: Callable[[], float], answer: Callable[[Digests], None], stall_s: float
+    ) -> None:
+        self._stall_s = stall_s
+        self._stalls = 0
+        self._applier = applier
+        self._now = now
+        self._answer = answer
+        self._digests = Digests(0, 0)
+        self._state: StateDigest | None = None
+        self._fault = ""
+        self.question: Compare | None = None
+        self.index = -1
+        """Call ``reached`` when exactly this index is applied."""
+        self.due_at = inf
+        """When to call ``step``."""
+        self.rested_at = -inf
+        """From then on another digest of the state keeps within ``STATE_SHARE``."""
+
+    def begin(self, question: Compare) -> None:
+        """Start on a Compare request, replacing the previous one."""
+        self.drop()
+        self.question, self.index = question, question.index
+        if self._applier.applied == question.index and not self._applier.holds_reads:
+            self.reached()
+        elif self._applier.applied >= question.index:
+            self.drop()
+            self._answer(Digests(question.term, question.round))
+
+    def drop(self) -> None:
+        """Abandon the current request."""
+        self.question, self._state, self.index, self.due_at = None, None, -1, inf
+
+    def reached(self) -> None:
+        """Freeze what is asked for. The answer waits for a step, since the driver is applying entries."""
+        question = self.question
+        assert question is not None, "an index is set only with a question"
+        results = self._applier.checksums.last(question.index - question.after)
+        self._digests, self.index, self.due_at = Digests(question.term, question.round, results), -1, self._now()
+        if question.with_state:
+            self.rested_at = self._now()
+            self._work(self._freeze)
+
+    def step(self) -> None:
+        """Digest a part of the state, and answer after the last one."""
+        if self._state is not None:
+            self._work(self._read_on)
+        if self._state is None:
+            self.due_at = inf
+            self._answer(self._digests)
+
+    def _freeze(self) -> None:
+        began = self._now()
+        self._state = StateDigest(self._applier.machine)
+        self._stalls = self._stalls + 1 if self._now() - began >= self._stall_s else 0
+        if self._stalls > 1:
+            self.rested_at += REST_AFTER_STALL_S
+            _log.warning("the state is compared only once a day, since its snapshot stalls the server: see frozen_view")
+
+    def _read_on(self) -> None:
+        if self._state is not None and (digest := self._state.step()):
+            self._digests, self._state, self._fault = replace(self._digests, state=digest), None, ""
+
+    def _work(self, part: Callable[[], None]) -> None:
+        began = self._now()
+        try:
+            part()
+        except Exception as error:
+            if not self._fault:
+                _log.warning("this server's state cannot be compared: %s", fault_of(error))
+            self._state, self._fault = None, fault_of(error)
+        # The limit is for a process that was paused meanwhile.
+        took_s = min(self._now() - began, PATIENCE_S)
+        self.rested_at += took_s / STATE_SHARE
+        self.due_at = began + min(took_s / STEP_SHARE, ROUND_S)
+
+
+@define
+class _Round:
+    question: Compare
+    began: float
+    reports: list[Report]
+    awaited: set[str]
+    is_decisive: bool
+    answers: dict[str, Digests] = field(factory=dict)
+    deadline: float = inf
+
+
+@define
+class _Leadership:
+    """What the leader of one term keeps."""
+
+    term: int
+    dispute: Dispute | None
+    rounds: int = 0
+    round: _Round | None = None
+    next_round_at: float = -inf
+    reports: list[Report] = field(factory=list)
+    """The callbacks that wait for the next round."""
+    is_decision_due: bool = False
+    """Whether an operator has chosen this server's store, which the next round carries out."""
+    answered: dict[str, int] = field(factory=dict)
+    """By server: the index of the last round that it answered."""
+    state_index: int = 0
+    state_at: float = -inf
+    is_state_wanted: bool = False
+    """Whether to compare the state as soon as its cost allows."""
+    is_state_urgent: bool = False
+    """Whether to compare the state in the next round, whatever it costs."""
+    refills: dict[str, int] = field(factory=dict)
+    """By server in quarantine: the lowest index of a snapshot for it."""
+
+
+class Comparison:
+    """One server's part. Call ``tick`` with the core's, and at ``digester.due_at``.
+
+    heals: the state machine is the built-in store. ``send(server, message)`` may lose the message. ``make_snapshot()``
+    begins one unless one is in the making.
+    """
+
+    def __init__(
+        self,
+        core: RaftCore,
+        applier: Applier,
+        *,
+        heals: bool,
+        now: Callable[[], float],
+        send: Callable[[str, object], None],
+        make_snapshot: Callable[[], None],
+    ) -> None:
+        self._core = core
+        self._state = core.state
+        self._heals = heals
+        self._now = now
+        self._send = send
+        self._make_snapshot = make_snapshot
+        self._leadership: _Leadership | None = None
+        self._is_compared = False
+        """Whether this server has heard the verdict on the last comparison of the state."""
+        self._next_request_at = -inf
+        self._asked_as = Lineage()
+        """The lineage of the copy that the digester works on: a snapshot may arrive meanwhile."""
+        self._restored_index = 0
+        self.digester = Digester(applier, now, self._answer, inf if heals else core.state.timing.election_min_s / 2)
+        self.differences: dict[str, Difference] = {}
+        self.agreed_index = 0
+
+    # --- events ---------------------------------------------------------------------------------------------------
+
+    def tick(self) -> None:
+        """Do what is due."""
+        if self._now() >= self.digester.due_at:
+            self.digester.step()
+        if leadership := self._lead():
+            self._end_round(leadership)
+        if leadership := self._lead():
+            self._core.changes.record(leadership.dispute)
+            self._begin_round(leadership)
+        else:
+            self._request()
+
+    def receive(self, sender: str, message: Compare | Digests | Verdict | CompareWanted | RefillWanted) -> None:
+        """A message of another server."""
+        if message.term != self._state.engine.term:
+            return
+        if isinstance(message, Compare | Verdict):
+            # A server with another log than its leader's may have the last copy of acknowledged writes.
+            if sender != self._state.leader or self._state.divergence.why:
+                return
+            if isinstance(message, Compare):
+                self._on_compare(message)
+            else:
+                self._on_verdict(message)
+        elif (leadership := self._lead()) and sender in self._core.leader.progress:
+            if isinstance(message, Digests):
+                self._on_digests(leadership, sender, message)
+            elif isinstance(message, RefillWanted):
+                self._refill(leadership, sender, message.index)
+            else:
+                leadership.is_state_wanted = True
+                leadership.is_state_urgent |= self._end_refill(leadership, sender)
+
+    def restored(self) -> None:
+        """The state machine was replaced by that of a snapshot: no verdict on the old one counts."""
+        self.digester.drop()
+        self._is_compared, self._next_request_at = False, -inf
+        self._restored_index = self._state.freshness.applied_index
+        if self._state.quarantine.is_refilled:
+            self._state.quarantine.end()
+            _log.warning("the store is refilled from the leader's snapshot, and this server serves again")
+
+    def verify(self, report: Report) -> None:
+        """Compare results and state now, and call ``report`` with the outcome."""
+        if leadership := self._lead():
+            leadership.reports.append(report)
+            self._begin_round(leadership)
+        elif self._state.configuration.level < FROM_LEVEL:
+            report({"ok": False, "reason": "replicas are compared once all servers run 0.3.0 or later: see `status`"})
+        else:
+            report(_NOT_LEADER)
+
+    def keep(self, name: str, report: Report) -> None:
+        """End a dispute: every store that differs from that of this server, which has this name, is refilled."""
+        leadership = self._lead()
+        if leadership is None or name != self._state.configuration.name_of(self._state.self_id):
+            report({"ok": False, "reason": f"{name} does not lead, so it cannot refill the others: try again"})
+        elif leadership.dispute is None:
+            report({"ok": False, "reason": "no stores are in dispute, so there is nothing to decide: see `verify`"})
+        else:
+            # A round ends only when its entries are committed, which may need a server that was left behind.
+            # One that was overruled before is told again: that verdict may have been lost.
+            self._core.sender.overruled.update(self._spared())
+            for peer in sorted(self._core.sender.overruled & self._core.leader.progress.keys()):
+                lost = {peer: Difference(leadership.dispute.where, is_outvoted=True)}
+                self._send(peer, Verdict(leadership.term, 0, lost, [peer], self.agreed_index, [], is_decided=True))
+            leadership.is_decision_due = True
+            self.verify(report)
+
+    # --- what it says ---------------------------------------------------------------------------------------------
+
+    def status(self) -> dict[str, Any]:
+        """The fields for `status`."""
+        dispute, me = self._state.dispute, self._state.self_id
+        servers = {server.id for server in self._state.configuration.servers}
+        return {
+            "compared_index": self.agreed_index,
+            "differences": self.lines() if self.needs_operator else [],
+            "quarantine": self._state.quarantine.why,
+            "doubt": self.doubt,
+            "sides": [[party.name for party in side] for side in dispute.sides] if dispute else [],
+            "has_last_copy": dispute is not None and dispute.side_of(me) & servers == {me},
+        }
+
+    @property
+    def doubt(self) -> str:
+        """Why this server's copy may be wrong; "" if nothing speaks against it. In a dispute every copy may be."""
+        if dispute := self._state.dispute:
+            return describe(dispute, self._state.configuration)
+        own = self.differences.get(self._state.self_id)
+        return self._line(own) if own else self._state.quarantine.why
+
+    def lines(self) -> list[str]:
+        """The known differences, for people."""
+        differences = dict.fromkeys(self.differences.values())
+        if self._state.dispute:
+            spared = map(self._state.configuration.name_of, self._spared())
+            return [
+                self.doubt,
+                *(self._line(one) for one in differences if one.is_outvoted),
+                *(f"{name} cannot catch up until then: a snapshot would replace its store" for name in spared),
+            ]
+        return [*map(self._line, differences)]
+
+    @property
+    def needs_operator(self) -> bool:
+        """Whether there is a difference that no refill will end."""
+        is_disputed = self._state.dispute is not None
+        return is_disputed or any(not (self._heals and one.is_outvoted) for one in self.differences.values())
+
+    def _spared(self) -> list[str]:
+        """The servers that this leader leaves behind rather than replace their stores."""
+        return [*filter(self._core.sender.spares, self._core.leader.progress)] if self._state.engine.is_leader else []
+
+    def _line(self, difference: Difference) -> str:
+        servers = (server for server, one in self.differences.items() if one == difference)
+        names = ", ".join(sorted(map(self._state.configuration.name_of, servers)))
+        who = f"the majority is against {names}" if difference.is_outvoted else f"no majority agrees among {names}"
+        return f"replicas differ in {difference.where}: {who}"
+
+    # --- every server ---------------------------------------------------------------------------------------------
+
+    def _on_compare(self, question: Compare) -> None:
+        self._is_compared &= not question.with_state
+        self._next_request_at = self._now() + (PATIENCE_S if question.with_state else 0.0)
+        state = self._state
+        is_unverified = not state.engine.is_leader and state.verified_index < state.engine.commit
+        self._asked_as = state.lineage
+        if state.quarantine.why or self._core.is_halted or is_unverified or self._would_count_twice(question):
+            self.digester.drop()
+            self._answer(Digests(question.term, question.round))
+        else:
+            self.digester.begin(question)
+
+    def _would_count_twice(self, question: Compare) -> bool:
+        """Whether a leader of 0.3.0 could outvote a store with this copy and its ancestor (rule 7)."""
+        if question.counts_witnesses or not self._heals or len(self._state.configuration.servers) <= 2:
+            return False
+        return bool(self._state.lineage.origin) and not 0 < self._restored_index <= self.agreed_index
+
+    def _answer(self, digests: Digests) -> None:
+        digests = replace(digests, lineage=self._asked_as)
+        if leadership := self._lead():
+            self._on_digests(leadership, self._state.self_id, digests)
+        elif self._state.leader and not self._state.engine.is_leader:
+            self._send(self._state.leader, digests)
+
+    def _on_verdict(self, verdict: Verdict) -> None:
+        known = self.lines()
+        if verdict.equals is None and self._heals:
+            verdict = self._as_dispute(verdict)
+        self._state.heard_dispute = verdict.dispute
+        self.differences, self.agreed_index = verdict.differences, verdict.agreed_index
+        self._next_request_at = -inf
+        for line in self.lines():
+            if line not in known:
+                _log.error("%s", line)
+        if known and not self.differences:
+            _log.info("the replicas agree again")
+        state, question, me = self._state, self.digester.question, self._state.self_id
+        if question is not None and (question.term, question.round) == (verdict.term, verdict.round):
+            has_answered = self.digester.index < 0 and self.digester.due_at == inf
+            self._is_compared |= question.with_state and has_answered
+            self.digester.drop()
+            for equals in verdict.equals or ():
+                if equals.get(me) == state.lineage.origin:
+                    state.lineage = state.lineage.met(equals, state.configuration)
+        elif not verdict.is_decided:
+            return
+        if self._heals and me in verdict.outvoted and not state.quarantine.why:
+            right = "the one that an operator has kept" if verdict.is_decided else "the majority's"
+            why = (
+                f"this server's store differs from {right} in {verdict.differences[me].where}: it answers no "
+                "reads and does not lead until the leader has refilled it"
+            )
+            _log.critical("%s", why)
+            self._core.quarantine(self._now(), why)
+
+    def _as_dispute(self, verdict: Verdict) -> Verdict:
+        """What counts here of a verdict of 0.3.0 (rule 7). It names no sides, so each server is taken for one."""
+        state, own = self._state, verdict.differences.get(self._state.self_id)
+        if own is None:
+            return verdict
+        unsettled = {server for server, one in verdict.differences.items() if not one.is_outvoted}
+        sides = {server: server.encode() for server in {state.self_id, state.leader or state.self_id, *unsettled}}
+        return replace(
+            verdict,
+            differences=verdict.differences | {state.self_id: Difference(own.where, is_outvoted=False)},
+            outvoted=[],
+            dispute=dispute_after(None, sides, (), state.configuration, own.where),
+        )
+
+    def _request(self) -> None:
+        state = self._state
+        if state.leader is None or state.engine.is_leader or self._now() < self._next_request_at:
+            return
+        self._next_request_at = self._now() + ROUND_S
+        if state.quarantine.refill_from is not None:
+            self._send(state.leader, RefillWanted(state.engine.term, state.quarantine.refill_from))
+        elif state.configuration.level >= FROM_LEVEL and not (self._is_compared or state.why_no_reads):
+            self._send(state.leader, CompareWanted(state.engine.term))
+
+    # --- the leader -----------------------------------------------------------------------------------------------
+
+    def _lead(self) -> _Leadership | None:
+        """The present leadership, if this server leads a cluster that compares."""
+        state, old = self._state, self._leadership
+        is_restored = state.freshness.applied_index >= self._core.applied_index
+        leads = state.engine.is_leader and state.configuration.level >= FROM_LEVEL and is_restored
+        if old is not None and not (leads and old.term == state.engine.term):
+            self._leadership = None
+            for report in old.reports + (old.round.reports if old.round else []):
+                report(_NOT_LEADER)
+        if leads and self._leadership is None:
+            self._leadership = _Leadership(state.engine.term, state.dispute)
+        return self._leadership
+
+    def _heard(self) -> list[str]:
+        since = self._now() - self._state.timing.election_max_s
+        peers = self._core.leader.progress.items()
+        return [peer for peer, progress in peers if progress.last_ack >= since and progress.level >= FROM_LEVEL]
+
+    def _is_state_due(self, leadership: _Leadership) -> bool:
+        if leadership.reports or leadership.is_state_urgent:
+            return True
+        has_changed = self._state.journal.last_index > leadership.state_index
+        period_s = STATE_S if has_changed or self.differences or leadership.dispute else IDLE_STATE_S
+        is_due = leadership.is_state_wanted or self._now() >= leadership.state_at + period_s
+        return is_due and self._now() >= self.digester.rested_at
+
+    def _begin_round(self, leadership: _Leadership) -> None:
+        state, leader = self._state, self._core.leader
+        if leadership.round is not None or (self._now() < leadership.next_round_at and not leadership.reports):
+            return
+        # A peer says its level when it first answers a heartbeat.
+        is_known = all(progress.level for progress in leader.progress.values())
+        if not leader.is_established or not (is_known or leader.has_waited_for_peers):
+            return
+        peers, index, with_state = self._heard(), state.journal.last_index, self._is_state_due(leadership)
+        after = min((leadership.answered.get(peer, 0) for peer in peers), default=index)
+        if not (peers or leadership.reports or self.differences) or (after == index and not with_state):
+            return
+        leadership.rounds += 1
+        question = Compare(leadership.term, leadership.rounds, after, index, with_state, counts_witnesses=True)
+        leadership.round = _Round(question, self._now(), leadership.reports, {*peers}, leadership.is_decision_due)
+        leadership.reports, leadership.is_state_urgent, leadership.is_decision_due = [], False, False
+        for peer in peers:
+            self._send(peer, question)
+        self._on_compare(question)
+
+    def _on_digests(self, leadership: _Leadership, server: str, digests: Digests) -> None:
+        round_ = leadership.round
+        if round_ is None or (digests.term, digests.round) != (leadership.term, round_.question.round):
+            return
+        round_.answers[server] = digests
+        round_.awaited.discard(server)
+        leadership.answered[server] = round_.question.index
+        if server == self._state.self_id:
+            round_.deadline = self._now() + PATIENCE_S + 2 * (self._now() - round_.began)
+        elif digests.state:
+            self._end_refill(leadership, server)
+        self._end_round(leadership)
+
+    def _end_round(self, leadership: _Leadership) -> None:
+        round_ = leadership.round
+        if round_ is None or self._state.self_id not in round_.answers:
+            return
+        if self._now() < round_.deadline and not round_.awaited.isdisjoint(self._heard()):
+            return
+        question, verdict = round_.question, self._judge(round_, leadership.dispute)
+        if round_.is_decisive and leadership.dispute and round_.answers[self._state.self_id].state:
+            verdict = self._decide(round_, verdict, leadership.dispute)
+        leadership.dispute = verdict.dispute
+        self._core.changes.record(verdict.dispute)
+        leadership.round, leadership.next_round_at = None, self._now() + ROUND_S
+        if question.with_state:
+            leadership.state_index, leadership.state_at, leadership.is_state_wanted = question.index, self._now(), False
+        elif self._heals and verdict.differences.keys() - self.differences.keys():
+            leadership.is_state_urgent = True
+        if question.with_state or verdict.differences or self.differences:
+            for peer in self._heard():
+                self._send(peer, verdict)
+            self._on_verdict(verdict)
+        for report in round_.reports:
+            report(_UNDECIDED if round_.is_decisive and verdict.dispute else self._report(round_))
+
+    def _judge(self, round_: _Round, dispute: Dispute | None) -> Verdict:
+        question, configuration = round_.question, self._state.configuration
+        states = {server: answer.state for server, answer in round_.answers.items() if answer.state}
+        since = f" (it was equal at entry {self.agreed_index})" if self.agreed_index else ""
+        unequal = unequal_results(round_.answers, question.index)
+        compared = [(f"the results of entry {index}", checksums) for index, checksums in unequal]
+        in_state = f"the state at entry {question.index}{since}"
+        compared.append((in_state, states))
+        lineages = {server: answer.lineage for server, answer in round_.answers.items() if answer.lineage}
+        right = right_value(states, lineages, configuration)
+        cleared = {server for server, digest in states.items() if digest == right}
+        differences = {server: one for server, one in self.differences.items() if server not in cleared}
+        outvoted = set()
+        for where, values in compared:
+            for server, found in differing(values, lineages, configuration, where).items():
+                if found.is_outvoted:
+                    outvoted.add(server)
+                elif self._heals and server in cleared:
+                    continue  # too few servers know that entry's results, and the state has settled it
+                # The first place stays: all later ones may follow from it.
+                differences[server] = Difference(differences.get(server, found).where, found.is_outvoted)
+        if self._heals:
+            first = next((one.where for one in differences.values() if not one.is_outvoted), in_state)
+            dispute = dispute_after(dispute, states, outvoted, configuration, first)
+        if dispute:
+            differences |= {party.id: Difference(dispute.where, False) for side in dispute.sides for party in side}
+        differences = {server: one for server, one in differences.items() if configuration.get(server)}
+        agreed_index = question.index if right and not differences else self.agreed_index
+        groups = holders_of(states).values()
+        equals = [{server: lineages[server].origin for server in group if server in lineages} for group in groups]
+        losers = sorted(outvoted & differences.keys())
+        return Verdict(question.term, question.round, differences, losers, agreed_index, equals, dispute)
+
+    def _decide(self, round_: _Round, verdict: Verdict, dispute: Dispute) -> Verdict:
+        """The verdict of a round in which this server's store is right by an operator's word."""
+        me = self._state.self_id
+        states = {server: answer.state for server, answer in round_.answers.items() if answer.state}
+        losers = [
+            server
+            for server in self._state.peers
+            if (states[server] != states[me] if server in states else dispute.opposes(server, me))
+        ]
+        _log.warning("an operator keeps this server's store: those that differ from it are refilled")
+        differences = dict.fromkeys(losers, Difference(dispute.where, is_outvoted=True))
+        return replace(verdict, differences=differences, outvoted=losers, dispute=None, is_decided=True)
+
+    def _report(self, round_: _Round) -> dict[str, Any]:
+        servers = []
+        for server in sorted(self._state.configuration.servers, key=lambda server: server.name):
+            digest = round_.answers[server.id].state.hex() if server.id in round_.answers else ""
+            result = "differs" if server.id in self.differences else "agrees" if digest else "unknown"
+            servers.append({"name": server.name, "id": server.id, "digest": digest or None, "result": result})
+        return {"index": round_.question.index, "servers": servers, "differences": self.lines()}
+
+    def _refill(self, leadership: _Leadership, peer: str, index: int) -> None:
+        state = self._state
+        self._core.leader.progress[peer].is_in_quarantine = True
+        if not leadership.state_index:
+            leadership.is_state_urgent |= leadership.round is None
+        elif not (state.self_id in self.differences or leadership.dispute):
+            # An older snapshot is not of the state that was compared.
+            index = max(index, leadership.refills.setdefault(peer, leadership.state_index))
+            if state.snapshot is None or state.snapshot.index < index:
+                self._make_snapshot()
+            else:
+                self._core.sender.refill(peer)
+
+    def _end_refill(self, leadership: _Leadership, peer: str) -> bool:
+        """A peer is not in quarantine; returns whether it was being refilled."""
+        self._core.leader.progress[peer].is_in_quarantine = False
+        return leadership.refills.pop(peer, None) is not None
+
+
+_UNDECIDED: Final = {"ok": False, "reason": "the leader could not read its own store: see its log"}
+_NOT_LEADER: Final = {"ok": False, "reason": "the leader changed while the replicas were compared: try again"}

@@ -1,0 +1,141 @@
+"""The messages with which replicas are compared (comparison.py), and which servers differ by their digests."""
+
+from collections.abc import Iterator, Mapping
+
+from msgspec import Struct
+
+from actors.raft.core.configuration import Configuration, Dispute
+from actors.raft.core.witnesses import Lineage, is_refuted
+from storage.digests import CHECKSUM_BYTES
+from transport.wire import message
+
+
+@message("raft.compare")
+class Compare(Struct, frozen=True, array_like=True):
+    """The leader asks for the results of the entries behind ``after`` up to ``index``, and maybe the state there.
+
+    counts_witnesses: a leader of 0.3.0 counts servers instead.
+    """
+
+    term: int
+    round: int
+    after: int
+    index: int
+    with_state: bool
+    counts_witnesses: bool = False
+
+
+@message("raft.digests")
+class Digests(Struct, frozen=True, array_like=True):
+    """The answer to Compare. results: a checksum an entry, the last of its index. What is not known is empty."""
+
+    term: int
+    round: int
+    results: bytes = b""
+    state: bytes = b""
+    lineage: Lineage | None = None
+
+
+class Difference(Struct, frozen=True):
+    """How one server differs. is_outvoted: a majority agrees on something else."""
+
+    where: str
+    is_outvoted: bool
+
+
+@message("raft.verdict")
+class Verdict(Struct, frozen=True, array_like=True):
+    """The end of a round: all known differences by server id, and the servers that this round has outvoted.
+
+    agreed_index: where the states were last found equal. equals: the servers with equal states in this round, each
+    with the origin of its copy; None from a leader of 0.3.0. is_decided: an operator has chosen the leader's store.
+    """
+
+    term: int
+    round: int
+    differences: dict[str, Difference]
+    outvoted: list[str]
+    agreed_index: int
+    equals: list[dict[str, str]] | None = None
+    dispute: Dispute | None = None
+    is_decided: bool = False
+
+
+@message("raft.compare_wanted")
+class CompareWanted(Struct, frozen=True, array_like=True):
+    """To the leader: this server has started, restored a snapshot, or missed a comparison of the state."""
+
+    term: int
+
+
+@message("raft.refill_wanted")
+class RefillWanted(Struct, frozen=True, array_like=True):
+    """To the leader: this server is in quarantine, and needs a snapshot at ``index`` or later."""
+
+    term: int
+    index: int
+
+
+@message("raft.verify")
+class Verify(Struct, frozen=True, forbid_unknown_fields=True):
+    """Ask the leader to compare the replicas now; answered with ``Json``."""
+
+
+@message("raft.keep")
+class Keep(Struct, frozen=True, forbid_unknown_fields=True):
+    """Ask the leader, which has this name, to end a dispute in favour of its own store; answered with ``Json``."""
+
+    name: str
+
+
+def majority_of(values: Mapping[str, bytes], configuration: Configuration) -> bytes | None:
+    """The value that a majority of the voters has, and most of these servers: a lone voter outvotes no standby."""
+    for value in set(values.values()):
+        holders = {server for server in values if values[server] == value}
+        if configuration.is_quorum(holders) and 2 * len(holders) > len(values):
+            return value
+    return None
+
+
+def holders_of(values: Mapping[str, bytes]) -> dict[bytes, list[str]]:
+    """The servers by their value."""
+    holders: dict[bytes, list[str]] = {}
+    for server, value in values.items():
+        holders.setdefault(value, []).append(server)
+    return holders
+
+
+def right_value(
+    values: Mapping[str, bytes], lineages: Mapping[str, Lineage], configuration: Configuration
+) -> bytes | None:
+    """The majority's value, if its witnesses refute every other."""
+    right, holders = majority_of(values, configuration), holders_of(values)
+    if right is None:
+        return None
+    majority = holders.pop(right)
+    return right if all(is_refuted(others, majority, lineages) for others in holders.values()) else None
+
+
+def differing(
+    values: Mapping[str, bytes], lineages: Mapping[str, Lineage], configuration: Configuration, where: str
+) -> dict[str, Difference]:
+    """The servers whose value is not the right one; all of them if the values differ and none is known to be right."""
+    if len(set(values.values())) <= 1:
+        return {}
+    right = right_value(values, lineages, configuration)
+    return {server: Difference(where, right is not None) for server, value in values.items() if value != right}
+
+
+def unequal_results(answers: Mapping[str, Digests], index: int) -> Iterator[tuple[int, dict[str, bytes]]]:
+    """The entries at which a server's results first differ, each with the checksums of the servers that know it."""
+    runs = {server: answer.results for server, answer in answers.items()}
+    longest = max(runs.values(), key=len)
+    # The runs end together and begin where a server restored its snapshot, so places count from the end.
+    places = {
+        next(at for at in range(-len(run), 0) if run[at] != longest[at]) // CHECKSUM_BYTES
+        for run in set(runs.values())
+        if not longest.endswith(run)
+    }
+    for place in sorted(places):
+        at = place * CHECKSUM_BYTES
+        yield index + 1 + place, {server: run[at:][:CHECKSUM_BYTES] for server, run in runs.items() if len(run) >= -at}

@@ -1,0 +1,56 @@
+"""Keeps stale reads waiting while a starting server loads its state, so that it calls no old key absent.
+
+The commit index on disk is a hint, which lacks the last entries. A leader soon tells of those. Stale reads need no
+leader, though: after two election timeouts the hint has to do.
+"""
+
+from math import inf
+from typing import Final
+
+from actors.raft.apply.applier import Applier
+from actors.raft.core.core import RaftCore
+from actors.raft.core.journal import FRESH_ANCHOR_INDEX
+from actors.raft.core.messages import Read
+from transport.protocol import STALE
+
+HELD_BYTES_MAX: Final = 16 << 20
+_QUERY_BYTES: Final = 200
+"""About what a held query takes beside its own bytes."""
+
+
+class Loading:
+    """The start of one raft actor. patience_s: how long a leader is waited for."""
+
+    def __init__(self, core: RaftCore, applier: Applier, now: float) -> None:
+        self._core = core
+        self._applier = applier
+        self._last_index = core.state.journal.last_index
+        self.patience_s = 2 * core.state.timing.election_max_s
+        self._patient_until = now + self.patience_s
+        self.held = Read([])
+        self._held_bytes = 0
+
+    def hold(self, read: Read) -> Read:
+        """Keep the stale queries; returns the others, which wait for an index anyway."""
+        for key, query, consistency in read.batch:
+            if consistency == STALE and self._held_bytes >= HELD_BYTES_MAX:
+                self._applier.refuse([key], "overloaded")
+            elif consistency == STALE:
+                self.held.batch.append((key, query, consistency))
+                self._held_bytes += _QUERY_BYTES + len(query)
+        return Read([one for one in read.batch if one[2] != STALE])
+
+    def is_over(self, now: float) -> bool:
+        """Whether the state is loaded, or will get no further soon."""
+        state, applied = self._core.state, self._applier.applied
+        if state.why_no_reads:
+            return True
+        has_caught_up, is_late = state.freshness.fresh_at > -inf, now >= self._patient_until
+        if self._last_index <= FRESH_ANCHOR_INDEX:
+            # A new server loads its state from the leader.
+            return has_caught_up or (is_late and state.leader is None)
+        if applied >= self._last_index:
+            return True
+        # A server that is halted at an entry which it cannot apply has at least its snapshot.
+        due = state.journal.anchor_index if self._core.is_halted and is_late else state.engine.commit
+        return max(applied, FRESH_ANCHOR_INDEX) >= due and (has_caught_up or is_late)

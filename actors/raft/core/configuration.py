@@ -1,0 +1,209 @@
+"""The configuration: which servers take part in Raft, what one change makes of it, and its history in the log.
+
+The snapshot and the log alone say which configuration is in force: it takes effect when its entry is appended, falls
+back when the entry is truncated, and *applying* its entry changes nothing (docs/raft.md, row 13). An entry holds the
+whole configuration, not the change, so that no order of replay can make two servers disagree about it.
+"""
+
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from actors.raft.core.entries import CONFIGURATION, configuration_of
+from storage.disk.log_table import Entry
+from transport.util.decoding import decoder
+
+SERVERS_MAX = 64
+HISTORIES_FROM_LEVEL = 3
+
+
+class ChangeRefusedError(Exception):
+    """A change that would leave a configuration nobody can use; the message is the reason."""
+
+
+class Server(Struct, frozen=True):
+    """One server in the configuration; ``voter`` or standby."""
+
+    id: str
+    name: str
+    address: str
+    voter: bool
+
+
+class Party(Struct, frozen=True, array_like=True, order=True):
+    """A server in a dispute. It has its name here, since it may leave the configuration."""
+
+    name: str
+    id: str
+
+
+class Dispute(Struct, frozen=True):
+    """Stores differ, and it is not known which is right (witnesses.py). Servers of one side have equal stores."""
+
+    where: str
+    sides: tuple[tuple[Party, ...], ...]
+
+    def side_of(self, server_id: str) -> set[str]:
+        """The ids of this server's side; none if it was not compared."""
+        sides = ({party.id for party in side} for side in self.sides)
+        return next((side for side in sides if server_id in side), set())
+
+    def opposes(self, server_id: str, other_id: str) -> bool:
+        """Whether a server is on a side, and the other is not on the same."""
+        side = self.side_of(server_id)
+        return bool(side) and other_id not in side
+
+
+class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
+    """The servers of a cluster, ordered by id, and its level."""
+
+    servers: tuple[Server, ...] = ()
+    level: int = 1
+    """Which commands and fields are in use (storage/levels.py)."""
+    recovered: bool = False
+    """Whether `recover` has made it, and no leader has begun a new history since (actors/raft/recovery.py)."""
+    dispute: Dispute | None = None
+    """From level 4 on. It is here to outlast restarts and leaders, and to reach new servers."""
+
+    @cached_property
+    def voters(self) -> frozenset[str]:
+        """Ids of the servers whose votes and acknowledgements count."""
+        return frozenset(s.id for s in self.servers if s.voter)
+
+    def get(self, server_id: str) -> Server | None:
+        """The server with this id."""
+        return next((s for s in self.servers if s.id == server_id), None)
+
+    def name_of(self, server_id: str) -> str:
+        """The name of the server with this id; the id for one that is not in it."""
+        server = self.get(server_id)
+        return server.name if server else server_id
+
+    def named(self, name: str) -> Server | None:
+        """The server with this name."""
+        return next((s for s in self.servers if s.name == name), None)
+
+    def is_quorum(self, ids: Iterable[str]) -> bool:
+        """Whether the voters among ``ids`` are a majority."""
+        voters = self.voters
+        return len(voters.intersection(ids)) * 2 > len(voters)
+
+    def encode(self) -> bytes:
+        """The configuration as MessagePack."""
+        return _encoder.encode(self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> "Configuration":
+        """Decode the bytes of ``encode``; b"" is the empty configuration."""
+        return _decode(data) if data else cls()
+
+    def changed(self, kind: str, server: Server) -> "Configuration":
+        """This configuration after one change; raises ChangeRefusedError.
+
+        kind: ``add_standby``, ``promote``, ``demote``, ``remove`` or ``update`` (new name or address). If another
+        server has the new address it gets the old one: of servers that have swapped theirs one is updated first.
+        """
+        known = self.get(server.id)
+        if kind == "add_standby":
+            if known is not None:
+                raise ChangeRefusedError(f"{server.name} is in the configuration already")
+            new = [*self.servers, replace(server, voter=False)]
+        elif known is None:
+            raise ChangeRefusedError(f"{server.name or server.id} is not in the configuration")
+        elif kind == "remove":
+            new = [s for s in self.servers if s.id != server.id]
+        elif kind in ("promote", "demote"):
+            new = self._replaced(replace(known, voter=kind == "promote"))
+        elif kind == "update":
+            new = [self._updated(known, server, other) for other in self.servers]
+        else:
+            raise ChangeRefusedError(f"unknown change {kind!r}")
+        return replace(self, servers=checked(new))
+
+    def _replaced(self, server: Server) -> list[Server]:
+        return [server if s.id == server.id else s for s in self.servers]
+
+    @staticmethod
+    def _updated(known: Server, server: Server, other: Server) -> Server:
+        if other is known:
+            return replace(known, name=server.name, address=server.address)
+        return replace(other, address=known.address) if other.address == server.address else other
+
+
+class Beginning(Configuration, frozen=True):
+    """A configuration's entry, with what it may tell the store from level 3 on. Later entries do not repeat that."""
+
+    lease_seed: str = ""
+    """Chooses the cluster's lease ids."""
+    recovered_us: int | None = None
+    """The wall time at which a new history begins after a recovery."""
+
+
+decode_beginning = decoder(Beginning)
+_encoder = msgspec.msgpack.Encoder()
+_decode = decoder(Configuration)
+
+
+def checked(servers: Sequence[Server]) -> tuple[Server, ...]:
+    """These servers, ordered by id. Raises ChangeRefusedError if they make no configuration."""
+    if len(servers) > SERVERS_MAX:
+        raise ChangeRefusedError(f"a configuration holds at most {SERVERS_MAX} servers")
+    if not any(s.voter for s in servers):
+        raise ChangeRefusedError("a configuration needs at least one voter")
+    addresses = [s.address for s in servers]
+    for server in servers:
+        if not server.id or not server.address:
+            raise ChangeRefusedError("a server needs an id and an address")
+        if addresses.count(server.address) > 1:
+            raise ChangeRefusedError(f"two servers with the address {server.address}")
+    return tuple(sorted(servers, key=lambda s: s.id))
+
+
+class ConfigurationLog:
+    """Every configuration that the snapshot and the log still hold."""
+
+    latest = Configuration()
+    """The current configuration: the newest appended, committed or not (Raft §6)."""
+    latest_index = 0
+    """The index of the entry that holds ``latest``."""
+
+    def __init__(self) -> None:
+        self._history = [(self.latest_index, self.latest)]
+        """Oldest first."""
+
+    def at(self, index: int) -> Configuration:
+        """The configuration in force at ``index``: what a snapshot of that index must carry."""
+        return next((c for i, c in reversed(self._history) if i <= index), self._history[0][1])
+
+    def append(self, entries: Iterable[Entry]) -> bool:
+        """Note the configurations among appended entries; returns whether there was one."""
+        found = False
+        for data, index, _ in entries:
+            if data.startswith(CONFIGURATION):
+                found = True
+                self._use([*self._history, (index, Configuration.decode(configuration_of(data)))])
+        return found
+
+    def truncate_from(self, index: int) -> bool:
+        """Forget configurations at ``index`` and later; returns whether one was in force."""
+        if self.latest_index < index:
+            return False
+        self._use([item for item in self._history if item[0] < index])
+        return True
+
+    def compact(self, index: int) -> None:
+        """Keep only what is needed for ``at(i)`` with i >= index."""
+        base = self.at(index)
+        base_index = next((i for i, c in reversed(self._history) if i <= index), index)
+        self._use([(base_index, base)] + [item for item in self._history if item[0] > index])
+
+    def restart(self, index: int, configuration: Configuration) -> None:
+        """Begin anew at a snapshot."""
+        self._use([(index, configuration)])
+
+    def _use(self, history: list[tuple[int, Configuration]]) -> None:
+        self._history = history
+        self.latest_index, self.latest = history[-1]

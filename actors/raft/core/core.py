@@ -1,0 +1,485 @@
+"""The Raft core: PySyncObj behind a guard, without I/O.
+
+``RaftCore`` is what the raft actor and the simulator drive. It compares terms and hands each message to the part that
+it is for.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from typing import Any
+
+from actors.config import RaftTiming
+from actors.raft.core.configuration import Configuration, ConfigurationLog
+from actors.raft.core.election import Election
+from actors.raft.core.engine import Engine
+from actors.raft.core.entries import check_size
+from actors.raft.core.follower import Follower
+from actors.raft.core.journal import Journal
+from actors.raft.core.leader import Leader
+from actors.raft.core.membership_changes import MembershipChanges
+from actors.raft.core.messages import (
+    Append,
+    AppendReply,
+    Configure,
+    Heartbeat,
+    HeartbeatReply,
+    LevelAppend,
+    LevelChunk,
+    ReadIndex,
+    ReadIndexReply,
+    SnapshotChunk,
+    SnapshotReply,
+    TimeoutNow,
+    VoteReply,
+    VoteRequest,
+)
+from actors.raft.core.reads import Reads
+from actors.raft.core.snapshots import SnapshotReceiver, SnapshotSender
+from actors.raft.core.stalled_peers import StalledPeers
+from actors.raft.core.state import Outbox, Quarantine, RaftState, Random
+from actors.raft.core.stuck_disk import StuckDisk
+from actors.raft.core.transfer import Transfer
+from actors.raft.core.witnesses import loaded_lineage
+from storage.disk.log_table import Entry
+from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
+from storage.levels import LEVEL
+from transport.telemetry.logs import logger
+
+UNCOMMITTED_ENTRIES_MAX = 4_096
+
+_WITHOUT_A_WRITE = (Heartbeat, ReadIndex)
+"""The message types that a server still handles while its disk refuses writes."""
+
+_BEFORE_A_SNAPSHOT_IN_DOUBT = (
+    "this server has to catch up from a snapshot that is or was in doubt: it keeps its own store as evidence first, "
+    "and answers no reads until it has the leader's"
+)
+
+_log = logger("quorate.raft")
+
+
+class Terms:
+    """Which messages of a leader, and which answers to one, count by their term (Raft §5.1).
+
+    ``step_down(term)`` makes this server a follower in a newer term.
+    """
+
+    def __init__(self, state: RaftState, election: Election, step_down: Callable[[int], None]) -> None:
+        self._state = state
+        self._election = election
+        self._step_down = step_down
+
+    def hear_leader(self, sender: str, term: int) -> bool:
+        """Compare terms with a message that only a leader sends; returns whether it counts."""
+        state = self._state
+        if term < state.engine.term:
+            return False
+        if term > state.engine.term:
+            self._step_down(term)
+        elif state.engine.is_leader:
+            return False
+        if state.leader != sender:
+            state.engine.step_down(term)
+            state.leader = sender
+        state.leader_heard_at, state.leader_gone_until = state.now, -inf
+        self._election.reset()
+        return True
+
+    def answer_old(self, sender: str, reply: object) -> None:
+        """Tell a leader of an older term that its term is over."""
+        # It may lead our term by the time this arrives, so the answer names no round, sequence or snapshot that it
+        # could take for one of its own. Outbox.send sees to it that our term is on disk first.
+        self._state.outbox.send(sender, reply)
+
+    def is_answer_to_leader(self, term: int) -> bool:
+        """Compare terms with an answer to a leader's message; returns whether it counts (docs/raft.md, row 2)."""
+        engine = self._state.engine
+        if term > engine.term:
+            self._step_down(term)
+        return term == engine.term and engine.is_leader
+
+
+class RaftCore:
+    """One server's Raft. Its driver keeps this contract:
+
+    1. Call events in any order; then ``flush()``.
+    2. Persist ``take_write()`` in order, and call ``written(sequence)`` when it is on disk.
+    3. Send ``take_messages()``: all of them may leave now.
+    4. Send ``take_chunks()`` too, with their bytes and checksum from disk, or not at all; the core keeps none. Keep the
+       snapshots of ``sender.in_use`` on disk, whatever newer one is written.
+    5. Apply ``committed()`` in order and say ``applied(index)``; but restore ``take_restore()`` first, if there is one.
+    6. Answer reads of ``take_reads()`` whose index is applied; tell ``take_failed_reads()`` to try again.
+    7. Call ``tick()`` at ``next_deadline()`` at the latest.
+    8. When the disk refuses a write, keep it and ``halt()``; ``resume()`` when what was refused is on disk.
+    9. After ``quarantine()``, mark the store on disk, keep the evidence, and go on with a new core.
+    """
+
+    def __init__(
+        self,
+        self_id: str,
+        loaded: RaftLoaded,
+        timing: RaftTiming,
+        rng: Random,
+        now: float,
+        known_level: int = LEVEL,
+        incarnation: int = 1,
+    ) -> None:
+        journal = Journal(loaded, incarnation)
+        engine = Engine(self_id, journal)
+        outbox = Outbox(journal)
+        self.state = RaftState(self_id, timing, rng, journal, engine, outbox, ConfigurationLog(), now, known_level)
+        self.applied_index = journal.anchor_index
+        self.is_halted = False
+        self.committed_at = now
+        """When an entry of ``propose`` was last committed here."""
+        self._proposed_index = 0
+        self.restore: SnapshotSave | None = None
+        """What the state machine must be set to before anything else is applied."""
+        self._restore_after = 0
+        """The write that puts it on disk."""
+        if loaded.snapshot is not None:
+            self.restore = self.state.snapshot = snapshot = loaded.snapshot.without_chunks()
+            self.state.configurations.restart(snapshot.index, Configuration.decode(snapshot.configuration))
+            self.applied_index = snapshot.index
+        self.state.lineage = loaded_lineage(loaded.snapshot, loaded.hard_state.term)
+        if loaded.quarantine:
+            self.restore, self.state.quarantine = None, Quarantine(loaded.quarantine, self.applied_index)
+        self.state.configurations.append(journal.entries(self.applied_index + 1, journal.last_index))
+        self.leader = Leader(self.state)
+        self.follower = Follower(self.state)
+        self.election = Election(self.state)
+        self.sender = SnapshotSender(self.state, self.leader)
+        self.receiver = SnapshotReceiver(self.state, loaded.arriving)
+        self.reads = Reads(self.state, self.leader)
+        self.handover = Transfer(self.state, self.leader)
+        self.stuck_disk = StuckDisk(self.state, self.leader)
+        self.stalled_peers = StalledPeers(self.state, self.leader, self.sender)
+        self.changes = MembershipChanges(self.state, self.leader, self.handover)
+        self.terms = Terms(self.state, self.election, self._step_down)
+        self.take_write: Callable[[], RaftWrite | None] = journal.take_write
+        """What must be on disk next."""
+        self.take_messages: Callable[[], list[tuple[str, object]]] = outbox.take
+        """Messages that may leave now, as (server id, message)."""
+        self.take_chunks: Callable[[], list[tuple[str, SnapshotChunk]]] = self.sender.take_due
+        """Chunks of snapshots that may leave now, as (server id, chunk), without their bytes and checksum."""
+        self.state.reconfigured()
+        self._handlers: dict[type, Callable[[str, Any], None]] = {
+            VoteRequest: self._on_vote_request,
+            VoteReply: self._on_vote_reply,
+            TimeoutNow: self._on_timeout_now,
+            Append: self._on_append,
+            LevelAppend: partial(self._on_levelled, self._on_append),
+            AppendReply: self._on_append_reply,
+            Heartbeat: self._on_heartbeat,
+            HeartbeatReply: self._on_heartbeat_reply,
+            ReadIndex: self.reads.on_request,
+            ReadIndexReply: lambda _, reply: self.reads.on_reply(reply),
+            SnapshotChunk: self._on_snapshot_chunk,
+            LevelChunk: partial(self._on_levelled, self._on_snapshot_chunk),
+            SnapshotReply: self._on_snapshot_reply,
+        }
+
+    # --- events ---------------------------------------------------------------------------------------------------
+
+    def receive(self, now: float, sender: str, message: object) -> None:
+        """A message of another server of this cluster."""
+        self.state.now = now
+        if not self.is_halted or isinstance(message, _WITHOUT_A_WRITE):
+            self._handlers[type(message)](sender, message)
+
+    def tick(self, now: float) -> None:
+        """Let timers act that are due."""
+        state = self.state
+        state.now = now
+        self.reads.tick()
+        if state.engine.is_leader:
+            self._tick_leader()
+        elif not self.is_halted and self.election.tick():
+            self._campaign(transfer=False)
+
+    def propose(self, now: float, data: bytes) -> tuple[int, int] | None:
+        """Append an entry; returns its (index, term), or None when none are taken now. Raises EntryTooLargeError."""
+        self.state.now = now
+        check_size(data)
+        if not self.takes_proposals:
+            return None
+        index, term = self.state.journal.last_index + 1, self.state.engine.term
+        self.state.journal.append([(data, index, term)])
+        self._proposed_index = index
+        self.leader.is_replication_due = True
+        return index, term
+
+    def read(self, now: float, token: int) -> None:
+        """Ask for an index at which ``token`` reads linearizably. A halted or stuck follower would not get there."""
+        self.state.now = now
+        state = self.state
+        if self.is_halted or state.why_no_reads or (not state.engine.is_leader and self.stuck_disk.is_stuck):
+            self.reads.failed.append(token)
+        else:
+            self.reads.request(token)
+
+    def configure(self, now: float, change: Configure) -> str:
+        """Append one change of the configuration; returns "" or the reason why not (rows 12 and 14)."""
+        self.state.now = now
+        return self.changes.make(change)
+
+    def probe_disks(self, now: float) -> None:
+        """Have an idle cluster show which of its disks store (stalled_peers.py)."""
+        self.state.now = now
+        if self.takes_proposals:
+            self.stalled_peers.probe()
+
+    def transfer(self, now: float, target: str) -> str:
+        """Begin to hand leadership over ("" picks the best); returns "" or the reason why not (row 11)."""
+        self.state.now = now
+        return self.handover.begin(target)
+
+    def peer_gone(self, now: float, peer: str) -> None:
+        """There is evidence that a peer's process is dead."""
+        self.state.now = now
+        if self.state.engine.is_leader:
+            self.handover.peer_gone(peer)
+        elif peer == self.state.leader:
+            self.election.leader_is_gone()
+
+    def written(self, now: float, sequence: int) -> None:
+        """Write ``sequence`` is on disk."""
+        self.state.now = self.stuck_disk.moved_at = now
+        self.state.journal.written(sequence)
+
+    def found(self, now: float, configuration: Configuration) -> None:
+        """Start a cluster on an empty log. Its first configuration goes into a snapshot of nothing, at the anchor."""
+        anchor = self.state.journal.anchor_index, self.state.journal.anchor_term
+        self.save_snapshot(now, SnapshotSave(*anchor, configuration.encode(), [], *anchor, discard_log=False))
+        self.state.configurations.restart(anchor[0], configuration)
+        self.state.reconfigured()
+        if configuration.servers[0].id == self.state.self_id:
+            self.election.hurry()  # of several that found together only one: all at once would split the votes
+
+    def abdicate(self, now: float) -> None:
+        """Step down, and have the best other voter campaign at once."""
+        self.state.now = now
+        if self.state.engine.is_leader:
+            self.handover.ask_successor()
+            self._step_down(self.state.engine.term)
+
+    def halt(self, now: float) -> None:
+        """The disk refuses writes: this server cannot keep promises, so it does not lead, stand or vote.
+
+        It still hears the leader. A message that would need a write is dropped, as if it were lost on the way.
+        """
+        self.abdicate(now)
+        self.is_halted = self.state.outbox.is_mute = True
+
+    def quarantine(self, now: float, why: str) -> None:
+        """This server's store differs from the majority's (state.py)."""
+        self.abdicate(now)
+        self.reads.fail_all()
+        self.election.reset()
+        self.state.quarantine = Quarantine(why)
+
+    def resume(self, now: float) -> None:
+        """Resume after ``halt``: all refused writes are now on disk."""
+        self.state.now = now
+        self.is_halted = self.state.outbox.is_mute = False
+        self.election.reset()
+
+    def save_snapshot(self, now: float, snapshot: SnapshotSave) -> None:
+        """Keep a snapshot of our own state machine, and drop the log up to its ``keep_from``."""
+        state = self.state
+        state.now, state.snapshot = now, snapshot.without_chunks()
+        state.journal.save_snapshot(snapshot)
+        state.configurations.compact(snapshot.index)
+        self.receiver.overtaken(snapshot.index)
+
+    # --- effects --------------------------------------------------------------------------------------------------
+
+    def flush(self) -> None:
+        """Commit, and send, what follows from the events so far."""
+        engine, leader = self.state.engine, self.leader
+        if engine.is_leader:
+            commit = engine.commit
+            # Only what is on this server's own disk can be committed.
+            if self.state.journal.durable_index > commit:
+                engine.advance_commit()
+                if engine.commit > commit:
+                    if commit < self._proposed_index:
+                        self.committed_at = self.state.now
+                    leader.committed(commit)
+            if self.handover.attempt is not None:
+                self.handover.flush()
+            if self.sender.outgoing or (leader.is_replication_due and leader.has_peer_behind_log):
+                self.sender.flush()
+            if leader.is_replication_due:
+                leader.flush()
+        if self.reads.are_waiting:
+            self.reads.flush()
+
+    def take_restore(self) -> SnapshotSave | None:
+        """A snapshot on disk that the state machine must be set to before anything else is applied."""
+        if self.restore is None or self.state.journal.written_sequence < self._restore_after:
+            return None
+        restore, self.restore = self.restore, None
+        return restore
+
+    def committed(self, entries_max: int) -> list[Entry]:
+        """The next committed entries to apply; none while there is a snapshot to restore."""
+        if self.restore is not None or self.state.quarantine.why:
+            return []
+        last = min(self.state.engine.commit, self.applied_index + entries_max)
+        return self.state.journal.entries(self.applied_index + 1, last)
+
+    def applied(self, index: int) -> None:
+        """Everything up to ``index`` is applied."""
+        self.applied_index = index
+        self.state.freshness.applied(index)
+
+    def take_reads(self) -> list[tuple[int, list[int]]]:
+        """Reads that have their index, as (index, tokens)."""
+        ready, self.reads.ready = self.reads.ready, []
+        return ready
+
+    def take_failed_reads(self) -> list[int]:
+        """Reads that got no index."""
+        failed, self.reads.failed = self.reads.failed, []
+        return failed
+
+    def next_deadline(self) -> float:
+        """When ``tick`` must be called next."""
+        if self.is_halted:
+            return self.reads.deadline
+        if self.state.engine.is_leader:
+            return min(self.leader.heartbeat_at, self.leader.spread.due_at, self.reads.deadline)
+        return min(self.election.deadline, self.reads.deadline)
+
+    # --- what it says of itself -----------------------------------------------------------------------------------
+
+    @property
+    def role(self) -> str:
+        """``leader``, ``candidate``, ``follower``, or ``standby`` when this server has no vote."""
+        role = self.state.engine.role
+        return role if self.state.is_voter or role == "leader" else "standby"
+
+    @property
+    def takes_proposals(self) -> bool:
+        """Whether this server leads, is not handing over, and its uncommitted log has room."""
+        state = self.state
+        return (
+            state.engine.is_leader
+            and not self.handover.is_under_way
+            and state.journal.last_index - state.engine.commit < UNCOMMITTED_ENTRIES_MAX
+        )
+
+    # --- elections ------------------------------------------------------------------------------------------------
+
+    def _on_vote_request(self, sender: str, request: VoteRequest) -> None:
+        if request.term > self.state.engine.term and self.election.moves_term(request):
+            self._step_down(request.term)
+        self.election.on_request(sender, request)
+
+    def _on_vote_reply(self, sender: str, reply: VoteReply) -> None:
+        if reply.term > self.state.engine.term:
+            self._step_down(reply.term)
+        elif self.election.on_reply(sender, reply):
+            self._campaign(transfer=False)
+        elif self.state.engine.is_leader and self.state.leader != self.state.self_id:
+            self._won()
+
+    def _on_timeout_now(self, sender: str, request: TimeoutNow) -> None:
+        state = self.state
+        if request.term == state.engine.term and sender == state.leader and state.may_lead:
+            self._campaign(transfer=True)
+
+    def _campaign(self, *, transfer: bool) -> None:
+        self.leader.begin()
+        self.election.campaign(transfer)
+        if self.state.engine.is_leader:
+            self._won()
+
+    def _won(self) -> None:
+        self.state.leader = self.state.self_id
+        self.state.divergence.end()
+        self.handover.drop()
+        self.election.reset()
+        self.leader.won()
+        self.changes.won()
+
+    def _step_down(self, term: int) -> None:
+        """Become a follower that knows no leader: in a newer term, or in this one."""
+        self.state.freshness.was_fresh(self.leader.fresh_at())
+        self.leader.is_established = False
+        self.state.engine.step_down(term)
+        self.state.leader = None
+        self.state.verified_index = 0
+        self.handover.drop()
+        self.sender.clear()
+        self.reads.fail_all()
+        self.election.reset()
+
+    def _tick_leader(self) -> None:
+        state = self.state
+        if not self.leader.hears_quorum():
+            self._step_down(state.engine.term)
+            return
+        if self.stuck_disk.must_hand_over():
+            _log.warning("handing over the leadership: this server's disk is stuck, and those of a majority are not")
+            self.abdicate(state.now)
+            return
+        self.handover.tick()
+        self.changes.raise_level()
+        if state.now >= self.leader.heartbeat_at and self.stalled_peers.look():
+            self.probe_disks(state.now)
+        self.leader.tick()
+        self.sender.tick()
+
+    # --- the log --------------------------------------------------------------------------------------------------
+
+    def _on_levelled(self, take: Callable[[str, Any], None], sender: str, message: LevelAppend | LevelChunk) -> None:
+        self.state.leaders_level = message.level
+        is_known = message.level <= self.state.known_level
+        if not is_known:
+            self.follower.on_foreign_level(sender, message.level)
+        # ``take`` takes nothing of a leader whose term is over, and tells it so.
+        if is_known or not self.terms.hear_leader(sender, message.term):
+            take(sender, message)
+
+    def _on_append(self, sender: str, append: Append) -> None:
+        if self.terms.hear_leader(sender, append.term):
+            self.follower.on_append(sender, append)
+            if self.state.divergence.why:
+                self.reads.fail_all()
+        else:
+            self.terms.answer_old(sender, AppendReply(self.state.engine.term, 0, False, 0))
+
+    def _on_heartbeat(self, sender: str, heartbeat: Heartbeat) -> None:
+        if self.terms.hear_leader(sender, heartbeat.term):
+            self.follower.on_heartbeat(sender, heartbeat)
+        else:
+            self.terms.answer_old(sender, HeartbeatReply(self.state.engine.term, 0, 0))
+
+    def _on_snapshot_chunk(self, sender: str, chunk: SnapshotChunk) -> None:
+        if not self.terms.hear_leader(sender, chunk.term):
+            self.terms.answer_old(sender, SnapshotReply(self.state.engine.term, 0, 0, False))
+            return
+        if not self.follower.takes_snapshot(sender, chunk):
+            return
+        if self.receiver.needs_evidence(sender, chunk):
+            _log.warning("%s", _BEFORE_A_SNAPSHOT_IN_DOUBT)
+            self.quarantine(self.state.now, _BEFORE_A_SNAPSHOT_IN_DOUBT)
+        snapshot = self.receiver.on_chunk(sender, chunk)
+        if snapshot is not None:
+            self.applied_index = snapshot.index
+            self.restore, self._restore_after = snapshot, self.state.journal.next_promise
+
+    def _on_append_reply(self, sender: str, reply: AppendReply) -> None:
+        if self.terms.is_answer_to_leader(reply.term):
+            self.leader.on_reply(sender, reply)
+
+    def _on_heartbeat_reply(self, sender: str, reply: HeartbeatReply) -> None:
+        if self.terms.is_answer_to_leader(reply.term):
+            self.leader.on_heartbeat_reply(sender, reply)
+
+    def _on_snapshot_reply(self, sender: str, reply: SnapshotReply) -> None:
+        if self.terms.is_answer_to_leader(reply.term):
+            self.sender.on_reply(sender, reply)

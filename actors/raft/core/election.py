@@ -1,0 +1,163 @@
+"""Elections (Raft §5.2): the timer, the pre-vote, and which votes are given and count.
+
+The engine gives and counts the votes of the real election; the pre-vote and stickiness of the thesis (§9.6, §4.2.3)
+stand before it. Rules:
+
+1. Only a voter stands for election, and only after a majority said in a pre-vote that it would vote for it. A pre-vote
+   changes nothing on any server.
+2. While a server hears a leader it votes for nobody else, unless the leader itself asked for the election (a transfer).
+   A refused request does not move the term either: a server that was cut off cannot depose a leader on its return.
+3. *Granting* looks at the log and at stickiness, never at the configuration: a voter that has not yet seen the entry
+   that added the candidate would deadlock the cluster (thesis §4.1). *Counting* looks at the candidate's own latest
+   configuration, one vote a voter a term.
+4. A refused connection is evidence that the leader's *process* is dead. A server that has it stands without waiting
+   for the election timeout, and votes for others at once; the others go by the timeout. So one bad link deposes nobody,
+   and a leader that was killed is replaced in a fraction of a timeout.
+5. Of two servers that ask for pre-votes at the same time one gives way: with two candidates, neither might win. The
+   time for a vote follows what the pre-vote took, so far servers do not stand again before the votes can arrive.
+6. A server does not vote for one that, as leader, contradicted what is committed here (state.py).
+"""
+
+from typing import Literal
+
+from actors.raft.core.messages import VoteReply, VoteRequest
+from actors.raft.core.state import RaftState
+
+
+class Election:
+    """The election timer, and the votes of one candidacy."""
+
+    def __init__(self, state: RaftState) -> None:
+        self._state = state
+        self._stage: Literal["none", "pre", "real"] = "none"
+        self._voters: set[str] = set()
+        self._transfer = False
+        self.campaigns = 0
+        """How often this server has stood for election; lost pre-votes do not count."""
+        self.deadline = state.now
+        self._asked_at = state.now
+        self._trip_s = 0.0
+        """How long the latest successful pre-vote took."""
+        if not state.is_quorum(()):
+            self.reset()
+
+    def reset(self) -> None:
+        """Wait a fresh random election timeout, and drop a candidacy that is under way."""
+        state, timing = self._state, self._state.timing
+        shortest, longest = timing.election_min_s, timing.election_max_s
+        if state.now < state.leader_gone_until:
+            # There is no leader to wait for, only votes. They take a round trip and a write.
+            shortest = max(timing.heartbeat_s, 2 * self._trip_s)
+            longest = 2 * shortest
+        self.deadline = state.now + state.rng.uniform(shortest, longest)
+        self._stage = "none"
+        self._voters.clear()
+
+    def hurry(self) -> None:
+        """Campaign at the next tick."""
+        self.deadline = self._state.now
+
+    def leader_is_gone(self) -> None:
+        """Campaign soon, with jitter: there is evidence that the leader's process is dead."""
+        state = self._state
+        state.leader_gone_until = state.now + state.timing.election_max_s
+        self.deadline = min(self.deadline, state.now + state.rng.uniform(0.0, state.timing.heartbeat_s))
+
+    def tick(self) -> bool:
+        """Begin a pre-vote when the timer is due; returns whether it is won at once, for want of other voters."""
+        state = self._state
+        if state.now < self.deadline or state.engine.is_leader:
+            return False
+        # The answers to an earlier question count for this one.
+        if self._stage != "pre" or state.now - self._asked_at > state.timing.election_max_s:
+            self._asked_at = state.now
+        self.reset()
+        state.leader = None
+        if not state.may_lead:
+            return False
+        self._stage = "pre"
+        if state.is_quorum(()):
+            return True
+        for peer in self._other_voters():
+            state.outbox.send(peer, self._request(pre=True))
+        return False
+
+    def campaign(self, transfer: bool) -> None:
+        """Stand for election in the next term."""
+        state = self._state
+        if self._stage == "pre":
+            self._trip_s = state.now - self._asked_at
+        self.reset()
+        self.campaigns += 1
+        state.leader = None
+        state.verified_index = 0
+        self._stage = "real"
+        self._transfer = transfer
+        state.engine.campaign()
+        for peer in self._other_voters():
+            state.outbox.promise(peer, self._request(pre=False))
+
+    def on_request(self, sender: str, request: VoteRequest) -> None:
+        """Answer a request. If ``moves_term`` says so, its term has been adopted before."""
+        if sender in self._state.divergence.leaders:
+            self._answer(sender, request, granted=False)
+        elif request.pre:
+            granted = request.term > self._state.engine.term and not self._state.hears_leader()
+            granted = granted and self._is_up_to_date(request)
+            if granted and self._stage == "pre" and self._is_behind(sender, request):
+                self.reset()
+            self._answer(sender, request, granted)
+        else:
+            self._answer(sender, request, self._vote(sender, request))
+
+    def moves_term(self, request: VoteRequest) -> bool:
+        """Whether a real request's higher term is to be adopted."""
+        return not request.pre and (request.transfer or not self._state.hears_leader())
+
+    def on_reply(self, sender: str, reply: VoteReply) -> bool:
+        """Count a vote; returns whether a pre-vote has just been won."""
+        state = self._state
+        if not reply.granted or sender in self._voters or sender not in state.configuration.voters:
+            return False
+        if reply.pre:
+            if self._stage != "pre" or reply.request_term != state.engine.term + 1:
+                return False
+            self._voters.add(sender)
+            return state.is_quorum(self._voters)
+        if self._stage != "real" or reply.request_term != state.engine.term:
+            return False
+        self._voters.add(sender)
+        state.engine.count_vote(sender)
+        return False
+
+    def _vote(self, sender: str, request: VoteRequest) -> bool:
+        engine = self._state.engine
+        if request.term != engine.term or engine.role != "follower":
+            return False
+        if engine.voted_for == sender:
+            return True
+        granted = engine.vote(sender, request.last_index, request.last_term)
+        if granted:
+            self.reset()
+        return granted
+
+    def _answer(self, sender: str, request: VoteRequest, granted: bool) -> None:
+        reply = VoteReply(self._state.engine.term, request.term, request.pre, granted)
+        self._state.outbox.promise(sender, reply)
+
+    def _request(self, *, pre: bool) -> VoteRequest:
+        journal, term = self._state.journal, self._state.engine.term
+        return VoteRequest(term + pre, journal.last_index, journal.last_term, pre, self._transfer and not pre)
+
+    def _is_up_to_date(self, request: VoteRequest) -> bool:
+        journal = self._state.journal
+        return (request.last_term, request.last_index) >= (journal.last_term, journal.last_index)
+
+    def _is_behind(self, sender: str, request: VoteRequest) -> bool:
+        """Whether another candidate has more of the log, or as much and the higher id."""
+        journal = self._state.journal
+        own = journal.last_term, journal.last_index, self._state.self_id
+        return (request.last_term, request.last_index, sender) > own
+
+    def _other_voters(self) -> list[str]:
+        return [peer for peer in self._state.peers if peer in self._state.configuration.voters]

@@ -1,0 +1,252 @@
+"""PySyncObj 0.3.17 as an engine, driven in Raft's words: its private names and its messages stand in this file only.
+
+The engine decides nothing by itself. The guard, which is the rest of this folder, decides what reaches it: raw, it
+loses acknowledged writes (docs/raft.md holds the table of measured faults).
+
+The engine has the term, the vote and the counting of votes, nextIndex and matchIndex, the commit index, and the no-op
+of a new leader. Switched off are its timers, threads and sockets, its pickled dumps, its membership entries, its apply
+loop and its forwarding. The guard also does three things itself, since to steer the engine there took more code, and a
+quarter of a lone write's time:
+
+- sending entries: the engine has no window
+- taking entries: it truncates what matches
+- counting acknowledgements: it counts this server for what its disk does not have
+
+Private names, each with its reason:
+
+=============================  =======================================================================================
+``createJournal``              the journal cannot be injected; the module's name is replaced while the engine is built
+``__applyLogEntries``          overridden: it would apply all there is in one tick, unpickling every command (row 18)
+``__tryLogCompaction``         overridden: it would pickle a dump; snapshots are ours (rows 16, 17)
+``__onMessageReceived``        the only way to its vote and its counting of votes
+``__sendAppendEntries``        overridden: it has no send window (rows 3 and 4); the leader sends (leader.py)
+``__raftElectionDeadline``     long past, it makes the next tick an election; else never (row 9)
+``__newAppendEntriesTime``     never, so that a tick sends nothing on the engine's timer
+``__setCurrentTerm``           a term learned from a frame that the engine does not see (row 2)
+``__setState``                 stepping down and following without an AppendEntries (rows 1, 10)
+``__raftState``, ``__raftCurrentTerm``, ``__votedForNodeId``  read: what it is and whom it voted for
+``__raftCommitIndex``          a commit index learned by heartbeat; a leader's clamp to what is durable (row 22)
+``__raftNextIndex``, ``__raftMatchIndex``, ``__lastResponseTime``  per peer; set when peers change, kept from going
+                               back (row 3)
+``__otherNodes``, ``__readonlyNodes``  the other voters and the standbys
+``__connectedNodes``           the engine stands for election only when it is connected
+``__onReadonlyNodeConnected``, ``__onReadonlyNodeDisconnected``  standbys come and go (row 15)
+=============================  =======================================================================================
+"""
+
+from collections.abc import Callable, Iterable
+from operator import attrgetter
+from typing import Any, Final
+
+from pysyncobj import syncobj
+from pysyncobj.config import SyncObjConf
+from pysyncobj.node import Node
+from pysyncobj.poller import Poller
+from pysyncobj.syncobj import SyncObj
+from pysyncobj.transport import Transport
+
+from actors.raft.core.journal import Journal
+
+ENGINE_VERSION: Final = "0.3.17"
+_NEVER_S: Final = 1e12
+_FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2
+_ROLES = {_FOLLOWER: "follower", _CANDIDATE: "candidate", _LEADER: "leader"}
+
+
+class _NoPoller(Poller):
+    """The engine polls no sockets; it has none."""
+
+    def subscribe(self, descr: int, callback: Callable[[int, int], None], eventMask: int) -> None:
+        return None
+
+    def unsubscribe(self, descr: int) -> None:
+        return None
+
+    def poll(self, timeout: float) -> None:
+        return None
+
+
+class _Peer(str, Node):
+    """Another server.  It compares equal to its id, so the id is a valid key in the engine's tables."""
+
+
+class _NoTransport(Transport):
+    """Nothing that the engine sends leaves. It asks for votes and gives them, and the guard says so once that is on
+    disk; anything else is a mistake.
+    """
+
+    def __init__(self) -> None:
+        self._onMessageReceivedCallback = None
+        self._onUtilityMessageCallbacks: dict[str, Any] = {}
+
+    @property
+    def ready(self) -> bool:
+        return True
+
+    def send(self, node: Node, message: dict[str, Any]) -> bool:
+        if message["type"] not in ("request_vote", "response_vote"):
+            raise AssertionError(f"the engine sent {message['type']!r} past the guard")
+        return True
+
+
+def _engine_property(name: str) -> Any:
+    """A property that reads an engine attribute without a Python-level call: a write reads dozens."""
+    return property(attrgetter(f"_SyncObj__{name}"))
+
+
+def _configuration(on_state: Callable[[int, int], None]) -> SyncObjConf:
+    return SyncObjConf(
+        onStateChanged=on_state,
+        autoTick=False,
+        raftMinTimeout=_NEVER_S,
+        raftMaxTimeout=2 * _NEVER_S,
+        connectionTimeout=2 * _NEVER_S,
+        leaderFallbackTimeout=_NEVER_S,
+        appendEntriesPeriod=_NEVER_S / 10,
+        appendEntriesUseBatch=True,
+        dynamicMembershipChange=False,
+        fullDumpFile=None,
+        journalFile=None,
+        useFork=False,
+    )
+
+
+class Engine(SyncObj):
+    """The engine of one server. It acts only inside a call, and reads no clock that matters."""
+
+    is_leader = False
+    """Whether this server leads in ``term``."""
+    term: int = _engine_property("raftCurrentTerm")
+    """The current term."""
+    commit: int = _engine_property("raftCommitIndex")
+    """The commit index."""
+    next_index: dict[str, int] = _engine_property("raftNextIndex")
+    """By peer: the index of the next entry to send."""
+    match_index: dict[str, int] = _engine_property("raftMatchIndex")
+    """By peer: the last index that it is known to have on disk."""
+
+    def __init__(self, self_id: str, journal: Journal) -> None:
+        original = syncobj.createJournal
+        syncobj.createJournal = lambda journalFile=None: journal
+        try:
+            super().__init__(Node(self_id), (), _configuration(self._turned), transport=_NoTransport())
+        finally:
+            syncobj.createJournal = original
+        self._poller = _NoPoller()
+        self._journal = journal
+
+    def _turned(self, _: int, state: int) -> None:
+        self.is_leader = state == _LEADER
+
+    # --- overridden -----------------------------------------------------------------------------------------------
+
+    def _SyncObj__applyLogEntries(self) -> bool:
+        return False
+
+    def _SyncObj__tryLogCompaction(self) -> None:
+        return None
+
+    def _SyncObj__sendAppendEntries(self) -> None:
+        return None
+
+    # --- what it is -----------------------------------------------------------------------------------------------
+
+    @property
+    def role(self) -> str:
+        """``follower``, ``candidate`` or ``leader``."""
+        return _ROLES[self._SyncObj__raftState]
+
+    @property
+    def voted_for(self) -> str | None:
+        """The server that has this one's vote in ``term``."""
+        return self._SyncObj__votedForNodeId
+
+    # --- what the guard has it do ---------------------------------------------------------------------------------
+
+    def advance_commit(self) -> None:
+        """As leader, move the commit index over what a majority has, this server's own disk among them.
+
+        Only an entry of this term is committed by counting; those before it are then, too (Raft §5.4.2).
+        """
+        matches = sorted(map(self.match_index.__getitem__, self._SyncObj__otherNodes))
+        # With this server's own disk, half of the others, rounded up, make a majority.
+        others = matches[len(matches) // 2] if matches else self._journal.last_index
+        index = min(others, self._journal.durable_index)
+        if index > self.commit and self._journal.term_at(index) == self.term:
+            self._set_commit(index)
+
+    def campaign(self) -> None:
+        """Stand for election in the next term, with this server's own vote; a lone voter leads at once."""
+        self._SyncObj__newAppendEntriesTime = _NEVER_S
+        self._SyncObj__connectedNodes.update(self._SyncObj__otherNodes)
+        self._SyncObj__raftElectionDeadline = -_NEVER_S
+        before = self.commit
+        self.doTick(0.0)
+        self._SyncObj__raftElectionDeadline = 2 * _NEVER_S
+        self._set_commit(before)
+
+    def vote(self, candidate: str, last_index: int, last_term: int) -> bool:
+        """As follower, vote for a candidate of the current term unless its log is behind ours or the vote is given.
+
+        Returns whether the candidate has the vote.
+        """
+        request = {
+            "type": "request_vote",
+            "term": self.term,
+            "last_log_index": last_index,
+            "last_log_term": last_term,
+        }
+        self._SyncObj__onMessageReceived(_Peer(candidate), request)
+        return self.voted_for == candidate
+
+    def count_vote(self, voter: str) -> None:
+        """As candidate, count a vote of the current term; with a majority this server leads."""
+        self._SyncObj__onMessageReceived(_Peer(voter), {"type": "response_vote", "term": self.term})
+
+    def step_down(self, term: int) -> None:
+        """Become a follower, in ``term`` if that is newer."""
+        if term > self.term:
+            self._SyncObj__setCurrentTerm(term, None)
+        self._SyncObj__setState(_FOLLOWER)
+
+    def learn_commit(self, index: int) -> None:
+        """As follower, take a commit index that the leader has vouched for; it never goes back."""
+        if index > self.commit:
+            self._set_commit(index)
+
+    def acknowledge(self, peer: str, match: int) -> None:
+        """A peer has everything up to ``match`` on disk."""
+        self.match_index[peer] = max(self.match_index[peer], match)
+        self.next_index[peer] = max(self.next_index[peer], match + 1)
+
+    def rewind(self, peer: str, next_index: int) -> None:
+        """Send again from ``next_index``, but never what the peer is known to have."""
+        self.next_index[peer] = max(next_index, self.match_index[peer] + 1)
+
+    def reconfigure(self, voters: Iterable[str], standbys: Iterable[str]) -> None:
+        """Replicate to these peers and count these voters (this server itself in neither)."""
+        wanted_voters, wanted_standbys = set(map(_Peer, voters)), set(map(_Peer, standbys))
+        others, readonly = self._SyncObj__otherNodes, self._SyncObj__readonlyNodes
+        kept = {
+            node: (self.next_index[node], self.match_index[node])
+            for node in (others | readonly) & (wanted_voters | wanted_standbys)
+        }
+        # As standby it goes before it comes as voter: the other order raises KeyError in every tick (row 15).
+        for node in (readonly - wanted_standbys) | (others - wanted_voters):
+            others.discard(node)
+            self._SyncObj__lastResponseTime.pop(node, None)
+            self._SyncObj__onReadonlyNodeDisconnected(node)
+        for node in wanted_standbys - readonly:
+            self._SyncObj__onReadonlyNodeConnected(node)
+        others |= wanted_voters
+        for node in wanted_voters | wanted_standbys:
+            self.next_index[node], self.match_index[node] = kept.get(node, (self._journal.last_index + 1, 0))
+            self._SyncObj__lastResponseTime[node] = 0.0
+
+    def restart_at(self, index: int) -> None:
+        """Take a snapshot's index as committed."""
+        self._set_commit(index)
+
+    def _set_commit(self, index: int) -> None:
+        self._SyncObj__raftCommitIndex = index
+        self._journal.setRaftCommitIndex(index)

@@ -1,0 +1,105 @@
+"""What the bytes of a log entry mean.
+
+The first byte says what an entry is, and the rest is msgpack. An entry of a kind that is not known here is refused. No
+entry is ever unpickled (docs/raft.md, row 18).
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from storage.envelope import ENVELOPE_BYTES_MAX
+from transport.limits import COMMAND_BYTES_MAX, OLD_COMMAND_BYTES_MAX
+from transport.util.decoding import decoder
+
+ENTRY_BYTES_MAX: Final = COMMAND_BYTES_MAX + 1024
+"""The largest entry: the largest command, with its envelope and framing."""
+
+BATCH_BYTES_MAX: Final = OLD_COMMAND_BYTES_MAX
+"""The size limit of several commands in one entry, at every level."""
+
+COMMANDS_PER_ENTRY_MAX: Final = 4096
+
+NO_OP: Final = b"\x01"
+"""The entry that the engine writes when its server becomes leader."""
+
+CONFIGURATION: Final = b"\x10"
+"""The first byte of an entry that changes the configuration."""
+
+_COMMANDS: Final = b"\x00"
+_TIME_BYTES: Final = 8
+_COMMANDS_FROM: Final = 1 + _TIME_BYTES
+_decode_batch = decoder(list[bytes])
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class ForeignEntryError(Exception):
+    """An entry of a kind that this version does not write."""
+
+
+class EntryTooLargeError(ValueError):
+    """An entry of more than ENTRY_BYTES_MAX (docs/raft.md, row 6)."""
+
+
+def wrapped_bytes_max(level: int) -> int:
+    """The largest command, in its envelope, that a cluster takes at a level."""
+    return (COMMAND_BYTES_MAX if level >= 3 else OLD_COMMAND_BYTES_MAX) + ENVELOPE_BYTES_MAX
+
+
+def check_size(data: bytes) -> None:
+    """Raise EntryTooLargeError unless the entry may be proposed."""
+    if len(data) > ENTRY_BYTES_MAX:
+        raise EntryTooLargeError(f"an entry of {len(data)} bytes is more than {ENTRY_BYTES_MAX}")
+
+
+def encode_commands(commands: Sequence[bytes], time_ms: int = 0) -> bytes:
+    """Pack a batch of commands into one entry, with the log's time (actors/raft/turn.py)."""
+    return _COMMANDS + time_ms.to_bytes(_TIME_BYTES, "big") + _encode(commands)
+
+
+def time_of(data: bytes) -> int | None:
+    """The log's time in an entry of commands, None in another one."""
+    return int.from_bytes(data[1:_COMMANDS_FROM], "big") if data[:1] == _COMMANDS else None
+
+
+def encode_configuration(configuration: bytes) -> bytes:
+    """Pack an encoded configuration into one entry."""
+    return CONFIGURATION + configuration
+
+
+def is_configuration(data: bytes) -> bool:
+    """Whether this entry changes the configuration."""
+    return data[:1] == CONFIGURATION
+
+
+def configuration_of(data: bytes) -> bytes:
+    """The encoded configuration inside an entry for which ``is_configuration`` holds."""
+    return data[1:]
+
+
+def decode_commands(data: bytes) -> list[bytes]:
+    """The commands of an entry, in order; none for a no-op or a configuration. Raises ForeignEntryError."""
+    kind = data[:1]
+    if kind == _COMMANDS:
+        try:
+            return _decode_batch(memoryview(data)[_COMMANDS_FROM:])
+        except ValueError as error:
+            raise ForeignEntryError(f"an entry's commands do not decode: {error}") from None
+    if kind in (NO_OP, CONFIGURATION):
+        return []
+    raise ForeignEntryError(f"an entry of kind {kind!r} is not one of ours")
+
+
+def batches(proposals: Sequence[tuple[int, bytes]]) -> list[Sequence[tuple[int, bytes]]]:
+    """Cut proposals into entries: as many commands as fit."""
+    found: list[Sequence[tuple[int, bytes]]] = []
+    start = size = 0
+    for position, (_, command) in enumerate(proposals):
+        framed = len(command) + 5  # msgpack's largest length prefix
+        if position > start and (size + framed > BATCH_BYTES_MAX or position - start >= COMMANDS_PER_ENTRY_MAX):
+            found.append(proposals[start:position])
+            start, size = position, 0
+        size += framed
+    found.append(proposals[start:])
+    return found

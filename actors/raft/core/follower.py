@@ -1,0 +1,146 @@
+"""The follower's side of the log (Raft §5.3): what it takes of a leader's appends and heartbeats.
+
+The engine would truncate everything behind prevLogIdx, matching and applied entries included, and step back one entry a
+round trip after a divergence (docs/raft.md, rows 1 and 5). So it gets no entries: the logs are compared here, and only
+what is new or in conflict goes into the journal. Rules:
+
+1. A matching prefix is cut off. If nothing is new, nothing is written, and just that much is acknowledged.
+2. Only another entry at the same index truncates, and never at or below the commit index: a leader whose log differs
+   there breaks Raft, and gets no answer, since any answer would make it ask again at once. By Raft entries of one
+   index and term are the same; where servers have forgotten a term and led it again they are not: bytes are compared.
+3. The commit index follows the leader's, but only as far as this term's leader's entries have been compared.
+4. A mismatch is answered with the index before the first entry of the conflicting term, not below the commit index,
+   and with the last one at which the logs can be equal: what lies behind it is not what the leader takes to be here.
+5. Nothing more is taken of a leader that would replace what is committed here (state.py).
+6. Nothing is taken of a log whose level is not known here: it would be applied otherwise than elsewhere
+   (storage/levels.py).
+"""
+
+from actors.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply, SnapshotChunk
+from actors.raft.core.state import RaftState
+from storage.disk.log_table import Entry
+from transport.telemetry.logs import logger
+
+_log = logger("quorate.raft")
+
+
+class Follower:
+    """Takes what the leader of the current term sends; the core has compared terms."""
+
+    def __init__(self, state: RaftState) -> None:
+        self._state = state
+        self._foreign_level = 0
+
+    def on_foreign_level(self, leader: str, level: int) -> None:
+        """This server does not know the level of the leader's log: say so once."""
+        if level != self._foreign_level:
+            self._foreign_level = level
+            _log.error(
+                "%s leads a cluster at level %d, and this release knows level %d: this server takes nothing of the log "
+                "until it is started with the release of the others",
+                self._state.configuration.name_of(leader),
+                level,
+                self._state.known_level,
+            )
+
+    def on_append(self, leader: str, append: Append) -> None:
+        """Compare, append what is new, answer."""
+        state = self._state
+        if leader in state.divergence.leaders:
+            return
+        if not _is_contiguous(append):
+            _log.warning("dropped an append of %s whose entries are not a run of indexes", leader)
+            return
+        end = append.prev_index + len(append.entries)
+        if not state.journal.agrees(append.prev_index, append.prev_term, append.prev_crc):
+            self._refuse(leader, append)
+            return
+        new = self._new_entries(append.entries)
+        if new and not self._take(leader, append, new):
+            return
+        state.verified_index = max(state.verified_index, end)
+        if state.divergence.why and state.verified_index >= state.engine.commit:
+            state.divergence.end()
+        state.engine.learn_commit(min(append.commit, state.verified_index))
+        state.outbox.promise(leader, AppendReply(state.engine.term, append.sequence, True, end))
+
+    def on_heartbeat(self, leader: str, heartbeat: Heartbeat) -> None:
+        """Learn the leader's commit index, as far as our log is known to be its log."""
+        state = self._state
+        if leader in state.divergence.leaders:
+            return
+        state.engine.learn_commit(min(heartbeat.commit, state.verified_index))
+        state.freshness.heard(state.now, heartbeat.commit)
+        if heartbeat.wants_reply:
+            wants_news = state.now < state.news_wanted_until
+            reply = HeartbeatReply(heartbeat.term, heartbeat.round, state.verified_index, state.known_level, wants_news)
+            state.outbox.send(leader, reply)
+
+    def takes_snapshot(self, leader: str, chunk: SnapshotChunk) -> bool:
+        """Whether a leader's snapshot is of the history that is committed here, as far as can be told."""
+        state = self._state
+        if leader in state.divergence.leaders:
+            return False
+        if chunk.index <= state.engine.commit and not state.journal.agrees(chunk.index, chunk.snapshot_term):
+            self._diverge(leader, chunk.term, chunk.index)
+            return False
+        return True
+
+    def _new_entries(self, entries: list[Entry]) -> list[Entry]:
+        """The suffix of these entries that starts at the first one that our log lacks."""
+        journal = self._state.journal
+        for position, entry in enumerate(entries):
+            if entry[1] > journal.last_index or not journal.contains(entry):
+                return entries[position:]
+        return []
+
+    def _take(self, leader: str, append: Append, new: list[Entry]) -> bool:
+        """Put new entries into the log; returns False if that would replace committed ones."""
+        state = self._state
+        first = new[0][1]
+        if first <= state.engine.commit:
+            self._diverge(leader, append.term, first)
+            return False
+        is_reconfigured = False
+        if first <= state.journal.last_index:
+            state.journal.truncate_from(first)
+            is_reconfigured = state.configurations.truncate_from(first)
+        state.journal.append(new)
+        if state.configurations.append(new) or is_reconfigured:
+            state.reconfigured()
+        return True
+
+    def _refuse(self, leader: str, append: Append) -> None:
+        """Reject an append, with a conflict hint for the leader (rule 4)."""
+        state, at = self._state, append.prev_index
+        if at <= state.engine.commit:
+            self._diverge(leader, append.term, at)
+            return
+        hint = end = state.journal.last_index
+        if at <= end:
+            hint, end = max(state.journal.first_index_of_term(at) - 1, state.engine.commit), at - 1
+        state.outbox.promise(leader, AppendReply(state.engine.term, append.sequence, False, hint, end))
+
+    def _diverge(self, leader: str, term: int, index: int) -> None:
+        """The leader's log contradicts what is committed here."""
+        state = self._state
+        name = state.configuration.name_of(leader)
+        state.divergence.begin(
+            leader,
+            f"{name}, which leads term {term}, asks to replace committed entry {index}: this server's data directory, "
+            "or that of others, was put back from an older copy. It answers no reads from its store: start it as a new "
+            "server, with --peer and an empty --data-dir",
+        )
+        _log.critical("%s", state.divergence.why)
+
+
+def _is_contiguous(append: Append) -> bool:
+    """Whether the indexes are consecutive and the terms never decrease."""
+    expected = append.prev_index
+    term = append.prev_term
+    for _, index, entry_term in append.entries:
+        expected += 1
+        if index != expected or not term <= entry_term <= append.term:
+            return False
+        term = entry_term
+    return append.prev_index >= 0

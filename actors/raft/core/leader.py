@@ -1,0 +1,444 @@
+"""The leader's side of log replication: appends in flight to each peer, and their replies."""
+
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from math import inf
+from operator import attrgetter
+
+from attrs import define, field
+
+from actors.raft.core.journal import FRESH_ANCHOR_INDEX
+from actors.raft.core.messages import Append, AppendReply, Heartbeat, HeartbeatReply, LevelAppend
+from actors.raft.core.state import RaftState
+from storage.disk.log_table import Entry
+from transport.telemetry.logs import logger
+
+_log = logger("quorate.raft")
+
+BATCH_BYTES = 1024 * 1024
+"""An append ends with the entry that reaches this."""
+WINDOW_BYTES = 8 * 1024 * 1024
+WINDOW_MESSAGES = 512
+
+QUICK = 0.5
+"""Entries are delayed only while commits take less than this fraction of ``spread_s``."""
+UNWATCHED = 5
+"""The longest delay for peers without watchers or readers, as a multiple of ``spread_s``."""
+_WEIGHT = 1 / 8
+"""The weight of the latest sample in the moving average: a few late answers in a hundred change little."""
+
+_last_ack, _helped_at = attrgetter("last_ack"), attrgetter("helped_at")
+
+
+@define
+class Spread:
+    """Delays a lone entry for the peers that its commit does not need.
+
+    A follower spends half a millisecond of a processor on an append, be there one entry in it or ten, and nobody waits
+    for an answer that comes after a majority's. So a lone entry goes to a bare majority at once, to the voters whose
+    answers have made one last, and to the other peers ``spread_s`` later, with what has come meanwhile. Rules:
+
+    1. Only a lone entry is spread: under load an append has several anyway.
+    2. Only while such entries are committed within ``QUICK`` of ``spread_s``. Where a disk or the network is slower,
+       the first answer of many comes sooner than that of a chosen one.
+    3. A chosen peer that does not answer is overtaken when the others get the entry, and is not chosen again.
+    4. Nobody waits for what a leadership begins with, or for a change of the configuration; nor does a peer that has
+       asked for an index to read at, or is to lead.
+    5. Where no client of theirs watches or reads, the other peers wait until no entry has come for ``spread_s``, but
+       at most ``UNWATCHED`` times as long. So they lack something for no longer after the last entry of many, and an
+       election has as many candidates.
+    """
+
+    state: RaftState
+    waiting: Collection[str] = ()
+    """Peers that get a lone entry later."""
+    until: float = inf
+    """When they get it at the latest; infinity when none waits."""
+    due_at: float = inf
+    """When the delayed entries are due: ``spread_s`` after the last entry, or ``until`` if that is earlier."""
+    _commit_s: float = 0.0
+    """How long a lone entry takes to be committed, smoothed."""
+    _timed: tuple[int, float] = (0, inf)
+    """The lone entry that is being timed: its index, and when it was first sent."""
+
+    def begin(self) -> None:
+        """A leadership begins."""
+        self._commit_s, self._timed = 0.0, (0, inf)
+        self.wait((), inf)
+
+    def wait(self, peers: Collection[str], until: float) -> None:
+        """Let these peers wait."""
+        self.waiting, self.until, self.due_at = peers, until, until
+
+    def may_delay(self) -> bool:
+        """Whether entries may be held back from some peers now."""
+        state = self.state
+        commit, spread_s = state.engine.commit, state.timing.spread_s
+        is_lone = state.journal.last_index <= commit + 1 and state.configurations.latest_index <= commit
+        return is_lone and spread_s > 0 and self._commit_s <= QUICK * spread_s and state.now < self.due_at
+
+    def observe(self) -> None:
+        """Time lone entries. To be called whenever the commit index may have moved, and before anything is sent."""
+        index, since = self._timed
+        if index <= self.state.engine.commit:
+            if since < inf:
+                self._commit_s += (self.state.now - since - self._commit_s) * _WEIGHT
+            last = self.state.journal.last_index
+            self._timed = (last, self.state.now) if last == self.state.engine.commit + 1 else (0, inf)
+
+
+@define
+class Pace:
+    """How a peer keeps up with the majority, as of the last heartbeat (stalled_peers.py)."""
+
+    match: int = 0
+    chunks: int = 0
+    """How much of a snapshot it has stored."""
+    stored_at: float = -inf
+    may_need_snapshot: bool = True
+    """It has stored no entry since it was away, or since it stored a chunk."""
+    idle_s: float = 0.0
+    """How long it has lacked a committed entry and stored nothing."""
+    goal: int = 0
+    """The commit index when it reached its last goal."""
+    behind_s: float = 0.0
+    """How long it has lacked the goal."""
+    is_stalled: bool = False
+
+
+@define
+class Progress:
+    """What the leader of a term knows of one peer, besides the engine's nextIndex and matchIndex."""
+
+    last_ack: float
+    """When it last answered anything."""
+    sequence: int = 0
+    """The sequence number of the last append sent."""
+    resent_at: int = 0
+    """The last sequence number before a resend.  Rejections of appends up to it are stale."""
+    matched_at: int = 0
+    """The last append that had been sent when the peer acknowledged something new."""
+    helped_at: float = -inf
+    """When it last acknowledged what was not committed yet."""
+    acked_round: int = 0
+    in_flight: deque[tuple[int, int]] = field(factory=deque)
+    in_flight_bytes: int = 0
+    has_snapshot_pending: bool = False
+    level: int = 0
+    """The highest level of a cluster that it knows; 0 until it has said so in this leadership."""
+    wants_news: bool = True
+    """Clients of this peer watch, or have read lately."""
+    is_in_quarantine: bool = False
+    must_compare: bool = False
+    """The peer was restarted: it has what it acknowledged, but does not know yet that it is still our log."""
+    pace: Pace = field(factory=Pace)
+
+    def sent(self, entries: list[Entry]) -> int:
+        """Note an append on its way; returns its sequence number. A probe takes no room in the window."""
+        self.sequence += 1
+        if entries:
+            before = self.in_flight_bytes
+            for data, _, _ in entries:
+                self.in_flight_bytes += len(data)
+            self.in_flight.append((self.sequence, self.in_flight_bytes - before))
+        return self.sequence
+
+    def arrived(self, sequence: int) -> None:
+        """The append ``sequence`` was answered, so that none before it is on its way any more."""
+        while self.in_flight and self.in_flight[0][0] <= sequence:
+            self.in_flight_bytes -= self.in_flight.popleft()[1]
+
+    def void(self) -> None:
+        """Forget the appends in flight, so that they are sent again."""
+        self.resent_at = self.sequence
+        self.in_flight.clear()
+        self.in_flight_bytes = 0
+
+
+class Leader:
+    """Replication to every peer, for as long as this server leads. Rules:
+
+    1. An answer counts only in the leader's term, from a peer of the configuration, up to the end of our log (row 2).
+    2. Success never moves nextIndex back (row 3).
+    3. After a mismatch everything sent so far is sent again, once: answers to it are ignored (row 4).
+    4. At most ``WINDOW_BYTES`` and ``WINDOW_MESSAGES`` are on their way to one peer, and the one append that fills it.
+    5. While a peer has not acknowledged everything, each heartbeat brings an empty append. It arrives after all that
+       was sent before, so its answer says exactly whether something was lost.
+    6. A change of the configuration is on the leader's own disk before anybody else has it. Else a leader of two that
+       takes the other's vote, and forgets so in a crash, would need that vote: the other one refuses it, since its log
+       is longer, and cannot stand itself, since by its log it has no vote. For the same reason a server that loses its
+       vote gets the change once it is committed.
+    7. Heartbeats are numbered in rounds; a read waits for a round that began after it (reads.py). Of the rounds that no
+       read waits for every other one is answered: that tells often enough which peers hear (row 10), and an idle leader
+       is woken by little else.
+    8. A peer has what it has acknowledged. If its log ends before that, or differs, it says so in an answer to an
+       append that was sent later: its data directory was put back from an older copy. It counts for what it has, and is
+       sent the rest again.
+    9. Above level 1, entries and snapshots travel in messages that only servers take that know the cluster's level:
+       others would make something else of them (storage/levels.py).
+    """
+
+    is_established = False
+    """Whether this server leads and has committed an entry of its term.  Only then is its commit index current."""
+
+    def __init__(self, state: RaftState) -> None:
+        self._state = state
+        self.is_replication_due = False
+        """Whether some peer may have to be sent something."""
+        self.spread = Spread(state)
+        self.progress: dict[str, Progress] = {}
+        self.round = 0
+        self.heartbeat_at = 0.0
+        self._beat_wants_reply = True
+        self._won_at = 0.0
+
+    def begin(self) -> None:
+        """A candidacy begins: forget what an earlier term knew of the peers."""
+        self.progress = {peer: Progress(self._state.now) for peer in self._state.peers}
+        self.round = 0
+        self.heartbeat_at = self._state.now
+
+    def won(self) -> None:
+        """The candidacy is won: the engine has appended the no-op of this term."""
+        self._won_at = self._state.now
+        self.spread.begin()
+        for progress in self.progress.values():
+            progress.last_ack = self._state.now
+        self.is_replication_due = True
+
+    def committed(self, before: int) -> None:
+        """The commit index was ``before`` and has grown: an entry of this term is committed."""
+        state = self._state
+        self.is_established = True
+        state.freshness.committed(state.now, before, state.engine.commit)
+        self.spread.observe()
+
+    def reconfigured(self) -> None:
+        """Peers came or went."""
+        peers = self._state.peers
+        self.progress = {peer: self.progress.get(peer) or Progress(self._state.now) for peer in peers}
+        self.is_replication_due = True
+
+    def tick(self) -> None:
+        """Send the heartbeats, probes and delayed entries that are due."""
+        self.is_replication_due |= self._state.now >= self.spread.due_at
+        if self._state.now < self.heartbeat_at:
+            return
+        self.heartbeat_at = self._state.now + self._state.timing.heartbeat_s
+        self.heartbeat(wants_reply=self._beat_wants_reply)
+        self._beat_wants_reply = not self._beat_wants_reply
+        self._probe()
+        self.is_replication_due = True
+
+    # --- entries --------------------------------------------------------------------------------------------------
+
+    def flush(self) -> None:
+        """Send what may be sent."""
+        state = self._state
+        self.spread.observe()
+        held_back: Collection[str] = ()
+        if state.configurations.latest_index > state.engine.commit:
+            if self._has_unsaved_change:
+                return
+            held_back = self._held_back()
+        self.is_replication_due = bool(held_back)
+        self._choose_waiting()
+        last, next_index, waiting = state.journal.last_index, state.engine.next_index, self.spread.waiting
+        for peer, progress in self.progress.items():
+            lacks_entries = next_index[peer] <= last and not progress.has_snapshot_pending
+            if lacks_entries and peer not in waiting and peer not in held_back:
+                self._replicate(peer, progress)
+
+    def hurry(self, peer: str) -> None:
+        """Stop delaying entries, because a peer needs them all soon."""
+        if peer in self.progress and self.spread.due_at < inf:
+            self.spread.until = self.spread.due_at = self._state.now
+            self.is_replication_due = True
+
+    @property
+    def has_peer_behind_log(self) -> bool:
+        """Whether a peer needs entries that only the snapshot still holds."""
+        return min(self._state.engine.next_index.values(), default=inf) <= self._state.journal.anchor_index
+
+    @property
+    def _has_unsaved_change(self) -> bool:
+        return self._state.configurations.latest_index > self._state.journal.durable_index
+
+    def _held_back(self) -> frozenset[str]:
+        """Servers that lose their vote by a change that is not committed (rule 6)."""
+        configurations = self._state.configurations
+        return configurations.at(configurations.latest_index - 1).voters - configurations.latest.voters
+
+    def _choose_waiting(self) -> None:
+        """Start or end the delay of a lone entry.  The delayed peers stay the same until they have caught up."""
+        state, spread, progress = self._state, self.spread, self.progress
+        if not self.is_established or not spread.may_delay():
+            spread.wait((), inf)
+            return
+        spread_s = state.timing.spread_s
+        if not spread.waiting:
+            first, last = self._bare_majority(_helped_at), state.journal.last_index
+            waiting = [peer for peer in progress if peer not in first and state.engine.next_index[peer] <= last]
+            is_watched = any(progress[peer].wants_news for peer in waiting)
+            spread.wait(waiting, state.now + (spread_s if is_watched else UNWATCHED * spread_s) if waiting else inf)
+        if spread.waiting:
+            spread.due_at = min(spread.until, state.now + spread_s)
+
+    def _replicate(self, peer: str, progress: Progress) -> None:
+        """Send a peer what it has not been sent, as far as the window and the log reach."""
+        journal, next_index = self._state.journal, self._state.engine.next_index
+        while (
+            next_index[peer] <= journal.last_index
+            and progress.in_flight_bytes < WINDOW_BYTES
+            and len(progress.in_flight) < WINDOW_MESSAGES
+        ):
+            prev = next_index[peer] - 1
+            prev_term = journal.term_at(prev)
+            if prev_term is None:
+                return
+            entries = journal.run(prev + 1, BATCH_BYTES)
+            self._send(peer, prev, prev_term, entries)
+            next_index[peer] = entries[-1][1] + 1
+
+    def _probe(self) -> None:
+        engine, journal = self._state.engine, self._state.journal
+        for peer, progress in self.progress.items():
+            prev = engine.next_index[peer] - 1
+            term = journal.term_at(prev)
+            # An append may be lost although its entries came another way: unanswered, it would fill the window.
+            is_open = engine.match_index[peer] < prev or progress.in_flight or progress.must_compare
+            if term is not None and is_open and not progress.has_snapshot_pending:
+                self._send(peer, prev, term, [])
+
+    def _send(self, peer: str, prev: int, prev_term: int, entries: list[Entry]) -> None:
+        state = self._state
+        commit = min(state.engine.commit, state.journal.durable_index)
+        sequence = self.progress[peer].sent(entries)
+        crc = 0 if state.engine.match_index[peer] else state.journal.checksum_at(prev)
+        fields = state.engine.term, sequence, prev, prev_term, commit, entries, crc
+        level = state.configurations.latest.level
+        state.outbox.send(peer, Append(*fields) if level == 1 else LevelAppend(*fields, level))
+
+    def on_reply(self, peer: str, reply: AppendReply) -> None:
+        """An append was answered in our term."""
+        progress = self.progress.get(peer)
+        state = self._state
+        if progress is None or reply.sequence > progress.sequence:
+            return
+        progress.last_ack = state.now
+        progress.arrived(reply.sequence)
+        if reply.success:
+            if reply.match > state.engine.commit:
+                progress.helped_at = state.now
+            if state.engine.match_index[peer] < reply.match <= state.journal.last_index:
+                state.engine.acknowledge(peer, reply.match)
+                progress.matched_at = progress.sequence
+        elif reply.sequence > progress.resent_at:
+            if reply.sequence > progress.matched_at:
+                self._forget(peer, reply.end)
+            hint = max(min(reply.match, state.journal.last_index), FRESH_ANCHOR_INDEX)
+            state.engine.rewind(peer, hint + 1)
+            progress.void()
+        self.is_replication_due |= state.engine.next_index[peer] <= state.journal.last_index
+
+    def _forget(self, peer: str, end: int) -> None:
+        """Lower a peer's match index to ``end``, because it has lost entries (rule 8)."""
+        acknowledged = self._state.engine.match_index[peer]
+        if end < acknowledged:
+            _log.critical(
+                "%s has lost entries %d to %d, which it had acknowledged: its data directory was put back from an "
+                "older copy, or its disk did not keep what it had synced. They are sent again",
+                self._state.configuration.name_of(peer),
+                end + 1,
+                acknowledged,
+            )
+            self._state.engine.match_index[peer] = end
+
+    # --- heartbeats -----------------------------------------------------------------------------------------------
+
+    def heartbeat(self, *, wants_reply: bool = True) -> int:
+        """Begin a round: a heartbeat to every peer; returns its number."""
+        return self._begin_round(self.progress, wants_reply=wants_reply)
+
+    def confirm(self) -> int:
+        """Start a heartbeat round to a bare majority: the peers heard most recently, which should answer first."""
+        asked = self._bare_majority(_last_ack)
+        return self._begin_round(asked, wants_reply=True)
+
+    def _begin_round(self, peers: Iterable[str], *, wants_reply: bool) -> int:
+        state = self._state
+        self.round += 1
+        beat = Heartbeat(state.engine.term, self.round, state.engine.commit, wants_reply)
+        for peer in peers:
+            state.outbox.send(peer, beat)
+        return self.round
+
+    def _bare_majority(self, rank: Callable[[Progress], float]) -> list[str]:
+        """As many other voters as make a majority with this server: those that rank highest."""
+        state, voters = self._state, self._state.configuration.voters
+        ranked = sorted([(-rank(progress), peer) for peer, progress in self.progress.items() if peer in voters])
+        missing = len(voters) // 2 + (state.self_id not in voters)
+        return [peer for _, peer in ranked[:missing]]
+
+    def acked(self, round_: int) -> list[str]:
+        """Peers that have answered this round or a later one."""
+        return [peer for peer, progress in self.progress.items() if progress.acked_round >= round_]
+
+    def on_heartbeat_reply(self, peer: str, reply: HeartbeatReply) -> None:
+        """A heartbeat was answered in our term."""
+        progress = self.progress.get(peer)
+        if progress is not None and reply.round <= self.round:
+            progress.last_ack = self._state.now
+            progress.acked_round = max(progress.acked_round, reply.round)
+            progress.wants_news = reply.wants_news
+            progress.must_compare = reply.verified < self._state.engine.match_index[peer]
+            if reply.level != progress.level:
+                self._note_level(peer, progress, reply.level)
+
+    def _note_level(self, peer: str, progress: Progress, level: int) -> None:
+        progress.level = level
+        state = self._state
+        name, cluster_level = state.configuration.name_of(peer), state.configuration.level
+        if level < cluster_level:
+            _log.warning(
+                "%s takes nothing of the log: its release knows level %d, and the cluster is at level %d; start it "
+                "with the release of the others",
+                name,
+                level,
+                cluster_level,
+            )
+        elif level < state.known_level:
+            _log.info("the cluster stays at level %d until %s has a newer release", level, name)
+
+    # --- what it knows --------------------------------------------------------------------------------------------
+
+    def hears_quorum(self) -> bool:
+        """Whether a majority has answered within the largest election timeout (row 10)."""
+        since = self._state.now - self._state.timing.election_max_s
+        return self._state.is_quorum(peer for peer, p in self.progress.items() if p.last_ack >= since)
+
+    def working_peers(self) -> list[str]:
+        """The peers that have answered within the largest election timeout, and are not stalled."""
+        since = self._state.now - self._state.timing.election_max_s
+        return [peer for peer, p in self.progress.items() if p.last_ack >= since and not p.pace.is_stalled]
+
+    @property
+    def knows_who_answers(self) -> bool:
+        """Whether this leader has heard of everybody in its term, or has waited long enough to miss the others."""
+        return self.has_waited_for_peers or all(progress.last_ack > self._won_at for progress in self.progress.values())
+
+    @property
+    def has_waited_for_peers(self) -> bool:
+        """Whether this leader has led long enough for every running peer to answer."""
+        timing = self._state.timing
+        return self._state.now - self._won_at > timing.election_max_s + timing.heartbeat_s
+
+    def fresh_at(self) -> float:
+        """When this server last had all that was committed: for a leader, when a majority last answered it."""
+        state = self._state
+        if not self.is_established or state.engine.commit > state.freshness.applied_index:
+            return state.freshness.fresh_at
+        voters = state.configurations.latest.voters
+        answers = [progress.last_ack for peer, progress in self.progress.items() if peer in voters]
+        answers += [state.now] * (state.self_id in voters)
+        return sorted(answers, reverse=True)[len(voters) // 2]

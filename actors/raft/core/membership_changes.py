@@ -1,0 +1,147 @@
+"""Changing the configuration, one step at a time (docs/raft.md, rows 12 and 14).
+
+The reconciler says which change is wanted; here is whether it may be made now. Rules:
+
+1. A leader changes nothing before an entry of its own term is committed, or two leaders' configurations could have
+   majorities that do not meet.
+2. One change at a time: the last one is committed before the next is appended.
+3. A leader does not take away its own vote: the engine always counts it. It hands over first.
+4. A first configuration of several servers stands before the log, on the disk of each that founded the cluster. The
+   first entry of their first leader says it again, in the place of a no-op, for one that joined the others instead of
+   founding with them: with an entry and without a configuration it could not stand, and nobody could get its vote. It
+   changes nothing, so rule 1 is not for it, and nobody has it before it is on the leader's disk (leader.py, rule 6).
+   A lone founder above level 1 says it too: a server that joins later has to apply the whole log at that level.
+5. The cluster's level is part of the configuration, so that no server can come in while it is raised. It is raised as
+   soon as every server has said in this leadership that it knows the next one, and never goes back (storage/levels.py).
+6. The entry that brings level 3 seeds the lease ids. After a recovery the first leader begins a new history, in the
+   place of its no-op: so no command and no linearizable read comes before it. The servers stay the same, as in rule 4.
+"""
+
+from collections.abc import Callable
+from math import inf
+
+from msgspec.structs import replace
+
+from actors.raft.core.configuration import (
+    HISTORIES_FROM_LEVEL,
+    Beginning,
+    ChangeRefusedError,
+    Configuration,
+    Dispute,
+    Server,
+)
+from actors.raft.core.entries import encode_configuration
+from actors.raft.core.journal import FRESH_ANCHOR_INDEX
+from actors.raft.core.leader import Leader
+from actors.raft.core.messages import Configure
+from actors.raft.core.state import RaftState
+from actors.raft.core.transfer import Transfer
+from actors.raft.core.witnesses import STORED_FROM_LEVEL
+from transport.telemetry.logs import logger
+
+FOUNDING_S = 1.0
+"""How long the first commands of a cluster wait for every founder to say its level."""
+
+_log = logger("quorate.raft")
+
+
+class MembershipChanges:
+    """The leader's changes of the configuration."""
+
+    def __init__(self, state: RaftState, leader: Leader, handover: Transfer) -> None:
+        self._state = state
+        self._leader = leader
+        self._handover = handover
+        self.wall_us: Callable[[], int] = lambda: 0
+        """Tells the wall time, in microseconds since 1970."""
+        self._founding_until = -inf
+
+    @property
+    def awaits_first_level(self) -> bool:
+        """Whether a cluster was founded just now, and is about to leave level 1, where all have the same lease ids."""
+        state = self._state
+        if state.now >= self._founding_until or not 1 == state.configuration.level < state.known_level:
+            return False
+        return all(progress.level != 1 for progress in self._leader.progress.values())
+
+    def make(self, change: Configure) -> str:
+        """Append one change; returns "" or the reason why not."""
+        reason = self._why_not_now() or self._why_not(change)
+        if reason:
+            return reason
+        state = self._state
+        try:
+            server = Server(change.id, change.name, change.address, voter=False)
+            configuration = state.configuration.changed(change.kind, server)
+        except ChangeRefusedError as refused:
+            return str(refused)
+        self._append(configuration)
+        return ""
+
+    def raise_level(self) -> None:
+        """Raise the cluster's level to the highest that every server knows."""
+        state = self._state
+        if state.configuration.level >= state.known_level:
+            return
+        level = min([state.known_level, *(progress.level for progress in self._leader.progress.values())])
+        if level > state.configuration.level and not self._why_not_now():
+            self._append(self._raised(state.configuration.level, level))
+            _log.info("the cluster is at level %d from now on: every server knows it", level)
+
+    def record(self, dispute: Dispute | None) -> None:
+        """Put a dispute, or its end, into the configuration, unless no change may be made now."""
+        configuration = self._state.configuration
+        if configuration.level >= STORED_FROM_LEVEL and configuration.dispute != dispute and not self._why_not_now():
+            self._append(replace(configuration, dispute=dispute))
+
+    def won(self) -> None:
+        """This server leads now, and the no-op of its term is in the log."""
+        state = self._state
+        configuration = state.configuration
+        if configuration.recovered:
+            self._fill_no_op(replace(self._beginning(configuration.level), recovered_us=self.wall_us()))
+        elif state.configurations.latest_index <= FRESH_ANCHOR_INDEX and (state.peers or configuration.level > 1):
+            self._fill_no_op(self._raised(1, configuration.level))
+            self._founding_until = state.now + FOUNDING_S
+
+    def _raised(self, before: int, level: int) -> Configuration:
+        # A server's id is random.
+        seed = f"{self._state.self_id} {self.wall_us()}" if before < HISTORIES_FROM_LEVEL <= level else ""
+        return replace(self._beginning(level), lease_seed=seed)
+
+    def _beginning(self, level: int) -> Beginning:
+        configuration = self._state.configuration
+        return Beginning(configuration.servers, level, dispute=configuration.dispute)
+
+    def _fill_no_op(self, configuration: Configuration) -> None:
+        state = self._state
+        state.configurations.append([state.journal.fill_no_op(encode_configuration(configuration.encode()))])
+        state.reconfigured()
+
+    def _append(self, configuration: Configuration) -> None:
+        state = self._state
+        entry = encode_configuration(configuration.encode()), state.journal.last_index + 1, state.engine.term
+        state.journal.append([entry])
+        state.configurations.append([entry])
+        state.reconfigured()
+        self._leader.reconfigured()
+
+    def _why_not_now(self) -> str:
+        state = self._state
+        if not state.engine.is_leader:
+            return "this server is not the leader"
+        if not self._leader.is_established:
+            return "no entry of this term is committed yet"
+        if state.configurations.latest_index > state.engine.commit:
+            return "another change is not committed yet"
+        if self._handover.is_under_way:
+            return "leadership is being handed over"
+        return ""
+
+    def _why_not(self, change: Configure) -> str:
+        state = self._state
+        if change.base_index != state.configurations.latest_index:
+            return "the configuration has changed meanwhile"
+        if change.id == state.self_id and change.kind in ("remove", "demote"):
+            return "a leader does not take away its own vote: transfer leadership first"
+        return ""

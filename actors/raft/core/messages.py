@@ -1,0 +1,377 @@
+"""The messages of the raft actor: between servers, and with the actors of its own server.
+
+Votes, heartbeats and read confirmations are urgent; ``Append``, its answer and snapshots are not, and keep their order.
+An urgent message may overtake the others, so it must not depend on them: a follower trusts a heartbeat's commit index
+only as far as it has compared entries of this term's leader.
+
+Messages that a write, a read, an election or an idle second needs are array-like: the names of fields would be most of
+their bytes.
+"""
+
+from typing import Literal
+
+from msgspec import Struct
+
+from storage.disk.log_table import Entry
+from transport.wire import message
+
+# --- between servers: elections -------------------------------------------------------------------------------------
+
+
+@message("raft.vote_request", urgent=True)
+class VoteRequest(Struct, frozen=True, array_like=True):
+    """RequestVote (Raft §5.2), or with ``pre`` the question whether one would be granted (thesis §9.6).
+
+    transfer: the leader asked this candidate to take over, which waives stickiness (thesis §3.10).
+    """
+
+    term: int
+    last_index: int
+    last_term: int
+    pre: bool
+    transfer: bool
+
+
+@message("raft.vote_reply", urgent=True)
+class VoteReply(Struct, frozen=True, array_like=True):
+    """The answer to one VoteRequest: ``request_term`` is the term it asked for, ``term`` the voter's own."""
+
+    term: int
+    request_term: int
+    pre: bool
+    granted: bool
+
+
+@message("raft.timeout_now", urgent=True)
+class TimeoutNow(Struct, frozen=True):
+    """The leader of ``term`` asks the receiver to stand for election at once (thesis §3.10)."""
+
+    term: int
+
+
+# --- between servers: the log ---------------------------------------------------------------------------------------
+
+
+@message("raft.append")
+class Append(Struct, frozen=True, array_like=True):
+    """AppendEntries (Raft §5.3). sequence: numbers the leader's appends to one peer within a term.
+
+    prev_crc: the checksum of the entry before, as long as the peer has acknowledged nothing in this term; else 0.
+    """
+
+    term: int
+    sequence: int
+    prev_index: int
+    prev_term: int
+    commit: int
+    entries: list[Entry]
+    prev_crc: int = 0
+
+
+@message("raft.append_at_level")
+class LevelAppend(Append, frozen=True, array_like=True):
+    """An Append in a cluster above level 1. A server that does not know the level must not take it."""
+
+    level: int = 1
+
+
+@message("raft.append_reply")
+class AppendReply(Struct, frozen=True, array_like=True):
+    """The answer to one Append.
+
+    match: on success, the highest index known to equal the leader's log and to be on disk here; on a mismatch, the
+    index after which the leader should try next (conflict hint: the entry before the first of the conflicting term).
+    end: on a mismatch, the last index up to which the log here can be the leader's: its own last one, or the one before
+    the entry that differs.
+    """
+
+    term: int
+    sequence: int
+    success: bool
+    match: int
+    end: int = 0
+
+
+@message("raft.heartbeat", urgent=True)
+class Heartbeat(Struct, frozen=True, array_like=True):
+    """The leader of ``term`` lives. round: numbers the heartbeats of a term; a read waits for a round.
+
+    wants_reply: whether the leader has a use for an answer.
+    """
+
+    term: int
+    round: int
+    commit: int
+    wants_reply: bool = True
+
+
+@message("raft.heartbeat_reply", urgent=True)
+class HeartbeatReply(Struct, frozen=True, array_like=True):
+    """A follower heard round ``round`` of ``term``.
+
+    verified: up to here it knows, in this run and term, that its log is the leader's; after a restart less than it has
+    acknowledged, and then the leader sends an append for it to compare.
+    level: the highest that it knows (storage/levels.py); the first release knows only level 1, and does not say.
+    wants_news: whether clients there watch, or have read lately; earlier releases do not say.
+    """
+
+    term: int
+    round: int
+    verified: int
+    level: int = 1
+    wants_news: bool = True
+
+
+# --- between servers: reads and snapshots ---------------------------------------------------------------------------
+
+
+@message("raft.read_index", urgent=True)
+class ReadIndex(Struct, frozen=True, array_like=True):
+    """A follower asks the leader for an index that is safe to read at (thesis §6.4)."""
+
+    term: int
+    request: int
+
+
+@message("raft.read_index_reply", urgent=True)
+class ReadIndexReply(Struct, frozen=True, array_like=True):
+    """The index for ``request``; -1: the receiver is not the leader, or could not confirm that it is."""
+
+    term: int
+    request: int
+    index: int
+
+
+@message("raft.snapshot_chunk")
+class SnapshotChunk(Struct, frozen=True):
+    """One piece of a snapshot. offset and total count chunks; crc is over this chunk (zlib.crc32)."""
+
+    term: int
+    index: int
+    snapshot_term: int
+    configuration: bytes
+    offset: int
+    total: int
+    crc: int
+    data: bytes
+
+
+@message("raft.snapshot_chunk_at_level")
+class LevelChunk(SnapshotChunk, frozen=True):
+    """A SnapshotChunk in a cluster above level 1, as LevelAppend.
+
+    is_in_doubt: stores are in dispute, and the receiver's is not known to be equal to the sender's.
+    """
+
+    level: int = 1
+    is_in_doubt: bool = False
+
+
+@message("raft.snapshot_reply")
+class SnapshotReply(Struct, frozen=True):
+    """How far the snapshot at ``index`` has arrived: the next chunk wanted; ``installed`` once it is on disk."""
+
+    term: int
+    index: int
+    next_offset: int
+    installed: bool
+
+
+# --- inside one server ----------------------------------------------------------------------------------------------
+
+
+@message("raft.propose", retry=False)
+class Propose(Struct, frozen=True, array_like=True):
+    """From the gateway: commands to replicate, each with the gateway's key for it."""
+
+    batch: list[tuple[int, bytes]]
+
+
+@message("raft.read")
+class Read(Struct, frozen=True, array_like=True):
+    """From the gateway: queries as (key, query, consistency); see transport/protocol.py."""
+
+    batch: list[tuple[int, bytes, str]]
+
+
+@message("raft.results", owed=True)
+class Results(Struct, frozen=True, array_like=True):
+    """To the gateway: (key, code, result) of proposals and reads.
+
+    code: ``ok``, or ``not_leader``, ``no_leader``, ``overloaded``, ``too_large``: certainly not applied; or
+    ``outcome_unknown``; or, of a read, ``diverged``, and the result says how (actors/raft/core/state.py).
+    applied: the index the answers reflect. age_ms: how long ago that was all there was, as far as this server knows
+    (actors/raft/core/state.py); AGE_UNKNOWN_MS if it never knew, or if no answer needs it.
+    """
+
+    batch: list[tuple[int, str, bytes]]
+    applied: int
+    age_ms: int
+
+
+@message("raft.follow")
+class Follow(Struct, frozen=True):
+    """From the gateway: answer with one `AppliedUpTo` once entries after this index are applied, or now if they are.
+
+    It is also sent when reads are not answered any more.
+    """
+
+    applied: int
+
+
+@message("raft.await_change")
+class AwaitChange(Struct, frozen=True):
+    """From the node: answer with `AppliedUpTo` when the leader changes, or entries after `applied` are applied.
+
+    After `wait_s` no answer is wanted any more.
+    """
+
+    applied: int | None
+    wait_s: float
+
+
+@message("raft.stirred", owed=True)
+class AppliedUpTo(Struct, frozen=True):
+    """To the gateway: everything up to this index is applied, or reads are refused from now on."""
+
+    applied: int
+
+
+@message("raft.leader", urgent=True, owed=True)
+class LeaderChanged(Struct, frozen=True):
+    """To gateway and reconciler: who leads now ("" for nobody), and whether it is ready to serve.
+
+    ready: it is this server, and an entry of its term is committed.
+    """
+
+    term: int
+    leader: str
+    address: str
+    is_me: bool
+    ready: bool
+
+
+@message("raft.who_leads", urgent=True, owed=True)
+class WhoLeads(Struct, frozen=True):
+    """From a gateway or reconciler that was restarted: say LeaderChanged once more."""
+
+
+@message("raft.status", urgent=True)
+class RaftStatusRequest(Struct, frozen=True):
+    """Ask for this server's view of Raft; answered with ``Json``."""
+
+
+@message("raft.view_request", urgent=True)
+class ViewRequest(Struct, frozen=True):
+    """From the reconciler: how does Raft stand? Answered with RaftView."""
+
+
+class ServerView(Struct, frozen=True):
+    """One server of the configuration. match_index and heard_s_ago: None where only the leader would know.
+
+    is_stalled: it answers the leader but does not store its entries; stored_s_ago: when it last did (stalled_peers.py).
+    side: the number of its side in a dispute, from 1; 0 for none. A leader before release 0.4.0 says none of these.
+    """
+
+    id: str
+    name: str
+    address: str
+    voter: bool
+    match_index: int | None
+    heard_s_ago: float | None
+    is_stalled: bool = False
+    stored_s_ago: float = 0.0
+    side: int = 0
+
+
+@message("raft.view", urgent=True)
+class RaftView(Struct, frozen=True):
+    """The configuration in force and what a change of it depends on.
+
+    configuration_index: of its entry; is_settled: that entry is committed, and so is one of this leader's term,
+    and it knows who answers it: right after its election it takes everybody for heard.
+    """
+
+    local: str
+    is_leader: bool
+    is_settled: bool
+    configuration_index: int
+    commit_index: int
+    servers: list[ServerView]
+
+
+@message("raft.probe_disks", urgent=True)
+class ProbeDisks(Struct, frozen=True):
+    """From the reconciler: an idle leader is to append an empty entry, which shows whose disks store."""
+
+
+@message("raft.peer_gone", urgent=True)
+class PeerGone(Struct, frozen=True):
+    """From the links: the port at ``address`` refused a connection, so the process behind it is dead."""
+
+    address: str
+
+
+@message("raft.keep_links", urgent=True, owed=True)
+class KeepLinks(Struct, frozen=True):
+    """To the links: have one for entries ready to each of these addresses, for a new leader needs them at once."""
+
+    addresses: list[str]
+
+
+@message("raft.transfer", urgent=True)
+class TransferLeadership(Struct, frozen=True):
+    """Ask the leader to hand over to the server named ``target`` ("" picks the best); answered with ``Json``."""
+
+    target: str = ""
+
+
+@message("raft.take_snapshot")
+class TakeSnapshot(Struct, frozen=True, forbid_unknown_fields=True):
+    """Ask for a snapshot now; answered with ``Json`` once it is on disk."""
+
+    only_if_used: bool = False
+    """Skip the snapshot if the state machine is still in its initial state."""
+
+
+@message("raft.backup")
+class BackupRequest(Struct, frozen=True, forbid_unknown_fields=True):
+    """Ask for a page of a backup (actors/raft/apply/backups.py).
+
+    view: a random number for each backup. start: the ``next`` of the page before, "" to begin.
+    of: the store's keys, a program's own state, or only whether that is empty.
+    """
+
+    view: int
+    start: str = ""
+    of: Literal["keys", "state", "emptiness"] = "keys"
+
+
+@message("raft.configure", urgent=True)
+class Configure(Struct, frozen=True):
+    """From the reconciler: one change of the configuration, if it is still the one of ``base_index``.
+
+    kind: ``add_standby``, ``promote``, ``demote``, ``remove`` or ``update`` (new name or address, same id).
+    Answered with ``Json`` {"ok": bool, "reason": str}.
+    """
+
+    kind: str
+    base_index: int
+    id: str
+    name: str
+    address: str
+
+
+@message("raft.tick", urgent=True)
+class Tick(Struct, frozen=True):
+    """The raft actor's own timer."""
+
+
+@message("raft.continue")
+class Continue(Struct, frozen=True):
+    """The raft actor's note to itself: there is more to do than one turn may take."""
+
+
+@message("raft.retry_disk")
+class RetryDisk(Struct, frozen=True):
+    """The raft actor's timer while the disk refuses writes."""

@@ -1,0 +1,330 @@
+"""Snapshots between servers: the leader sends one to a peer that needs entries which are no longer in the log.
+
+Chunks are not kept here. The sender names those that are due, and the raft actor reads them from disk; the receiver
+hands each one to the journal as it arrives. The engine's own dumps, pickled and installed unchecked, never happen
+(docs/raft.md, rows 16 and 17). Rules:
+
+1. A chunk counts only in the current term, from its leader, with the right checksum. An old one would do no harm to
+   the log, since what a snapshot holds is committed; but it would interrupt the leader's own transfer, and its sender
+   would take the answer for a follower's.
+2. A chunk is asked for by number, and answered once those before it are on disk. A receiver that was restarted goes on
+   behind what is there, as long as it is the same snapshot of the same server.
+3. A snapshot is installed whole, and only beyond the commit index; a tail of the log that matches it stays (Raft §7).
+4. The sender keeps ``WINDOW_CHUNKS`` on their way, and starts again at the one wanted last when nothing moves: after
+   twice the time each time, as on a slow link they are only late, and copies would keep them so. A transfer stays with
+   the snapshot it began with, also when there is a newer one: else a large state would never arrive anywhere.
+5. A peer that is silent for ``ABANDON_AFTER_S`` is sent nothing more until it is heard again.
+6. A store in quarantine (state.py) is replaced also by a snapshot below the commit index. The log behind it stays.
+7. In a dispute (witnesses.py) no snapshot replaces the store of another side: it may be the only good one. That server
+   stays behind until the dispute ends. It refuses such a snapshot too, since a leader of 0.3.0 would send it.
+8. A server that missed the comparison is on no side, and can be on none until it has caught up. It takes the snapshot,
+   but keeps its own files as evidence first. So does one that missed the end of the dispute: the verdict that would
+   tell it may need a commit, and the commit may need this server.
+"""
+
+import zlib
+
+from attrs import define
+from msgspec import Struct
+from msgspec.structs import asdict
+
+from actors.raft.core.configuration import Configuration
+from actors.raft.core.journal import FRESH_ANCHOR_INDEX
+from actors.raft.core.leader import Leader
+from actors.raft.core.messages import LevelChunk, SnapshotChunk, SnapshotReply
+from actors.raft.core.state import RaftState
+from actors.raft.core.witnesses import label, received_lineage
+from storage.disk.raft_messages import SnapshotSave
+from storage.disk.snapshot_table import SnapshotSource, Staging
+
+WINDOW_CHUNKS = 4
+AHEAD_CHUNKS_MAX = 16
+"""Chunks that arrive before the one that is wanted are kept up to here."""
+CHUNKS_MAX = 65_536
+RESEND_AFTER_S = 2.0
+RESEND_AFTER_MAX_S = 16.0
+"""The cap of the resend backoff.  Resending a 1 MB window more often would saturate a 0.5 Mbit/s link."""
+ABANDON_AFTER_S = 30.0
+
+
+class TransferProgress(Struct, frozen=True):
+    """How far a snapshot has come on its way to a peer."""
+
+    index: int
+    chunks: int
+    """How many chunks are on the peer's disk."""
+    chunks_total: int
+    bytes_total: int
+
+
+@define
+class _Outgoing:
+    snapshot: SnapshotSave
+    moved_at: float
+    acked: int = 0
+    sent: int = 0
+    patience_s: float = RESEND_AFTER_S
+    wanted: int = 0
+    """What the peer asked for last: less than ``acked`` when it was restarted and has to begin anew."""
+
+
+class SnapshotSender:
+    """The leader's side: at most one transfer to each peer."""
+
+    def __init__(self, state: RaftState, leader: Leader) -> None:
+        self._state = state
+        self._leader = leader
+        self.outgoing: dict[str, _Outgoing] = {}
+        """The transfers in progress, by peer."""
+        self._due: list[tuple[str, SnapshotChunk]] = []
+        self.overruled: set[str] = set()
+        """Peers against which an operator has decided a dispute. Its end may not be committed without them."""
+
+    @property
+    def in_use(self) -> set[int]:
+        """Indexes of the snapshots that are being sent."""
+        return {outgoing.snapshot.index for outgoing in self.outgoing.values()}
+
+    def take_due(self) -> list[tuple[str, SnapshotChunk]]:
+        """Chunks to send, as (peer, chunk without its bytes); none before our term is on disk."""
+        if not self._due or not self._state.journal.hard_state_is_durable:
+            return []
+        due, self._due = self._due, []
+        return due
+
+    def clear(self) -> None:
+        """Drop all transfers, because this server no longer leads."""
+        self.outgoing.clear()
+        self.overruled.clear()
+        self._due.clear()
+
+    def flush(self) -> None:
+        """Begin what is needed and resend what is stuck."""
+        state = self._state
+        for peer in self._leader.progress:
+            is_due = self._is_behind_log(peer) and not self.spares(peer)
+            if is_due and peer not in self.outgoing and state.snapshot is not None and self._is_heard(peer):
+                self.outgoing[peer] = _Outgoing(state.snapshot, state.now)
+                self._leader.progress[peer].has_snapshot_pending = True
+                self._send_window(peer)
+        for peer in list(self.outgoing):
+            if peer not in self._leader.progress:
+                self._abandon(peer)
+
+    def spares(self, peer: str) -> bool:
+        """Whether a peer needs a snapshot, and gets none since its store may be the right one."""
+        dispute = self._state.dispute
+        is_opposed = dispute is not None and dispute.opposes(peer, self._state.self_id)
+        return is_opposed and peer not in self.overruled and self._is_behind_log(peer)
+
+    def refill(self, peer: str) -> None:
+        """Send the snapshot to a peer in quarantine. It gets entries meanwhile, since a majority may need it."""
+        if peer not in self.outgoing and self._state.snapshot is not None:
+            self.outgoing[peer] = _Outgoing(self._state.snapshot, self._state.now)
+            self._send_window(peer)
+
+    def tick(self) -> None:
+        """Go back to the last wanted chunk of a transfer that does not move, or give it up."""
+        for peer, outgoing in list(self.outgoing.items()):
+            if not self._is_heard(peer):
+                self._abandon(peer)
+            elif self._state.now - outgoing.moved_at > outgoing.patience_s:
+                outgoing.moved_at = self._state.now
+                outgoing.patience_s = min(2 * outgoing.patience_s, RESEND_AFTER_MAX_S)
+                outgoing.sent = outgoing.acked = outgoing.wanted
+                self._send_window(peer)
+
+    def on_reply(self, peer: str, reply: SnapshotReply) -> None:
+        """A peer says how far it has come."""
+        outgoing = self.outgoing.get(peer)
+        progress = self._leader.progress.get(peer)
+        if outgoing is None or progress is None or reply.index != outgoing.snapshot.index:
+            return
+        progress.last_ack = self._state.now
+        if reply.next_offset < outgoing.wanted:
+            outgoing.patience_s = RESEND_AFTER_S  # it has lost what it had, and waits for nothing that is on its way
+        outgoing.wanted = reply.next_offset
+        if reply.installed:
+            del self.outgoing[peer]
+            self.overruled.discard(peer)
+            progress.has_snapshot_pending = False
+            self._state.engine.acknowledge(peer, reply.index)
+            self._state.engine.rewind(peer, reply.index + 1)
+            progress.void()
+            self._leader.is_replication_due = True
+        elif reply.next_offset > outgoing.acked:
+            outgoing.acked = reply.next_offset
+            outgoing.sent = max(outgoing.sent, outgoing.acked)
+            took_s = self._state.now - outgoing.moved_at
+            outgoing.patience_s = min(max(RESEND_AFTER_S, 2 * took_s), RESEND_AFTER_MAX_S)
+            outgoing.moved_at = self._state.now
+            self._send_window(peer)
+
+    def progress_of(self, peer: str) -> TransferProgress | None:
+        """The transfer to this peer, None when there is none."""
+        outgoing = self.outgoing.get(peer)
+        if outgoing is None:
+            return None
+        snapshot = outgoing.snapshot
+        return TransferProgress(snapshot.index, outgoing.acked, snapshot.total, snapshot.size)
+
+    def _send_window(self, peer: str) -> None:
+        outgoing = self.outgoing[peer]
+        snapshot = outgoing.snapshot
+        end = min(outgoing.acked + WINDOW_CHUNKS, snapshot.total)
+        level, dispute = self._state.configuration.level, self._state.dispute
+        is_in_doubt = dispute is not None and peer not in dispute.side_of(self._state.self_id)
+        for offset in range(outgoing.sent, end):
+            chunk = SnapshotChunk(
+                term=self._state.engine.term,
+                index=snapshot.index,
+                snapshot_term=snapshot.term,
+                configuration=snapshot.configuration,
+                offset=offset,
+                total=snapshot.total,
+                crc=0,
+                data=b"",
+            )
+            if level > 1:
+                chunk = LevelChunk(**asdict(chunk), level=level, is_in_doubt=is_in_doubt)
+            self._due.append((peer, chunk))
+        outgoing.sent = max(outgoing.sent, end)
+
+    def _abandon(self, peer: str) -> None:
+        del self.outgoing[peer]
+        progress = self._leader.progress.get(peer)
+        if progress is not None:
+            progress.has_snapshot_pending = False
+
+    def _is_behind_log(self, peer: str) -> bool:
+        return self._state.engine.next_index[peer] <= self._state.journal.anchor_index
+
+    def _is_heard(self, peer: str) -> bool:
+        progress = self._leader.progress.get(peer)
+        return progress is not None and self._state.now - progress.last_ack < ABANDON_AFTER_S
+
+
+class SnapshotReceiver:
+    """The follower's side: gathers one snapshot. ``arriving`` is what its disk has of one."""
+
+    def __init__(self, state: RaftState, arriving: Staging) -> None:
+        self._state = state
+        self._term = 0
+        """The term in which the last chunk came."""
+        self._source = arriving.source
+        self._wanted = arriving.chunks if arriving.source else 0
+        """Every chunk before this one is on disk, or on its way there."""
+        self._size = arriving.size
+        self._ahead: dict[int, bytes] = {}
+        """Chunks that came before the one that is wanted."""
+        self._has_installed = False
+
+    def needs_evidence(self, leader: str, chunk: SnapshotChunk) -> bool:
+        """Whether a snapshot in doubt would replace a store that may be better (rule 8)."""
+        state = self._state
+        if not isinstance(chunk, LevelChunk):
+            return False
+        if self._is_contested(leader):
+            # A dispute in the log is known to later leaders for as long as it stands.
+            has_ended = state.configuration.dispute is not None and not chunk.is_in_doubt
+            return has_ended and chunk.index > state.engine.commit
+        if not chunk.is_in_doubt:
+            return False
+        # A store that came in this run may need a second snapshot, and must not start anew for each.
+        has_own_store = state.engine.commit > FRESH_ANCHOR_INDEX and not self._has_installed
+        return has_own_store and chunk.index > state.engine.commit and not state.quarantine.why
+
+    def on_chunk(self, leader: str, chunk: SnapshotChunk) -> SnapshotSave | None:
+        """Take a chunk and answer it; returns the snapshot once it is whole and installed."""
+        state = self._state
+        if state.quarantine.is_evidence_due:
+            return None
+        if chunk.index <= state.engine.commit and not state.quarantine.wants(chunk.index):
+            # All that it holds is committed here: our log equals the leader's up to its index.
+            self._answer(leader, chunk, installed=True)
+            return None
+        if self._is_late(chunk) or not _is_sound(chunk) or self._is_contested(leader):
+            return None
+        source = SnapshotSource(leader, chunk.index, chunk.snapshot_term, chunk.total)
+        if source != self._source:
+            self._begin(source)
+        self._term = chunk.term
+        self._take(chunk)
+        if self._wanted < chunk.total:
+            self._answer(leader, chunk, installed=False)
+            return None
+        state.lineage = received_lineage(leader, chunk.term, chunk.index, chunk.configuration)
+        snapshot = self._whole(chunk)
+        self._begin(None)
+        self._install(snapshot)
+        state.outbox.promise(leader, SnapshotReply(chunk.term, chunk.index, 0, True))
+        return snapshot
+
+    def _whole(self, last: SnapshotChunk) -> SnapshotSave:
+        """The snapshot whose chunks are all staged."""
+        return SnapshotSave(
+            index=last.index,
+            term=last.snapshot_term,
+            configuration=label(Configuration.decode(last.configuration), self._state.lineage),
+            chunks=[],
+            keep_from=last.index,
+            keep_from_term=last.snapshot_term,
+            discard_log=self._state.journal.term_at(last.index) != last.snapshot_term,
+            staged=last.total,
+            received=True,
+            size=self._size,
+        )
+
+    @property
+    def progress(self) -> dict[str, int] | None:
+        """How far the arriving snapshot has come; None when there is none."""
+        if self._source is None:
+            return None
+        return {"index": self._source.index, "chunks": self._wanted, "chunks_total": self._source.chunks}
+
+    def overtaken(self, index: int) -> None:
+        """A snapshot of this server's own is put in force; one of a later index goes on arriving."""
+        if self._source is None or self._source.index <= index:
+            self._begin(None)
+            self._state.journal.unstage()
+
+    def _is_contested(self, leader: str) -> bool:
+        # Not by the configuration: that of a server which is behind may hold a dispute that has ended.
+        state, dispute = self._state, self._state.heard_dispute
+        return dispute is not None and dispute.opposes(state.self_id, leader) and not state.quarantine.why
+
+    def _is_late(self, chunk: SnapshotChunk) -> bool:
+        """Whether it is of a snapshot that this term's leader sent before the one that is arriving."""
+        return self._source is not None and chunk.term == self._term and chunk.index < self._source.index
+
+    def _begin(self, source: SnapshotSource | None) -> None:
+        self._source, self._ahead, self._wanted, self._size = source, {}, 0, 0
+
+    def _take(self, chunk: SnapshotChunk) -> None:
+        assert self._source is not None, "it has begun"
+        if self._wanted <= chunk.offset < self._wanted + AHEAD_CHUNKS_MAX:
+            self._ahead[chunk.offset] = chunk.data
+        while self._wanted in self._ahead:
+            data = self._ahead.pop(self._wanted)
+            self._state.journal.stage(self._wanted, data, self._source)
+            self._size += len(data)
+            self._wanted += 1
+
+    def _install(self, snapshot: SnapshotSave) -> None:
+        state = self._state
+        state.journal.install_snapshot(snapshot)
+        state.configurations.restart(snapshot.index, Configuration.decode(snapshot.configuration))
+        state.configurations.append(state.journal.entries(snapshot.index + 1, state.journal.last_index))
+        state.snapshot, self._has_installed = snapshot, True
+        state.verified_index = max(state.verified_index, snapshot.index)
+        state.engine.restart_at(max(snapshot.index, state.engine.commit))
+        state.quarantine.installed()
+        state.reconfigured()
+
+    def _answer(self, leader: str, chunk: SnapshotChunk, *, installed: bool) -> None:
+        reply = SnapshotReply(chunk.term, chunk.index, self._wanted, installed)
+        self._state.outbox.promise(leader, reply)
+
+
+def _is_sound(chunk: SnapshotChunk) -> bool:
+    return 0 <= chunk.offset < chunk.total <= CHUNKS_MAX and zlib.crc32(chunk.data) == chunk.crc

@@ -1,0 +1,117 @@
+"""Finds the peers that answer their leader but do not store its entries: their disk hangs, is full, or is far too slow.
+
+Such a peer helps no commit, so it has failed like a silent one. The evidence is its acknowledgements, which every
+release sends. Rules:
+
+1. A peer is stalled when it lacks a committed entry and stores nothing for as long as a write takes to be stuck
+   (stuck_disk.py). A peer that stores, but too little, is stalled once it is ``BEHIND_S`` behind.
+2. Only the time counts in which a majority stores. So a stall that all disks share is held against nobody.
+3. An idle cluster does not show whether its disks store. The leader then appends an empty entry, a probe.
+4. Each chunk of a snapshot counts as progress, and may take ``CHUNK_S``. The first chunk gets no extra time if the
+   log has merely moved on while the peer stored nothing.
+5. A peer stays stalled until it keeps up again. One acknowledgement now and then does not make it sound.
+"""
+
+from math import inf
+from typing import Final
+
+from actors.raft.core.entries import NO_OP
+from actors.raft.core.leader import Leader, Pace, Progress
+from actors.raft.core.snapshots import SnapshotSender
+from actors.raft.core.state import RaftState
+from actors.raft.core.stuck_disk import STUCK_TIMEOUTS
+from transport.telemetry.logs import logger
+
+BEHIND_S: Final = 60.0
+CHUNK_S: Final = 30.0
+
+_log = logger("quorate.raft")
+
+
+class StalledPeers:
+    """Keeps each peer's ``Pace`` while this server leads."""
+
+    def __init__(self, state: RaftState, leader: Leader, sender: SnapshotSender) -> None:
+        self._state = state
+        self._leader = leader
+        self._sender = sender
+        self._stuck_s = STUCK_TIMEOUTS * state.timing.election_max_s
+        self._commit = 0
+        """The commit index at the last look."""
+        self._looked_at = state.now
+        self._waited_s = 0.0
+        """How long entries have waited for a majority, with none committed."""
+        self._probe_index = 0
+        self._probed_at = -inf
+
+    def look(self) -> bool:
+        """Judge every peer; returns whether that needs a probe. To be called once a heartbeat."""
+        state = self._state
+        commit = state.engine.commit
+        # A pause of this server is not the peers' fault.
+        period_s, self._looked_at = min(state.now - self._looked_at, 2 * state.timing.heartbeat_s), state.now
+        has_committed, self._commit = commit > self._commit, commit
+        majority_stores = has_committed or commit == state.journal.last_index
+        self._waited_s = 0.0 if majority_stores else self._waited_s + period_s
+        needs_probe = False
+        for peer, progress in self._leader.progress.items():
+            pace = progress.pace
+            self._note_progress(peer, pace)
+            is_silent = state.now - progress.last_ack > state.timing.election_max_s
+            if is_silent or self._waited_s > self._stuck_s:
+                # A silent peer has failed anyway. It gets its full time to catch up when it is back.
+                pace.idle_s = pace.behind_s = 0.0
+                pace.may_need_snapshot |= is_silent
+            elif majority_stores and pace.match < commit:
+                pace.idle_s += period_s
+                pace.behind_s += period_s
+                if pace.is_stalled or not self._is_overdue(progress):
+                    continue
+                # A probe for each probe that a slow peer lacks would never end.
+                if has_committed or commit == self._probe_index:
+                    self._stall(peer, pace)
+                else:
+                    needs_probe = True
+        return needs_probe
+
+    def probe(self) -> None:
+        """Give every disk something to store, unless an entry is on its way or the last probe was a moment ago."""
+        state, journal = self._state, self._state.journal
+        if journal.last_index == state.engine.commit and state.now - self._probed_at >= state.timing.election_max_s:
+            self._probe_index, self._probed_at = journal.last_index + 1, state.now
+            journal.append([(NO_OP, self._probe_index, state.engine.term)])
+            self._leader.is_replication_due = True
+
+    def stored_s_ago(self, peer: str) -> float:
+        """How long ago the peer last acknowledged a new entry; infinity if it has not in this term."""
+        pace = self._leader.progress[peer].pace
+        return 0.0 if self._state.engine.match_index[peer] > pace.match else self._state.now - pace.stored_at
+
+    def _note_progress(self, peer: str, pace: Pace) -> None:
+        state = self._state
+        match, commit = state.engine.match_index[peer], state.engine.commit
+        transfer = self._sender.progress_of(peer)
+        chunks = transfer.chunks if transfer else 0
+        if match > pace.match:
+            pace.stored_at, pace.idle_s, pace.may_need_snapshot = state.now, 0.0, False
+        if chunks > pace.chunks:
+            pace.idle_s, pace.behind_s, pace.may_need_snapshot = 0.0, 0.0, True
+        pace.match, pace.chunks = match, chunks
+        if match >= pace.goal:
+            if pace.is_stalled and (match >= commit or pace.behind_s <= self._stuck_s):
+                pace.is_stalled = False
+                _log.info("%s stores entries again, and has caught up", state.configuration.name_of(peer))
+            pace.goal, pace.behind_s = commit, 0.0
+
+    def _is_overdue(self, progress: Progress) -> bool:
+        pace = progress.pace
+        patience_s = CHUNK_S if progress.has_snapshot_pending and pace.may_need_snapshot else self._stuck_s
+        return pace.idle_s > patience_s or pace.behind_s > BEHIND_S
+
+    def _stall(self, peer: str, pace: Pace) -> None:
+        pace.is_stalled = True
+        _log.warning(
+            "%s counts as failed: it answers, but stays %d entries behind a majority that stores them; check its disk",
+            self._state.configuration.name_of(peer),
+            self._state.engine.commit - pace.match,
+        )

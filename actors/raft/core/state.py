@@ -1,0 +1,277 @@
+"""What the parts of the Raft core share: ``RaftState``, and the small states in it."""
+
+from collections import deque
+from collections.abc import Iterable
+from math import inf
+from typing import Protocol
+
+from attrs import define, field
+
+from actors.config import RaftTiming
+from actors.raft.core.configuration import Configuration, ConfigurationLog, Dispute
+from actors.raft.core.engine import Engine
+from actors.raft.core.journal import Journal
+from actors.raft.core.witnesses import Lineage
+from storage.disk.raft_messages import SnapshotSave
+
+
+@define
+class Divergence:
+    """Whether leaders contradict what is committed on this server.
+
+    By Raft a leader has everything that is committed. If one has not, a data directory, this server's or that of
+    others, was put back from an older copy. No server can know which of them it was, but a majority settles it:
+
+    1. This server takes nothing of such a leader, no snapshot either: it may be the last one to have what was
+       acknowledged.
+    2. It gives that leader no answer and no vote. So a leader that a majority contradicts steps down, and another one
+       is elected; a leader that has a majority learns from the silence which servers do not count.
+    3. It still hears that leader, and so does not stand against it.
+    4. It answers no read from what it has, until a leader has all that is committed here, or it leads itself.
+    """
+
+    why: str = ""
+    """A line for people; "" while there is no divergence."""
+    leaders: set[str] = field(factory=set)
+    """Ids of the leaders that contradict what is committed here."""
+
+    def begin(self, leader: str, why: str) -> None:
+        """A leader contradicts what is committed here."""
+        self.leaders.add(leader)
+        self.why = why
+
+    def end(self) -> None:
+        """A leader has all that is committed here, or this server leads."""
+        self.leaders.clear()
+        self.why = ""
+
+
+@define
+class Quarantine:
+    """Whether this server's store differs from the majority's (actors/raft/apply/comparison.py).
+
+    Its log is sound, so it still votes and acknowledges entries. It applies none, answers no read, makes no snapshot
+    and does not stand for election, until it has restored a leader's snapshot.
+    """
+
+    why: str = ""
+    """A line for people; "" while the store is served."""
+    refill_from: int | None = None
+    """The lowest index of a snapshot that can refill it. None until the files are kept as evidence, and afterwards."""
+    is_refilled: bool = False
+    """A leader's snapshot is installed, but not restored yet."""
+
+    @property
+    def is_evidence_due(self) -> bool:
+        """Whether the driver has yet to mark the store and keep its files."""
+        return bool(self.why) and self.refill_from is None and not self.is_refilled
+
+    def wants(self, index: int) -> bool:
+        """Whether a snapshot at this index refills the store."""
+        return self.refill_from is not None and index >= self.refill_from
+
+    def installed(self) -> None:
+        """A leader's snapshot has replaced this server's."""
+        self.refill_from, self.is_refilled = None, bool(self.why)
+
+    def end(self) -> None:
+        """That snapshot is restored."""
+        self.why, self.is_refilled = "", False
+
+
+@define
+class Freshness:
+    """How old the state of this server may be: the age of a stale read.
+
+    A follower was fresh at the moment it heard from its leader what is committed, once it has applied all of that. So a
+    server that hears its leader and gets no entries ages too. A leader that is cut off does not know at once that
+    others commit without it, nor does a follower that hears it alone. It steps down within an election timeout, and an
+    age can be too small by as much.
+    """
+
+    fresh_at: float = -inf
+    """When this server last had all that was committed; minus infinity if it never had."""
+    applied_index: int = 0
+    """The state machine has everything up to here: after a start nothing, until it is restored."""
+    _waiting: tuple[int, float] | None = field(default=None, init=False)
+    """The oldest commit index that was heard and is not applied yet, and when it was heard."""
+    _latest: tuple[int, float] = field(default=(0, -inf), init=False)
+    """The latest commit index heard, and when it was heard."""
+
+    def heard(self, now: float, commit: int) -> None:
+        """A leader said what is committed."""
+        if commit <= self.applied_index:
+            self.fresh_at = now
+            return
+        self._latest = (commit, now)
+        self._waiting = self._waiting or self._latest
+
+    def committed(self, now: float, before: int, commit: int) -> None:
+        """This server leads, and what is committed has grown."""
+        if before <= self.applied_index:
+            self.fresh_at = now
+        self.heard(now, commit)
+
+    def applied(self, index: int) -> None:
+        """The state machine has everything up to ``index``."""
+        self.applied_index = index
+        if self._latest[0] <= index:
+            self.fresh_at, self._waiting = max(self.fresh_at, self._latest[1]), None
+        elif self._waiting is not None and self._waiting[0] <= index:
+            self.fresh_at, self._waiting = max(self.fresh_at, self._waiting[1]), self._latest
+
+    def was_fresh(self, at: float) -> None:
+        """At this time this server had all that was committed."""
+        self.fresh_at = max(self.fresh_at, at)
+
+
+class Random(Protocol):
+    """The part of random.Random that the core uses; injected, so that a seed replays a run."""
+
+    def uniform(self, a: float, b: float) -> float:
+        """A number between a and b."""
+        ...
+
+
+PROMISES_MAX = 10_000
+"""So many messages wait for a stuck disk. Further ones are dropped, as if they were lost on the way."""
+
+
+class Outbox:
+    """Outgoing messages, each held until the state that it depends on is durable.
+
+    A promise (a vote, a vote request, an acknowledgement, an installed snapshot) leaves after the write that makes it
+    true. What promises nothing (entries, heartbeats, refusals) leaves at once, unless the term it speaks in is not on
+    disk yet: a leader that forgot its term in a crash could lead it again with other entries. Promises keep their
+    order, and so do the others.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal = journal
+        self._plain: list[tuple[str, object]] = []
+        self._promises: deque[tuple[int, str, object]] = deque()
+        self.waits_for: float = inf
+        """The write after which a message may leave; infinity when there is none."""
+        self.is_mute = False
+        """The disk refuses writes: promises are dropped, as if they were lost on the way."""
+
+    def send(self, peer: str, message: object) -> None:
+        """Send a message that promises nothing, as soon as its term is on disk."""
+        if self._journal.hard_state_is_durable:
+            self._plain.append((peer, message))
+            self.waits_for = 0
+        else:
+            self.promise(peer, message)
+
+    def promise(self, peer: str, message: object) -> None:
+        """Send a message once everything that is true now is on disk."""
+        if not self.is_mute and len(self._promises) < PROMISES_MAX:
+            write = self._journal.next_promise
+            self._promises.append((write, peer, message))
+            self.waits_for = min(self.waits_for, write)
+
+    def take(self) -> list[tuple[str, object]]:
+        """What may leave now, as (peer, message)."""
+        released, self._plain = self._plain, []
+        written = self._journal.written_sequence
+        while self._promises and self._promises[0][0] <= written:
+            _, peer, message = self._promises.popleft()
+            released.append((peer, message))
+        self.waits_for = self._promises[0][0] if self._promises else inf
+        return released
+
+
+@define
+class RaftState:
+    """One server's Raft state, as far as several parts of the core need it."""
+
+    self_id: str
+    timing: RaftTiming
+    rng: Random
+    journal: Journal
+    engine: Engine
+    outbox: Outbox
+    configurations: ConfigurationLog
+    now: float
+    """When the event arrived that is being handled, in seconds of a monotonic clock."""
+    known_level: int
+    """The highest level of a cluster that this release knows (storage/levels.py)."""
+    leaders_level: int = 0
+    """The level that a leader last named. A server that catches up has not reached it in its own log."""
+    snapshot: SnapshotSave | None = None
+    """The last snapshot, without its chunks: those are on disk only."""
+    leader: str | None = None
+    leader_heard_at: float = -inf
+    leader_gone_until: float = -inf
+    """Until then the leader's process is taken for dead, because its port refused a connection."""
+    news_wanted_until: float = -inf
+    """Clients of this server watch, or have read lately (actors/raft/turn.py)."""
+    verified_index: int = 0
+    """As follower: up to here our log is known to equal the log of this term's leader; 0 in a new term."""
+    divergence: Divergence = field(factory=Divergence)
+    freshness: Freshness = field(factory=Freshness)
+    quarantine: Quarantine = field(factory=Quarantine)
+    lineage: Lineage = field(factory=Lineage)
+    heard_dispute: Dispute | None = None
+    """The dispute in the last verdict. The configuration has it later, and below level 4 never."""
+
+    @property
+    def dispute(self) -> Dispute | None:
+        """The dispute about the stores that stands, as far as this server knows."""
+        return self.heard_dispute or self.configuration.dispute
+
+    @property
+    def why_no_reads(self) -> str:
+        """Why nothing may be read from this server's state; "" if it may."""
+        return self.divergence.why or self.quarantine.why
+
+    @property
+    def may_lead(self) -> bool:
+        """Whether this server may stand for election."""
+        return self.is_voter and not self.quarantine.why
+
+    @property
+    def configuration(self) -> Configuration:
+        """The configuration in force."""
+        return self.configurations.latest
+
+    @property
+    def cluster_level(self) -> int:
+        """The highest level that this server knows its cluster to have; 0 before it has heard of one."""
+        latest = self.configurations.latest
+        is_higher = latest.level > self.leaders_level and (latest.servers or self.leader)
+        return latest.level if is_higher else self.leaders_level
+
+    @property
+    def is_fresh(self) -> bool:
+        """Whether the log and everything before it are empty."""
+        return self.snapshot is None and self.journal.last_index == self.journal.anchor_index
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether this server's own vote counts, as far as it knows."""
+        return self.self_id in self.configuration.voters
+
+    @property
+    def peers(self) -> list[str]:
+        """Every other server of the configuration, in order."""
+        return [s.id for s in self.configuration.servers if s.id != self.self_id]
+
+    def hears_leader(self) -> bool:
+        """Whether a leader was heard within the smallest election timeout: then no vote is given (row 8)."""
+        if self.engine.is_leader:
+            return True
+        if self.leader is None or self.now < self.leader_gone_until:
+            return False
+        return self.now - self.leader_heard_at < self.timing.election_min_s
+
+    def reconfigured(self) -> None:
+        """The configuration in force has changed: tell the engine who its peers are and which of them vote."""
+        self.journal.take_level(self.configuration.level)
+        voters = self.configuration.voters
+        peers = self.peers
+        self.engine.reconfigure((p for p in peers if p in voters), (p for p in peers if p not in voters))
+
+    def is_quorum(self, ids: Iterable[str]) -> bool:
+        """Whether these servers, and this one with them, are a majority of the voters."""
+        return self.configuration.is_quorum({self.self_id, *ids})

@@ -1,0 +1,66 @@
+"""What a server does when its disk neither finishes a write nor refuses it.
+
+Its event loop goes on. So a leader's heartbeats would keep the others from electing, while it commits nothing. Rules:
+
+1. A write is stuck after two of the longest election timeouts. A shorter stall costs less than a change of leader.
+2. A leader hands over when a majority without it has long had an entry that its own disk lacks: for that time, and for
+   ``SLOWER`` times as long as they took. So the lead stays where all disks are slow, and where the others need this
+   server's disk anyway.
+3. A change of the configuration is sent only from the leader's disk (leader.py), so it shows nothing of the others'. A
+   leader that is stuck at one waits ``UNPROVEN`` times as long, and then hands over if a majority answers.
+4. A follower with a stuck write fails linearizable reads, so that clients ask another server: it falls behind. Its
+   leader counts it as failed (stalled_peers.py).
+"""
+
+from math import inf
+from typing import Final
+
+from actors.raft.core.leader import Leader
+from actors.raft.core.state import RaftState
+
+STUCK_TIMEOUTS: Final = 2
+SLOWER: Final = 4
+UNPROVEN: Final = 10
+
+
+class StuckDisk:
+    """Watches this server's own writes."""
+
+    def __init__(self, state: RaftState, leader: Leader) -> None:
+        self._state = state
+        self._leader = leader
+        self._stuck_s = STUCK_TIMEOUTS * state.timing.election_max_s
+        self.moved_at = state.now
+        """When the disk last finished a write, or got one while it had none."""
+        self._watched = 0, 0
+        """The term of a leadership, and the entry whose way to the disks is timed."""
+        self._watched_from = 0.0
+        self._others_at = inf
+        """When a majority without this server was seen to have that entry."""
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether a write has been under way for too long."""
+        journal = self._state.journal
+        return journal.issued_sequence > journal.written_sequence and self.waited_s > self._stuck_s
+
+    @property
+    def waited_s(self) -> float:
+        """How long the write under way has taken so far."""
+        return self._state.now - self.moved_at
+
+    def must_hand_over(self) -> bool:
+        """Whether the others would do better without this leader. To be called at each of its ticks."""
+        state = self._state
+        index = state.journal.durable_index + 1
+        if index > state.journal.last_index:
+            return False
+        if self._watched != (state.engine.term, index):
+            self._watched, self._watched_from, self._others_at = (state.engine.term, index), state.now, inf
+        heard = [peer for peer in self._leader.working_peers() if not self._leader.progress[peer].is_in_quarantine]
+        if state.configuration.is_quorum(peer for peer in heard if state.engine.match_index[peer] >= index):
+            self._others_at = min(self._others_at, state.now)
+            return state.now - self._others_at > max(self._stuck_s, SLOWER * (self._others_at - self._watched_from))
+        is_unsent = state.configurations.latest_index >= index
+        is_overdue = state.now - self._watched_from > UNPROVEN * self._stuck_s
+        return is_unsent and is_overdue and state.configuration.is_quorum(heard)

@@ -1,0 +1,103 @@
+"""Leadership transfer (Raft thesis §3.10).
+
+A leader that hands over takes no proposals, waits until the target has the whole log, and asks it to stand for
+election; the target's vote requests say so, and are granted although a leader is heard. The leader gives up after one
+election timeout, or as soon as the target's process is known to be gone, and serves on. The engine's own transfer is
+not used: it refuses while one entry is in flight (docs/raft.md, row 11).
+"""
+
+from math import inf
+
+from msgspec import Struct
+
+from actors.raft.core.leader import Leader
+from actors.raft.core.messages import TimeoutNow
+from actors.raft.core.state import RaftState
+
+
+class _Attempt(Struct, frozen=True):
+    target: str
+    deadline: float
+
+
+class Transfer:
+    """The leader's attempt to hand over to another voter; one at a time."""
+
+    def __init__(self, state: RaftState, leader: Leader) -> None:
+        self._state = state
+        self._leader = leader
+        self.attempt: _Attempt | None = None
+        self._gone_at: dict[str, float] = {}
+        """When there was evidence that a peer's process is dead."""
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether proposals and configuration changes have to wait."""
+        return self.attempt is not None
+
+    def begin(self, target: str) -> str:
+        """Start handing over to the voter with this id ("" picks one); returns "" or the reason why not."""
+        state = self._state
+        if not state.engine.is_leader:
+            return "this server is not the leader"
+        own = state.configuration.get(state.self_id)
+        if own is not None and target == own.id:
+            return f"{own.name} leads already"
+        successor = self.successor()
+        if successor is None:
+            return "there is no other voter to hand over to"
+        if target and target not in state.configuration.voters:
+            return "the target is not another voter"
+        if self._leader.progress[target or successor].is_in_quarantine:
+            return f"{state.configuration.name_of(target or successor)} cannot lead until its store is refilled"
+        if not target and not self._is_heard(successor):
+            return "no other voter answers"
+        if self._leader.progress[target or successor].pace.is_stalled:
+            return f"{state.configuration.name_of(target or successor)} cannot lead until it stores entries again"
+        self.attempt = _Attempt(target or successor, state.now + state.timing.election_max_s)
+        self._leader.hurry(self.attempt.target)
+        return ""
+
+    def successor(self) -> str | None:
+        """The other voter to hand over to, if there is one: heard last, and with most of the log."""
+        return max(self._state.configuration.voters - {self._state.self_id}, key=self._fitness, default=None)
+
+    def ask_successor(self) -> None:
+        """Ask the best other voter to campaign at once. It may lose: its log need not be the longest."""
+        successor = self.successor()
+        if successor is not None:
+            self._state.outbox.send(successor, TimeoutNow(self._state.engine.term))
+
+    def peer_gone(self, peer: str) -> None:
+        """There is evidence that a peer's process is dead: it will not take over."""
+        self._gone_at[peer] = self._state.now
+        if self.attempt is not None and self.attempt.target == peer:
+            self.attempt = None
+
+    def drop(self) -> None:
+        """End the transfer: it has succeeded, or leadership was lost some other way."""
+        self.attempt = None
+        self._gone_at.clear()
+
+    def tick(self) -> None:
+        """Give up after an election timeout."""
+        if self.attempt is not None and self._state.now >= self.attempt.deadline:
+            self.attempt = None
+
+    def flush(self) -> None:
+        """Ask the target to campaign once it has the whole log."""
+        attempt, state = self.attempt, self._state
+        if attempt is None or attempt.target not in self._leader.progress:
+            return
+        if state.engine.match_index[attempt.target] == state.journal.last_index:
+            state.outbox.send(attempt.target, TimeoutNow(state.engine.term))
+
+    def _fitness(self, peer: str) -> tuple[bool, int, str]:
+        progress = self._leader.progress[peer]
+        is_fit = self._is_heard(peer) and not progress.is_in_quarantine and not progress.pace.is_stalled
+        return is_fit, self._state.engine.match_index[peer], peer
+
+    def _is_heard(self, peer: str) -> bool:
+        last_ack = self._leader.progress[peer].last_ack
+        since = self._state.now - 3 * self._state.timing.heartbeat_s
+        return last_ack >= since and last_ack > self._gone_at.get(peer, -inf)

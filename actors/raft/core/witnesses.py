@@ -1,0 +1,125 @@
+"""Which copies of the state count as witnesses against another, and what follows when too few do. No I/O.
+
+A snapshot passes on the damage of the copy that it was made of, noticed or not. So servers that agree may be one
+witness only. Rules:
+
+1. A copy that was built from the log alone has inherited nothing, and is a witness against any other.
+2. A copy that came as a snapshot is a witness only against a copy that it has been found equal to since. Had it
+   inherited damage, that other copy would have had it too.
+3. So each copy remembers the copies that it has been equal to. That is part of its snapshots from level 4 on, and so
+   passes to the state after a restart, and to a descendant. What is forgotten only makes fewer witnesses.
+4. A difference that the witnesses do not settle is a dispute. It has sides, and ends when they are equal or outvoted,
+   or when an operator decides. It does not end because a side has gone: that may have been the right one.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from msgspec import Struct, field
+from msgspec.structs import asdict
+
+from actors.raft.core.configuration import Configuration, Dispute, Party
+from storage.disk.raft_messages import SnapshotSave
+from transport.util.decoding import decoder
+
+STORED_FROM_LEVEL: Final = 4
+"""From this level on snapshots hold a lineage, and the configuration holds a dispute."""
+
+
+class Lineage(Struct, frozen=True, array_like=True):
+    """Where one server's copy comes from."""
+
+    origin: str = ""
+    """Tells this copy from the server's earlier and later ones; "" if it was built from the log alone."""
+    equals: dict[str, str] = field(default_factory=dict)
+    """By server: the origin of its copy that this one, or an ancestor, has been equal to."""
+
+    def met(self, equals: Mapping[str, str], configuration: Configuration) -> "Lineage":
+        """This lineage after these copies were found equal to it."""
+        known = {**self.equals, **equals}
+        return Lineage(self.origin, {one.id: known[one.id] for one in configuration.servers if one.id in known})
+
+
+class _Label(Configuration, frozen=True):
+    """What describes a snapshot: the configuration at its index, and the lineage of its state."""
+
+    lineage: Lineage | None = None
+
+
+_decode_label = decoder(_Label)
+
+
+def label(configuration: Configuration, lineage: Lineage) -> bytes:
+    """The bytes that describe a snapshot. `Configuration.decode` reads them too."""
+    if configuration.level < STORED_FROM_LEVEL:
+        return configuration.encode()
+    return _Label(**asdict(configuration), lineage=lineage).encode()
+
+
+def loaded_lineage(snapshot: SnapshotSave | None, term: int) -> Lineage:
+    """The lineage of a server that starts in this term. A snapshot that names none may have come from anywhere."""
+    if snapshot is None or not snapshot.total:
+        return Lineage()
+    return _lineage_in(snapshot.configuration) or Lineage(f"{snapshot.index}.{term}")
+
+
+def received_lineage(sender: str, term: int, index: int, described: bytes) -> Lineage:
+    """The lineage of a copy that the leader of this term has sent."""
+    parent = _lineage_in(described)
+    return Lineage(f"{index}.{term}", {**parent.equals, sender: parent.origin} if parent else {})
+
+
+def _lineage_in(described: bytes) -> Lineage | None:
+    return _decode_label(described).lineage if described else None
+
+
+def is_refuted(holders: Collection[str], majority: Collection[str], lineages: Mapping[str, Lineage]) -> bool:
+    """Whether the majority has more witnesses against a value than it has holders.
+
+    lineages: by server. One of release 0.3.0 tells none, and so is no witness.
+    """
+    origins = {server: lineages[server].origin for server in majority if server in lineages}
+    for holder in holders:
+        equals = lineages.get(holder, Lineage()).equals
+        if sum(origin in ("", equals.get(server)) for server, origin in origins.items()) > len(holders):
+            return True
+    return False
+
+
+def dispute_after(
+    dispute: Dispute | None,
+    states: Mapping[str, bytes],
+    outvoted: Collection[str],
+    configuration: Configuration,
+    where: str,
+) -> Dispute | None:
+    """The dispute after a round in which these servers had these digests. An absent server stays with its side."""
+    present: dict[bytes, list[Party]] = {}
+    for server, digest in states.items():
+        if server not in outvoted:
+            present.setdefault(digest, []).append(Party(configuration.name_of(server), server))
+    absent = []
+    for side in dispute.sides if dispute else ():
+        missing = [party for party in side if party.id not in states and party.id not in outvoted]
+        staying = [party for party in missing if configuration.get(party.id)]
+        held = next((states[party.id] for party in side if party.id in states), None)
+        if held is None:
+            absent.append(staying or missing)
+        elif held in present:
+            present[held] += staying
+    sides = tuple(sorted(tuple(sorted(side)) for side in (*present.values(), *absent) if side))
+    return Dispute(dispute.where if dispute else where, sides) if len(sides) > 1 else None
+
+
+def describe(dispute: Dispute, configuration: Configuration) -> str:
+    """A line for people."""
+    everybody = _names([party for side in dispute.sides for party in side])
+    sides = " against ".join(map(_names, dispute.sides))
+    line = f"replicas differ in {dispute.where}: no majority agrees among {everybody} ({sides})"
+    if gone := [party for side in dispute.sides if not any(configuration.get(p.id) for p in side) for party in side]:
+        line += f"; the copy of {_names(gone)} has left the cluster, and may have been the right one"
+    return f"{line}; see `replicas diff`, then decide with `replicas keep NAME`"
+
+
+def _names(parties: Collection[Party]) -> str:
+    return ", ".join(sorted(party.name for party in parties))

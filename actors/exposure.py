@@ -1,7 +1,7 @@
 """Who can use a server without a key or a token: what a start refuses, warns of, and prints.
 
-A key (transport/keys.py) protects the server's port, which takes every command.  Tokens (gateway/tokens.py)
-or client certificates protect HTTP and etcd's API, which read and write.
+A key (transport/keys.py) protects the server's port, which takes every command.  Tokens
+(actors/gateway/admission/tokens.py) or client certificates protect HTTP and etcd's API, which read and write.
 """
 
 from __future__ import annotations

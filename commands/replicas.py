@@ -13,7 +13,7 @@ import click
 from msgspec.structs import replace
 
 from actors.console.views import table
-from actors.gateway.permissions import EVERY_KEY, missing_right
+from actors.gateway.admission.permissions import EVERY_KEY, missing_right
 from commands.common.groups import Group
 from commands.common.option_types import NON_EMPTY
 from commands.common.printing import say

@@ -22,7 +22,7 @@ from actors.config import (
     NodeConfig,
     RaftTiming,
 )
-from actors.gateway.log_tap import NUMBERS, ROOT, level_override
+from actors.gateway.operations.log_tap import NUMBERS, ROOT, level_override
 from commands.common.config_file import Command, config_option, name_origin
 from commands.common.environment import Setting, environment, unknown_variables
 from commands.common.log_setup import ARGUMENTS, FORMATS, LEVELS, LoggedCommand, configure_logs

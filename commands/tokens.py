@@ -47,7 +47,7 @@ def generate(file: Path, name: str, role: str, prefixes: tuple[str, ...]) -> Non
     The token cannot be shown again.  Start each server with --http-tokens FILE.  Running servers notice when it
     changes.
     """
-    from actors.gateway.tokens import TOKENS_MAX, read_grants
+    from actors.gateway.admission.tokens import TOKENS_MAX, read_grants
 
     if not name.isprintable():
         raise click.BadParameter("a name must have only printable characters", param_hint="--name")

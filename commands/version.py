@@ -37,7 +37,7 @@ def completion(shell: str, name: str) -> None:
 @click.option("--format", "form", type=Choice(FORMATS), default=FORMATS[0], help="json for scripts.")
 def version(form: str) -> None:
     """Print the versions of Quorate, Python and the main libraries."""
-    from actors.gateway.reports import version_report
+    from actors.gateway.operations.reports import version_report
 
     parts = version_report()
     if form == "table":

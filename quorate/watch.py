@@ -1,7 +1,7 @@
 """`Watch`, the changes of a key, or of all keys with a prefix, as an asynchronous iterator.
 
 It asks for the changes after the last revision that it has seen, and the request waits in the server until there are
-some (actors/gateway/watches.py).  So it goes on at any other server.
+some (actors/gateway/data/watches.py).  So it goes on at any other server.
 """
 
 from __future__ import annotations

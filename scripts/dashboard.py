@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any, Final
 
-from actors.gateway.metrics import DEFINITIONS, PREFIX
+from actors.gateway.operations.metrics import DEFINITIONS, PREFIX
 
 Panel = dict[str, Any]
 

@@ -9,8 +9,8 @@ from typing import Final, NamedTuple
 from actors.config import HISTORY_SIZE_DEFAULT
 from actors.etcd.feed import HELD_BYTES_MAX
 from actors.etcd.grpc.limits import CALLS_MAX
-from actors.gateway.budget import FREE_BYTES, SMALL_BYTES, Budget, Pool, with_spare
-from actors.gateway.request_limits import TIMEOUT_MAX_S, GatewayLimits
+from actors.gateway.admission.budget import FREE_BYTES, SMALL_BYTES, Budget, Pool, with_spare
+from actors.gateway.admission.request_limits import TIMEOUT_MAX_S, GatewayLimits
 from actors.http.limits import CONNECTIONS_MAX, READ_BYTES
 from actors.http.sending import PART_BYTES
 from transport.limits import LinkLimits
@@ -94,7 +94,7 @@ SECTIONS: Final = {
         Limit(
             "clients whose rate a server remembers",
             _count,
-            "actors.gateway.rate_limit CLIENTS_MAX",
+            "actors.gateway.admission.rate_limit CLIENTS_MAX",
             "the one that was quiet for longest is forgotten",
         ),
         Limit("the file of `kv txn`", _size, "commands.kv TXN_TEXT_BYTES_MAX", "refused"),
@@ -255,38 +255,38 @@ SECTIONS: Final = {
         Limit(
             "time that a server spends on a request, whatever its `timeout`",
             _time,
-            "actors.gateway.request_limits TIMEOUT_MAX_S",
+            "actors.gateway.admission.request_limits TIMEOUT_MAX_S",
             "the answer is a timeout",
         ),
         Limit("`--timeout` of a command", _time, "commands.common.option_types SECONDS_MAX", "refused"),
         Limit(
             "commands and queries in progress at a server",
             _count,
-            "actors.gateway.request_limits GatewayLimits.pending_max",
+            "actors.gateway.admission.request_limits GatewayLimits.pending_max",
             "turned away",
         ),
         Limit(
             "commands and queries in progress, together",
             _size,
-            "actors.gateway.request_limits GatewayLimits.pending_bytes_max",
+            "actors.gateway.admission.request_limits GatewayLimits.pending_bytes_max",
             "turned away",
         ),
         Limit(
             "a small write, which queues only behind an earlier write of its own connection",
             _size,
-            "actors.gateway.write_window SMALL_WRITE_BYTES",
+            "actors.gateway.data.write_window SMALL_WRITE_BYTES",
             "the write counts as large",
         ),
         Limit(
             "large writes that a server replicates at a time; the last one may exceed it",
             _size,
-            "actors.gateway.request_limits GatewayLimits.write_window_bytes",
+            "actors.gateway.admission.request_limits GatewayLimits.write_window_bytes",
             "further ones queue; an unanswered write frees its room after 0.5 s",
         ),
         Limit(
             "pages of lists that a server reads at the same time",
             _count,
-            "actors.gateway.request_limits GatewayLimits.long_reads_max",
+            "actors.gateway.admission.request_limits GatewayLimits.long_reads_max",
             "further pages wait; gets and writes do not",
         ),
         Limit(
@@ -304,11 +304,14 @@ SECTIONS: Final = {
         Limit(
             "operators' requests in progress, such as `status`",
             _count,
-            "actors.gateway.request_limits GatewayLimits.operations_max",
+            "actors.gateway.admission.request_limits GatewayLimits.operations_max",
             "turned away",
         ),
         Limit(
-            "watches at one server", _count, "actors.gateway.request_limits GatewayLimits.watches_max", "turned away"
+            "watches at one server",
+            _count,
+            "actors.gateway.admission.request_limits GatewayLimits.watches_max",
+            "turned away",
         ),
         Limit("watches at one server over HTTP", _count, "actors.http.limits STREAMS_MAX", "turned away"),
         Limit("watches at one server by etcd's API", _count, "actors.etcd.watch WATCHERS_MAX", "turned away"),
@@ -328,20 +331,25 @@ SECTIONS: Final = {
         Limit(
             "fields and items in a command or query of the store, or in etcd's JSON",
             _count,
-            "actors.gateway.screening VALUES_MAX",
+            "actors.gateway.admission.screening VALUES_MAX",
             "refused",
         ),
         Limit(
             "fields and items in all commands or queries of a request",
             _count,
-            "actors.gateway.screening REQUEST_VALUES_MAX",
+            "actors.gateway.admission.screening REQUEST_VALUES_MAX",
             "refused",
         ),
-        Limit("arguments of an operator's request", _size, "actors.gateway.screening ARGUMENT_BYTES_MAX", "refused"),
+        Limit(
+            "arguments of an operator's request",
+            _size,
+            "actors.gateway.admission.screening ARGUMENT_BYTES_MAX",
+            "refused",
+        ),
         Limit(
             "percent of a server's time spent on one client's nested transactions and on decoding its large requests",
             _count,
-            "actors.gateway.pacing SHARE_PERCENT",
+            "actors.gateway.admission.pacing SHARE_PERCENT",
             "its next large request waits",
         ),
         Limit("a request by gRPC", _size, f"{_GRPC} MESSAGE_BYTES_MAX", "refused"),
@@ -416,7 +424,7 @@ SECTIONS: Final = {
             "a configuration file, a key file, a file of tokens", _size, "transport.util.text FILE_BYTES_MAX", "refused"
         ),
         Limit("parts of a dotted key in such a file", _count, "transport.util.text KEY_PARTS_MAX", "refused"),
-        Limit("tokens in one file", _count, "actors.gateway.tokens TOKENS_MAX", "refused"),
+        Limit("tokens in one file", _count, "actors.gateway.admission.tokens TOKENS_MAX", "refused"),
         Limit(
             "prefixes in a client's key file, plus 2 bytes each",
             _size,

@@ -1,7 +1,8 @@
 """`make reference`: write the reference pages in docs/, and the dashboard.
 
 The pages about commands and configuration are made here, from the help texts in commands/.  Those about HTTP, etcd's
-API, Python and limits are made in the files beside this one, and that about metrics in actors/gateway/metrics.py.
+API, Python and limits are made in the files beside this one, and that about metrics in
+actors/gateway/operations/metrics.py.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Final
 
 import click
 
-from actors.gateway.metrics import reference as metrics_reference
+from actors.gateway.operations.metrics import reference as metrics_reference
 from commands.common.config_file import CLIENT_TABLE
 from commands.common.environment import environment
 from commands.common.remote import remote_command

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from actors.config import CONSOLE_PORTS
 from actors.console.ports import CONSOLE_HOST, check_console_ports
-from actors.gateway.messages import OperatorRequest
+from actors.gateway.data.messages import OperatorRequest
 from actors.runtime.actor import Actor, Context
 from transport.errors import QuorateError
 from transport.protocol import Code, Response, decode_payload, encode_payload

@@ -11,15 +11,15 @@ from actors.etcd.backend import Backend
 from actors.etcd.grpc.port import NO_EXTRA, NoGrpc, Undecided
 from actors.etcd.json_api import JsonApi
 from actors.etcd.services import Services
-from actors.gateway.messages import Finish
+from actors.gateway.data.messages import Finish
 from actors.http.actor import HttpActor, log
 from actors.raft.core.messages import LeaderChanged, WhoLeads
 from actors.runtime.actor import Context, Died, Sender, handles
 from transport.wire import Json
 
 if TYPE_CHECKING:
-    from actors.gateway.admission import Admission
-    from actors.gateway.server_interface import Server
+    from actors.gateway.admission.admission import Admission
+    from actors.gateway.operations.server_interface import Server
 
 _missing: ImportError | None = None
 try:

@@ -13,16 +13,16 @@ from actors.etcd import errors
 from actors.etcd import messages as m
 from actors.etcd.errors import EtcdError
 from actors.etcd.methods import Needs
-from actors.gateway.admission import Admission, Reason
-from actors.gateway.admission import Caller as BaseCaller
-from actors.gateway.lease_guard import store_checks
-from actors.gateway.permissions import EVERY_KEY, keys_in
+from actors.gateway.admission.admission import Admission, Reason
+from actors.gateway.admission.admission import Caller as BaseCaller
+from actors.gateway.admission.lease_guard import store_checks
+from actors.gateway.admission.permissions import EVERY_KEY, keys_in
 from storage.kv.keys import key_bytes
 
 if TYPE_CHECKING:
     from asyncio import BaseTransport
 
-    from actors.gateway.tokens import Grant, Role, Tokens
+    from actors.gateway.admission.tokens import Grant, Role, Tokens
     from storage.kv.leases import Rights
 
 _ERRORS: Final = {

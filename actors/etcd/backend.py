@@ -4,7 +4,7 @@
 2. etcd's clients do not number their writes, so this server does, in sessions of its own (storage/sessions.py).  The
    gateway can then send a write again to a new leader, and it is still applied once.
 3. Writes of different sizes share no request and no session, or a small one would queue with a bulk load
-   (actors/gateway/write_window.py).
+   (actors/gateway/data/write_window.py).
 4. Only a write that certainly was not made is told "no leader", "too many requests" or "server stopped".
 """
 
@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from actors.etcd import errors
 from actors.etcd.errors import EtcdError
 from actors.etcd.store_client import EtcdStore
-from actors.gateway.requests import READ
-from actors.gateway.watches import WATCH
-from actors.gateway.write_window import SMALL_WRITE_BYTES
+from actors.gateway.data.requests import READ
+from actors.gateway.data.watches import WATCH
+from actors.gateway.data.write_window import SMALL_WRITE_BYTES
 from actors.runtime.actor import AskError, MailboxFull
 from storage.kv.etcd_protocol import TOO_LARGE, ResponseHeader, Revisions, RevisionsRequest
 from transport.protocol import (

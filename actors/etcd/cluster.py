@@ -14,7 +14,7 @@ from actors.etcd import messages as m
 from actors.etcd.backend import CATCH_UP_S, Backend, number_of
 from actors.etcd.errors import EtcdError
 from actors.etcd.methods import Needs
-from actors.gateway.request_limits import TIMEOUT_MAX_S
+from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from storage.kv.etcd_protocol import RangeRequest, ResponseHeader, RevisionsRequest
 from transport.protocol import encode_payload
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from actors.etcd.json_codec import dumps, plain
 from actors.etcd.messages import FilterType, WatchResponse
-from actors.gateway.pending_watches import events_of
+from actors.gateway.data.pending_watches import events_of
 from storage.kv.etcd_protocol import ResponseHeader
 from storage.kv.history import KeyChange
 

@@ -18,7 +18,7 @@ from actors.http.sending import PART_BYTES, Output, respond
 if TYPE_CHECKING:
     from asyncio import BaseTransport
 
-    from actors.gateway.admission import Caller
+    from actors.gateway.admission.admission import Caller
 
 HEADERS: Final = {"Content-Type": "application/json", "Cache-Control": "no-store"}
 # nginx would collect several kilobytes before it passes on the first line.

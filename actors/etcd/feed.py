@@ -22,8 +22,8 @@ from attrs import define, field
 from actors.etcd import errors
 from actors.etcd.encoded_events import News
 from actors.etcd.errors import EtcdError
-from actors.gateway.pending_watches import Spans
-from actors.gateway.watches import WATCH
+from actors.gateway.data.pending_watches import Spans
+from actors.gateway.data.watches import WATCH
 from storage.kv.etcd_protocol import Refusal, RevisionsRequest
 from storage.kv.history import CHANGE_BYTES, KeyChanges
 from storage.kv.keys import ALL_KEYS, Span

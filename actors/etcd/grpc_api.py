@@ -24,9 +24,9 @@ from actors.etcd.json_http2 import Http2Exchange
 from actors.etcd.methods import METHODS, Kind, Method, Needs
 from actors.etcd.services import WAITING, Services
 from actors.etcd.store_client import LongRange
-from actors.gateway.budget import FREE_BYTES, Places
-from actors.gateway.memory import Reservation
-from actors.gateway.pacing import Pace
+from actors.gateway.admission.budget import FREE_BYTES, Places
+from actors.gateway.admission.memory import Reservation
+from actors.gateway.admission.pacing import Pace
 from actors.http.limits import BODY_TIMEOUT_S
 from storage.kv.etcd_protocol import TOO_LARGE, RangeResponse
 from transport.util.text import shortened

@@ -29,7 +29,7 @@ from actors.etcd.json_codec import decode, dumps, plain
 from actors.etcd.messages import Empty
 from actors.etcd.methods import METHODS, Kind, Method, Needs
 from actors.etcd.store_client import LongRange
-from actors.gateway.budget import FREE_BYTES
+from actors.gateway.admission.budget import FREE_BYTES
 from actors.http.actor import ABOUT_THE_SERVER, Connections
 from actors.http.guard import ApiError, check_request
 from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX

@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import astuple, fields
 
 from actors.etcd.errors import INVALID_ARGUMENT, EtcdError
-from actors.gateway.screening import VALUES_MAX
+from actors.gateway.admission.screening import VALUES_MAX
 from storage.kv.etcd_protocol import NESTED_OPS_MAX, TOO_LARGE, TOO_MANY_OPS, TxnRequest
 
 _Convert = Callable[[Any], Any]

@@ -11,12 +11,12 @@ from urllib.parse import parse_qsl, unquote
 
 from actors.etcd.exchanges import HEADERS, STREAM_HEADERS, Reply
 from actors.etcd.grpc.headers import header_block
-from actors.gateway.budget import FREE_BYTES
+from actors.gateway.admission.budget import FREE_BYTES
 from actors.http.limits import READ_BYTES
 
 if TYPE_CHECKING:
     from actors.etcd.grpc.connection import Call
-    from actors.gateway.admission import Caller
+    from actors.gateway.admission.admission import Caller
 
 SKIP_S: Final = 2.0
 

@@ -20,15 +20,15 @@ from actors.etcd.backend import CATCH_UP_S, Backend
 from actors.etcd.errors import EtcdError
 from actors.etcd.pipeline import Pipeline
 from actors.etcd.store_client import PAGE_BYTES_MAX, Reserving, answer_bytes
-from actors.gateway.budget import FREE_BYTES
-from actors.gateway.permissions import EVERY_KEY
+from actors.gateway.admission.budget import FREE_BYTES
+from actors.gateway.admission.permissions import EVERY_KEY
 from storage.kv import etcd_protocol as kv
 from storage.kv.lease_rights import RANDOM_BITS, mark_of
 from storage.kv.protocol import TXN_OPS_MAX
 
 if TYPE_CHECKING:
     from actors.etcd.auth import Caller
-    from actors.gateway.tokens import Role
+    from actors.gateway.admission.tokens import Role
 
 RENEWALS_MAX: Final = 8_192
 """Renewals in progress, beside the first of each stream."""

@@ -18,7 +18,7 @@ from actors.etcd.auth import Caller, end_of
 from actors.etcd.errors import EtcdError
 from actors.etcd.keys import reserving_for
 from actors.etcd.store_client import answer_bytes
-from actors.gateway.budget import Places
+from actors.gateway.admission.budget import Places
 from storage.kv import etcd_protocol as kv
 
 if TYPE_CHECKING:

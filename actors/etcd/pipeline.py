@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
-from actors.gateway.budget import Places
+from actors.gateway.admission.budget import Places
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")

@@ -25,7 +25,7 @@ from transport.telemetry.audit import DENIED, OK, REFUSED, UNKNOWN, Change
 
 if TYPE_CHECKING:
     from actors.etcd.backend import Backend
-    from actors.gateway.admission import Admission
+    from actors.gateway.admission.admission import Admission
     from actors.http.propagation import Headers
 
 _COUNTED: Final = (

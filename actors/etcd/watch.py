@@ -24,9 +24,9 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.feed import Feed, Options, Watcher
 from actors.etcd.messages import WatchCreateRequest, WatchRequest, WatchResponse
 from actors.etcd.pipeline import Pipeline
-from actors.gateway.budget import FREE_BYTES, Places
-from actors.gateway.memory import Reservation
-from actors.gateway.requests import SMALL_ANSWER_BYTES
+from actors.gateway.admission.budget import FREE_BYTES, Places
+from actors.gateway.admission.memory import Reservation
+from actors.gateway.data.requests import SMALL_ANSWER_BYTES
 from storage.kv.etcd_protocol import RangeWatch, ResponseHeader, Revisions
 from storage.kv.keys import span_of
 

@@ -6,8 +6,8 @@ from msgspec import Struct
 
 from transport.wire import message
 
-# The fields of a message that forbids unknown ones are the arguments of an operation (actors/gateway/operations.py):
-# clients know their names and defaults.
+# The fields of a message that forbids unknown ones are the arguments of an operation
+# (actors/gateway/operations/operations.py): clients know their names and defaults.
 
 
 @message("events.watch", retry=False)

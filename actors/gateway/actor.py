@@ -1,8 +1,9 @@
 """The gateway actor: clients' requests come in here, and their answers go out.
 
-It carries messages to the cores (requests.py, watches.py) and their effects out, and runs operators' requests
-(operations.py) as tasks.  Requests about data start no task and wait for no timer: handlers only note them, and
-`on_turn_end` sends what all messages of the turn led to.  So the puts of a turn reach Raft as one message.
+It carries messages to the cores (actors/gateway/data/requests.py, actors/gateway/data/watches.py) and their effects
+out, and runs operators' requests (actors/gateway/operations/operations.py) as tasks.  Requests about data start no task
+and wait for no timer: handlers only note them, and `on_turn_end` sends what all messages of the turn led to.  So the
+puts of a turn reach Raft as one message.
 """
 
 from __future__ import annotations
@@ -16,15 +17,13 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from actors.app import STORE
-from actors.gateway.admission import Admission, Denied, Reason
-from actors.gateway.audit import details_of, log_answer, only_stages
-from actors.gateway.leaderless import Leaderless
-from actors.gateway.messages import Continue, Finish, Forward, Forwarded, OperatorRequest, Resume, Tick
-from actors.gateway.metrics import gateway_samples
-from actors.gateway.operations import Operations
-from actors.gateway.pacing import Backlog, Pace
-from actors.gateway.request_limits import GatewayLimits
-from actors.gateway.requests import (
+from actors.gateway.admission.admission import Admission, Denied, Reason
+from actors.gateway.admission.pacing import Backlog, Pace
+from actors.gateway.admission.request_limits import GatewayLimits
+from actors.gateway.admission.screening import UNSCREENED_BYTES_MAX, why_too_large
+from actors.gateway.data.leaderless import Leaderless
+from actors.gateway.data.messages import Continue, Finish, Forward, Forwarded, OperatorRequest, Resume, Tick
+from actors.gateway.data.requests import (
     NOT_LEADER,
     SMALL_ANSWER_BYTES,
     UNREAD,
@@ -34,8 +33,10 @@ from actors.gateway.requests import (
     ToRaft,
     refusal,
 )
-from actors.gateway.screening import UNSCREENED_BYTES_MAX, why_too_large
-from actors.gateway.watches import WATCH_KEYS_FROM, Watches
+from actors.gateway.data.watches import WATCH_KEYS_FROM, Watches
+from actors.gateway.operations.audit import details_of, log_answer, only_stages
+from actors.gateway.operations.metrics import gateway_samples
+from actors.gateway.operations.operations import Operations
 from actors.gossip.messages import MemberChanged
 from actors.raft.core.messages import AppliedUpTo, Follow, LeaderChanged, Read, Results, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
@@ -50,9 +51,9 @@ from transport.wire import Json
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from actors.gateway.metrics import Samples
-    from actors.gateway.server_interface import Server
-    from actors.gateway.store_guard import StoreGuard
+    from actors.gateway.admission.store_guard import StoreGuard
+    from actors.gateway.operations.metrics import Samples
+    from actors.gateway.operations.server_interface import Server
 
 _STOPPING: Final = "the server is stopping: ask another one; nothing was changed"
 _FOR_RAFT: Final = frozenset(name for name, row in OPERATIONS.items() if row.answered_by == "raft")
@@ -86,7 +87,7 @@ class Gateway(Actor):
         epoch = server.identity.boot
         make_core: Callable[..., GatewayCore] = GatewayCore
         if tracing.is_on():
-            from actors.gateway.traced import TracedCore
+            from actors.gateway.data.traced import TracedCore
 
             make_core = partial(TracedCore, server.identity.name)
         self._core = make_core(

@@ -383,8 +383,8 @@ BETWEEN_SERVERS: Final[tuple[type, ...]] = (
 # --- inside a server: questions and their answers ---
 
 
-# A message that forbids unknown fields has the arguments of an operation (actors/gateway/operations.py): clients know
-# its field names and defaults.
+# A message that forbids unknown fields has the arguments of an operation (actors/gateway/operations/operations.py):
+# clients know its field names and defaults.
 
 
 @message("gossip.members")

@@ -21,8 +21,8 @@ from aiohttp.typedefs import Handler
 from aiohttp.web import AppRunner, BaseRunner, Request, StreamResponse
 from msgspec import Struct
 
-from actors.gateway.admission import Admission
-from actors.gateway.messages import Finish
+from actors.gateway.admission.admission import Admission
+from actors.gateway.data.messages import Finish
 from actors.http.app import make_app
 from actors.http.guard import request_log
 from actors.http.limits import CONNECTIONS_MAX, IDLE_S, READ_BYTES

@@ -17,11 +17,11 @@ from aiohttp import HttpVersion11, web
 from aiohttp.typedefs import Handler
 
 from actors.events.stream import CURSOR
-from actors.gateway.budget import FREE_BYTES
-from actors.gateway.lease_guard import NoLeasesError, with_rights
-from actors.gateway.permissions import EVERY_KEY
-from actors.gateway.request_limits import TIMEOUT_MAX_S
-from actors.gateway.watches import WATCH
+from actors.gateway.admission.budget import FREE_BYTES
+from actors.gateway.admission.lease_guard import NoLeasesError, with_rights
+from actors.gateway.admission.permissions import EVERY_KEY
+from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
+from actors.gateway.data.watches import WATCH
 from actors.http.callers import CALLER
 from actors.http.guard import ApiError
 from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX

@@ -12,7 +12,7 @@ from typing import Final
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
-from actors.gateway.admission import Admission, Caller, Denied
+from actors.gateway.admission.admission import Admission, Caller, Denied
 from actors.http.api import HttpApi, continue_later, json_response
 from actors.http.callers import CALLER, admit, drop_unread, error_of
 from actors.http.guard import ApiError, check_request

@@ -1,4 +1,4 @@
-"""Admission (actors/gateway/admission.py) in HTTP's terms: what each route needs, and the status of each refusal."""
+"""The gateway's admission in HTTP's terms: what each route needs, and the status of each refusal."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
-from actors.gateway.admission import Caller, Denied, Reason
+from actors.gateway.admission.admission import Caller, Denied, Reason
 from actors.http.guard import ApiError
 from transport.protocol import Code
 
 if TYPE_CHECKING:
-    from actors.gateway.tokens import Role
+    from actors.gateway.admission.tokens import Role
 
 CALLER: Final = web.RequestKey("caller", Caller)
 

@@ -13,8 +13,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
-from actors.gateway.budget import Places
-from actors.gateway.metrics import DEFINITIONS, PREFIX, Samples
+from actors.gateway.admission.budget import Places
+from actors.gateway.operations.metrics import DEFINITIONS, PREFIX, Samples
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from actors.events.stream import CURSOR
-from actors.gateway.request_limits import TIMEOUT_MAX_S
+from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.http.limits import BODY_TIMEOUT_S
 from quorate.version import __version__
 from storage.kv.leases import TTL_MAX_MS, TTL_MIN_MS

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from actors.gateway.budget import FREE_BYTES
-from actors.gateway.request_limits import TIMEOUT_MAX_S
+from actors.gateway.admission.budget import FREE_BYTES
+from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.http.callers import CALLER
 from actors.http.guard import ApiError
 from transport.liveness import bytes_moved
 from transport.protocol import Code
 
 if TYPE_CHECKING:
-    from actors.gateway.admission import Caller
-    from actors.gateway.memory import Reservation
+    from actors.gateway.admission.admission import Caller
+    from actors.gateway.admission.memory import Reservation
 
 PART_BYTES: Final = 64 << 10
 _PARTS_PER_TURN: Final = 16

@@ -27,8 +27,8 @@ from actors.app import STORE, app_name, load_app
 from actors.config import DEFAULT_PORT, ConfigError, NodeConfig
 from actors.console.ports import check_console_ports
 from actors.exposure import warn_of_exposure
-from actors.gateway.local_client import Requests
-from actors.gateway.log_tap import LogTap
+from actors.gateway.data.local_client import Requests
+from actors.gateway.operations.log_tap import LogTap
 from actors.gossip.actor import Process
 from actors.http.port import check_http
 from actors.identity import Identity
@@ -58,7 +58,7 @@ from transport.util.forks import tell_forks
 from transport.util.public import public
 
 if TYPE_CHECKING:
-    from actors.gateway.tokens import Tokens
+    from actors.gateway.admission.tokens import Tokens
     from actors.http.certificates import Certificates
     from actors.runtime.actor import Ref
     from actors.runtime.supervisor import Supervisor
@@ -445,7 +445,7 @@ class Node:
         finally:
             self.is_starting = False
 
-    # --- for the gateway (actors/gateway/server_interface.py) ---
+    # --- for the gateway (actors/gateway/operations/server_interface.py) ---
 
     @property
     def survivor(self) -> Survivor:
@@ -533,7 +533,7 @@ def _read_tokens(config: NodeConfig) -> Tokens | None:
     if config.http_tokens is None and not config.secure:
         return None
     # Most servers have no tokens, and import this module only after they have joined.
-    from actors.gateway.tokens import Tokens
+    from actors.gateway.admission.tokens import Tokens
 
     return Tokens.load(config.http_tokens) if config.http_tokens is not None else Tokens([])
 

@@ -15,7 +15,7 @@ from shlex import quote
 
 from actors.config import CONSOLE_PORTS, HISTORY_SIZE_DEFAULT, HTTP_PORT_OFFSET, NodeConfig
 from actors.exposure import unprotected
-from actors.gateway.log_tap import json_line
+from actors.gateway.operations.log_tap import json_line
 from actors.identity import Identity
 from actors.server.node import Node
 from actors.server.systemd import Systemd

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from actors.app import STORE
-from actors.gateway.messages import Finish, OperatorRequest
+from actors.gateway.data.messages import Finish, OperatorRequest
 from actors.gossip.member import Status
 from actors.gossip.messages import MembersRequest, MembersView
 from actors.leaving import LeaveError, Leaving

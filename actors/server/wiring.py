@@ -31,9 +31,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from types import ModuleType
 
-    from actors.gateway.admission import Admission
-    from actors.gateway.server_interface import Server
-    from actors.gateway.store_guard import StoreGuard
+    from actors.gateway.admission.admission import Admission
+    from actors.gateway.admission.store_guard import StoreGuard
+    from actors.gateway.operations.server_interface import Server
     from actors.gossip.actor import Process
     from actors.keyring.keyring import Keyring
     from actors.raft.apply.replays import Replays
@@ -110,7 +110,7 @@ class Wiring:
         if self.server.config.monitor_port:
             children.insert(1, ChildSpec("console", self._console))
         if self.server.config.compact_after:
-            from actors.gateway.compactor import Compactor
+            from actors.gateway.data.compactor import Compactor
 
             children.append(ChildSpec("compactor", partial(Compactor, age_s=self.server.config.compact_after)))
         return self._supervisor("edge", Strategy.ONE_FOR_ONE, children)
@@ -201,8 +201,8 @@ class Wiring:
     @cached_property
     def _admission(self) -> Admission:
         """The `Admission` that all ports share.  It outlives the restarts of their actors."""
-        from actors.gateway.admission import Admission
-        from actors.gateway.rate_limit import RateLimit
+        from actors.gateway.admission.admission import Admission
+        from actors.gateway.admission.rate_limit import RateLimit
 
         per_s = self.server.config.rate_limit
         return Admission(
@@ -212,7 +212,7 @@ class Wiring:
     @cached_property
     def _guard(self) -> StoreGuard | None:
         """Made once, before Raft starts: a program may take the last object of its factory for the one in use."""
-        from actors.gateway.store_guard import guard_for
+        from actors.gateway.admission.store_guard import guard_for
 
         return guard_for(self.machine()) if self.machine else None
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from actors.gateway.log_tap import NUMBERS, ROOT, json_line
+from actors.gateway.operations.log_tap import NUMBERS, ROOT, json_line
 from commands.common.config_file import name_origin
 from commands.common.printing import is_terminal, say_lines
 from transport.errors import QuorateError

@@ -331,7 +331,7 @@ class DeleteStep(_Message, tag="e.step"):
 
 
 class RangeWatch(_Message, tag="e.watch"):
-    """Ask the gateway for the changes of a range after a revision (actors/gateway/watches.py)."""
+    """Ask the gateway for the changes of a range after a revision (actors/gateway/data/watches.py)."""
 
     key: bytes
     range_end: bytes

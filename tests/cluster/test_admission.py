@@ -17,9 +17,9 @@ from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from actors.etcd.grpc.schema import messages_of
 from actors.etcd.store_client import LongRange
-from actors.gateway.budget import Budget, Pool
-from actors.gateway.pacing import Pace
-from actors.gateway.requests import GatewayCore
+from actors.gateway.admission.budget import Budget, Pool
+from actors.gateway.admission.pacing import Pace
+from actors.gateway.data.requests import GatewayCore
 from storage.kv import lease_rights
 from storage.kv.protocol import encode
 from tests.support.certificates import append, crl, travel
@@ -354,7 +354,7 @@ async def a_write_that_is_under_way_ends_in_doubt(server, connect):
     await writer.put("till", b"1")
     arrived = asyncio.Event()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("actors.gateway.requests.GatewayCore.request", lambda *_: arrived.set())
+        patch.setattr("actors.gateway.data.requests.GatewayCore.request", lambda *_: arrived.set())
         waiting = asyncio.create_task(writer.put("till", b"2"))
         await arrived.wait()
 
@@ -431,8 +431,8 @@ async def a_stalled_reader_keeps_to_its_share_and_is_dropped(server, connect):
     watch = await opened(server, other.watch("till"))
     with pytest.MonkeyPatch.context() as patch:
         lines = []
-        patch.setattr("actors.gateway.memory.log.warning", lambda text, *values: lines.append(text % values))
-        patch.setattr("actors.gateway.memory.STALL_CHECK_S", 0.05)
+        patch.setattr("actors.gateway.admission.memory.log.warning", lambda text, *values: lines.append(text % values))
+        patch.setattr("actors.gateway.admission.memory.STALL_CHECK_S", 0.05)
         patch.setattr("transport.liveness.CROWDED_STALL_S", DEADLINE_S)
         for _ in range(2):
             await stalled.list_without_reading("big/")
@@ -457,7 +457,7 @@ async def a_watch_that_waits_for_room_goes_on(server, connect):
         await server.kv.put(f"big/{number}", b"\1" * 1_000_000)
     watch = await opened(server, watcher.watch("till"))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("actors.gateway.memory.STALL_CHECK_S", 0.05)
+        patch.setattr("actors.gateway.admission.memory.STALL_CHECK_S", 0.05)
         patch.setattr("transport.liveness.CROWDED_STALL_S", DEADLINE_S)
         for _ in range(2):
             await stalled.list_without_reading("big/")

@@ -8,7 +8,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from actors.gateway.store_guard import guard_for
+from actors.gateway.admission.store_guard import guard_for
 from quorate import Client, KeyValue, Node, NodeConfig, Refused, SyncClient
 from quorate.testing import Servers, quorate_servers  # noqa: F401
 from storage.kv.protocol import delete

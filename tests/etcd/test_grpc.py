@@ -23,8 +23,8 @@ from actors.etcd.grpc.frames import GOAWAY, PREFACE, frame
 from actors.etcd.grpc.port import Undecided
 from actors.etcd.grpc.schema import COMPILED, FileDescriptorSet, messages_of
 from actors.etcd.methods import METHODS
-from actors.gateway.pacing import Pace
-from actors.gateway.requests import GatewayCore
+from actors.gateway.admission.pacing import Pace
+from actors.gateway.data.requests import GatewayCore
 from quorate import KeyValue, Node, NodeConfig
 from scripts.protos import compile_to
 from tests.ports import free_ports
@@ -414,7 +414,7 @@ async def test_watches_leave_room_for_other_calls(scene, monkeypatch):
 async def test_an_unread_call_ends_alone_while_its_connection_is_in_use(scene, monkeypatch):
     """The client's other calls go on."""
     monkeypatch.setattr("transport.liveness.STALL_S", 1.0)
-    monkeypatch.setattr("actors.gateway.memory.STALL_CHECK_S", 0.2)
+    monkeypatch.setattr("actors.gateway.admission.memory.STALL_CHECK_S", 0.2)
     client = await scene.start()
     await scene.kv.put("large", bytes(500_000))
     client.open("Range", request("Range", key=b"large"), end=True)

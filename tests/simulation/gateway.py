@@ -1,13 +1,13 @@
-"""The gateway of a simulated process: the real requests (actors/gateway/requests.py), and their messages."""
+"""The gateway of a simulated process: the real requests (actors/gateway/data/requests.py), and their messages."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from actors.gateway.messages import Forward, Forwarded
-from actors.gateway.request_limits import GatewayLimits
-from actors.gateway.requests import NOT_LEADER, Answer, GatewayCore, ToRaft
-from actors.gateway.watches import WATCH
+from actors.gateway.admission.request_limits import GatewayLimits
+from actors.gateway.data.messages import Forward, Forwarded
+from actors.gateway.data.requests import NOT_LEADER, Answer, GatewayCore, ToRaft
+from actors.gateway.data.watches import WATCH
 from actors.runtime.actor import Sender
 from tests.simulation.watching import SimWatches
 

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from actors import leaving
-from actors.gateway.reports import health_report
+from actors.gateway.operations.reports import health_report
 from actors.gossip.member import Status
 from actors.gossip.messages import MembersView
 from actors.raft.status import raft_view

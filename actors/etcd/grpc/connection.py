@@ -16,8 +16,8 @@ from actors.etcd.grpc.frames import HEAD_BYTES, PAYLOAD_BYTES_MAX, ProtocolError
 from actors.etcd.grpc.headers import header_block
 from actors.etcd.grpc.http2 import Http2, Stream
 from actors.etcd.grpc.limits import CALLS_PER_CONNECTION_MAX, CONTROL_FRAMES_PER_S
-from actors.gateway.memory import Reservation
-from actors.gateway.pacing import SHARE_PERCENT, UNPACED_BYTES_MAX, Pace
+from actors.gateway.admission.memory import Reservation
+from actors.gateway.admission.pacing import SHARE_PERCENT, UNPACED_BYTES_MAX, Pace
 from actors.http.guard import request_log
 from actors.http.limits import IDLE_S
 from storage.kv.etcd_protocol import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, EtcdError

@@ -12,8 +12,8 @@ import pytest
 from msgspec import Struct
 from msgspec.structs import replace
 
-from actors.gateway.operations import Operations
-from actors.gateway.requests import READ
+from actors.gateway.data.requests import READ
+from actors.gateway.operations.operations import Operations
 from actors.gossip import coordinates
 from actors.raft.core.configuration import Configuration
 from actors.raft.core.entries import ForeignEntryError, decode_commands, encode_commands, time_of

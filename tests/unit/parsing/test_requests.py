@@ -13,7 +13,7 @@ from urllib.parse import quote, urlencode
 import pytest
 from multidict import CIMultiDict
 
-from actors.gateway.tokens import Grant, Tokens
+from actors.gateway.admission.tokens import Grant, Tokens
 from actors.http.guard import ApiError, check_request
 from actors.http.preconditions import Preconditions, Tags
 from storage.kv.protocol import get, list_keys

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.tokens import TokenFileError, read_grants
+from actors.gateway.admission.tokens import TokenFileError, read_grants
 from commands.common.config_file import ConfigFileError, defaults
 from commands.start import start
 from storage.kv.json_codec import TransactionError, parse_txn

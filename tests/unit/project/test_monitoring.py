@@ -2,7 +2,7 @@
 
 import re
 
-from actors.gateway.metrics import DEFINITIONS, PREFIX
+from actors.gateway.operations.metrics import DEFINITIONS, PREFIX
 from actors.http.metrics import exposition
 from scripts.dashboard import dashboard
 from tests.unit.project.sources import ROOT

@@ -32,8 +32,8 @@ CORE_FOLDERS = {
 }
 CORE_FILES = (
     "actors/etcd/grpc/http2.py",
-    "actors/gateway/metrics.py",
-    "actors/gateway/requests.py",
+    "actors/gateway/operations/metrics.py",
+    "actors/gateway/data/requests.py",
     "storage/kv/store.py",
     "storage/state_machine.py",
     "transport/wire.py",

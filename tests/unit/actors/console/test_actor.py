@@ -13,7 +13,7 @@ from aiohttp import ClientSession, CookieJar
 from actors.config import CONSOLE_PORTS
 from actors.console.actor import ConsoleActor
 from actors.console.ports import check_console_ports
-from actors.gateway.messages import OperatorRequest
+from actors.gateway.data.messages import OperatorRequest
 from actors.runtime.actor import Actor, Sender, handles
 from actors.runtime.supervisor import ChildSpec, Strategy, Supervisor
 from actors.runtime.system import System

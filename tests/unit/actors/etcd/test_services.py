@@ -10,7 +10,7 @@ from actors.etcd.backend import ELECTION_S, Backend
 from actors.etcd.errors import EtcdError
 from actors.etcd.methods import METHODS
 from actors.etcd.services import Services
-from actors.gateway.admission import Admission
+from actors.gateway.admission.admission import Admission
 from actors.raft.core.messages import LeaderChanged
 
 WATCH = next(method for method in METHODS if method.name == "Watch/Watch")

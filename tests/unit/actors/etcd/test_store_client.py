@@ -4,13 +4,13 @@ import pytest
 
 from actors.app import STORE
 from actors.etcd.store_client import EtcdStore, result_of
-from actors.gateway.permissions import why_refused
+from actors.gateway.admission.permissions import why_refused
 from actors.runtime.actor import Sender
 from storage.kv import etcd_protocol as etcd
 from storage.kv import protocol as kv
 from storage.kv.etcd_protocol import DeleteRangeRequest, EtcdError, KeyValue, PutRequest, RangeRequest, TxnRequest
 from storage.kv.store import KeyValueStore
-from tests.unit.actors.gateway.test_watches import Desk
+from tests.unit.actors.gateway.data.test_watches import Desk
 from tests.unit.storage.kv.harness import apply, read
 from transport.protocol import Request, decode_payload, encode_payload
 

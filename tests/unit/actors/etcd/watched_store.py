@@ -13,11 +13,11 @@ from actors.etcd.encoded_events import Fanout
 from actors.etcd.json_codec import dumps, plain
 from actors.etcd.store_client import result_of
 from actors.etcd.watch import Watches
-from actors.gateway.admission import Admission
+from actors.gateway.admission.admission import Admission
 from actors.runtime.actor import Sender
 from storage.kv import etcd_protocol as etcd
 from storage.kv.protocol import encode
-from tests.unit.actors.gateway.test_watches import Desk
+from tests.unit.actors.gateway.data.test_watches import Desk
 from transport.protocol import Request, decode_payload, encode_payload
 
 TURNS_MAX = 20_000

@@ -9,10 +9,10 @@ from typing import Any, Self
 
 from actors.config import NodeConfig
 from actors.gateway.actor import Gateway
-from actors.gateway.log_tap import LogTap
-from actors.gateway.messages import Forwarded
-from actors.gateway.request_limits import GatewayLimits
-from actors.gateway.server_interface import Actors, Faults
+from actors.gateway.admission.request_limits import GatewayLimits
+from actors.gateway.data.messages import Forwarded
+from actors.gateway.operations.log_tap import LogTap
+from actors.gateway.operations.server_interface import Actors, Faults
 from actors.gossip.member import Member
 from actors.gossip.messages import (
     ChangeTags,

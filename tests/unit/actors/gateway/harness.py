@@ -10,9 +10,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from actors.gateway.messages import Forward, Forwarded
-from actors.gateway.request_limits import GatewayLimits
-from actors.gateway.requests import PROPOSE, READ, Answer, Effect, GatewayCore, ToGateway, ToRaft
+from actors.gateway.admission.request_limits import GatewayLimits
+from actors.gateway.data.messages import Forward, Forwarded
+from actors.gateway.data.requests import PROPOSE, READ, Answer, Effect, GatewayCore, ToGateway, ToRaft
 from actors.raft.core.messages import LeaderChanged, Propose, Read, Results
 from actors.runtime.actor import Sender
 from storage.envelope import EXPIRED, MALFORMED, OPEN, RAW, SESSION

@@ -6,8 +6,8 @@ import asyncio
 from pathlib import Path
 
 from actors.config import NodeConfig
-from actors.gateway.messages import Finish
-from actors.gateway.request_limits import GatewayLimits
+from actors.gateway.admission.request_limits import GatewayLimits
+from actors.gateway.data.messages import Finish
 from actors.raft.core.messages import AppliedUpTo
 from storage.kv.protocol import Change, Changes, decode_result, put, watch
 from storage.kv.store import KeyValueStore

@@ -18,8 +18,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from actors.app import STORE
-from actors.gateway.admission import Admission
-from actors.gateway.tokens import Grant, TokenFileError, Tokens, read_grants
+from actors.gateway.admission.admission import Admission
+from actors.gateway.admission.tokens import Grant, TokenFileError, Tokens, read_grants
 from actors.http.app import make_app
 from actors.http.callers import OPEN
 from actors.http.openapi import PATHS

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from actors.gateway.metrics import PREFIX
+from actors.gateway.operations.metrics import PREFIX
 from actors.http.metrics import UNMATCHED, exposition
 from actors.persistence import LIMITS_S, CommitTimes
 from tests.unit.actors.http.fakes import Http

@@ -7,7 +7,7 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from actors.gateway.request_limits import TIMEOUT_MAX_S
+from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.http.app import make_app
 from actors.http.openapi import DOCUMENT, PATHS, SCHEMAS
 from actors.runtime.actor import Ref

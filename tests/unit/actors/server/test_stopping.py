@@ -6,7 +6,7 @@ import asyncio
 
 from actors.app import STORE
 from actors.config import NodeConfig
-from actors.gateway.messages import Finish, OperatorRequest
+from actors.gateway.data.messages import Finish, OperatorRequest
 from actors.gossip.member import Member
 from actors.gossip.messages import MembersRequest, MembersView
 from actors.identity import Identity

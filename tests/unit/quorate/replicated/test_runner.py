@@ -15,7 +15,7 @@ from uuid import uuid4
 
 import pytest
 
-from actors.gateway.permissions import keys_in
+from actors.gateway.admission.permissions import keys_in
 from quorate import Client, LeaseLost, NoLeader, OutcomeUnknown, Refused, SyncClient, TooLarge
 from quorate.replicated.runner import Guard, runner_of
 from quorate.replicated.transaction import Transaction

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from actors.gateway.permissions import keys_in, missing_right
+from actors.gateway.admission.permissions import keys_in, missing_right
 from storage.envelope import RAW
 from storage.kv import protocol as kv
 from storage.kv.commit_protocol import Commit, Fetch, Fetched, Retry, Ticket

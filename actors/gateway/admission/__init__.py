@@ -1,0 +1,10 @@
+"""Who calls, and what each client may do and use, at every port.
+
+- admission.py: the caller, its rights, and how often and how long it may call
+- permissions.py: the operations and keys that a client's role allows; tokens.py: the file of bearer tokens
+- lease_guard.py: sends a client's rights to the store with its requests about leases
+- store_guard.py: refusing the store's requests where a program's own state machine runs
+- budget.py, memory.py: the memory that clients may take, and waiting for it
+- rate_limit.py, request_limits.py: --rate-limit, and the gateway's fixed limits
+- screening.py, pacing.py: large requests are counted first, and decoded in their client's share of the time
+"""

@@ -1,0 +1,301 @@
+"""Admission of clients at every port: who calls, with which rights, how often, and for how long.
+
+A server has one `Admission`.  HTTP, etcd's JSON and gRPC make a `Caller` for each call and serve the call inside
+`with caller:`.  When the tokens change, each open call is judged again, and ends if it has lost its rights.
+
+Quorate's own port needs no object for a call.  A key file's rights come with each request and never change, and
+removing a key closes its connections (transport/links/entrance.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from enum import Enum, auto
+from functools import cached_property
+from os.path import commonprefix
+from time import monotonic
+from typing import TYPE_CHECKING, Final, Protocol, Self, TypeVar
+
+from actors.gateway.admission.budget import Places, Pool
+from actors.gateway.admission.lease_guard import NoLeasesError, rights_of, with_rights
+from actors.gateway.admission.memory import Memory, Reader, Reservation
+from actors.gateway.admission.pacing import UNPACED_BYTES_MAX, Pace
+from actors.gateway.admission.permissions import why_refused
+from actors.keyring.keyring import Keyring
+from transport.links.port import peer_host
+from transport.telemetry.audit import ANONYMOUS
+from transport.util.text import shortened
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from actors.gateway.admission.rate_limit import RateLimit
+    from actors.gateway.admission.tokens import Grant, Role, Tokens
+    from actors.identity import Identity
+    from storage.kv.leases import Rights
+    from transport.keys import Grant as KeyGrant
+    from transport.protocol import LimitedRequest, Request
+
+T = TypeVar("T")
+
+_INVALID_KEY_FILE: Final = "key:invalid"
+"""All false grants are one client: they gain no share, and use up none of a true key file's."""
+
+
+class Reason(Enum):
+    """Why a call is refused or ended.  Each API has its own status for these."""
+
+    NO_TOKEN = auto()
+    UNKNOWN_TOKEN = auto()
+    FORBIDDEN = auto()
+    OVER_RATE = auto()
+    IN_DOUBT = auto()
+    """The caller lost its rights while its write was on the way to the log."""
+
+
+class Denied(Exception):  # noqa: N818
+    """A call is refused or ended."""
+
+    def __init__(self, reason: Reason, why: str) -> None:
+        super().__init__(why)
+        self.reason = reason
+
+
+class Serving(Protocol):
+    """A task, or what answers a call without one."""
+
+    def cancelling(self) -> int:
+        """Whether it is ending already."""
+
+    def cancel(self) -> object:
+        """End the call."""
+
+
+class Admission:
+    """The rules that all ports of a server share.  tokens: None if no call needs one."""
+
+    def __init__(
+        self,
+        tokens: Tokens | None = None,
+        rate: RateLimit | None = None,
+        identity: Identity | None = None,
+        keyring: Keyring | None = None,
+    ) -> None:
+        self.tokens = tokens
+        self.rate = rate
+        self.pace = Pace(monotonic)
+        self.identity = identity
+        self._keyring = keyring or Keyring(None)
+        self._proven: dict[KeyGrant, str] = {}
+        self._proven_by = self._keyring.ring
+        self.memory = Memory()
+        self.etcd_watchers = Places()
+        self.open_calls: dict[Caller, Serving] = {}
+        """The calls that depend on a token, and what serves them."""
+        if tokens is not None:
+            tokens.on_change = self._review
+
+    def key_file_name(self, grant: KeyGrant) -> str:
+        """The name under which limits count a limited key file.  Its proof is checked once for each ring of keys."""
+        if self._proven_by is not self._keyring.ring:
+            self._proven_by, self._proven = self._keyring.ring, {}
+        name = self._proven.get(grant)
+        if name is None:
+            if not self._keyring.has_granted(grant):
+                return _INVALID_KEY_FILE
+            name = self._proven[grant] = f"{rights_of(grant.prefixes).client}:{grant.role}"
+        return name
+
+    def admit_key_file(self, limited: LimitedRequest) -> Request:
+        """Check a request at Quorate's own port, and return it as the store gets it.  Raises Denied."""
+        assert self.identity is not None, "a gateway's admission has one"
+        request, grant = limited.request, limited.grant
+        if self.key_file_name(grant) == _INVALID_KEY_FILE:
+            why = "this server's key has not made the limits of the key file: it was changed, or is of another cluster"
+            raise Denied(Reason.UNKNOWN_TOKEN, why)
+        if why := why_refused(grant.role, grant.prefixes, request, self.identity.app):
+            raise Denied(Reason.FORBIDDEN, f"this key file {why}")
+        try:
+            return with_rights(request, rights_of(grant.prefixes), self.identity)
+        except NoLeasesError as error:
+            raise Denied(Reason.FORBIDDEN, str(error)) from None
+
+    def key_holder(self, role: str) -> str:
+        """The name in the audit log of a client whose key file has this role."""
+        return f"key:{role}" if self._keyring.ring else ANONYMOUS
+
+    def _review(self) -> None:
+        for caller, task in self.open_calls.items():
+            # A second cancellation would interrupt a call that is leaving the queue of a lock.
+            if not task.cancelling() and caller.has_lost_rights():
+                task.cancel()
+
+
+class Caller:
+    """The client of one call.  authorization: the header of that name, or ""."""
+
+    is_under_way = False
+    """Set when the request is passed on to the store.  From then on a write cannot be called back."""
+
+    _reservations: tuple[Reservation, ...] = ()
+    _grant: Grant | None = None
+    _found_in: list[Grant] | None = None
+
+    # What the call has relied on.  A stream may name any number of keys, so only their common prefix is kept.
+    _admitted_by: Grant | None = None
+    _role: Role = "read"
+    _prefix: tuple[str, ...] = ()
+    _ended_by: tuple[Reason, str] | None = None
+
+    def __init__(self, admission: Admission, authorization: str, transport: asyncio.BaseTransport | None) -> None:
+        self.admission = admission
+        self.transport = transport
+        self._authorization = authorization
+
+    @property
+    def client(self) -> str:
+        """The name under which limits count it: its token, or else its IP address."""
+        grant = self._find_grant()
+        return f"token:{grant.name}" if grant else peer_host(self.transport)
+
+    @property
+    def who(self) -> str:
+        """Its name in the audit log."""
+        return self.client if self._find_grant() else ANONYMOUS
+
+    @cached_property
+    def body(self) -> Reservation:
+        """The memory for its request.  This and the next two are taken in this order, and end with the call."""
+        return self._reservation(self.admission.memory.budget.bodies)
+
+    @cached_property
+    def result(self) -> Reservation:
+        """The memory for what the store may return."""
+        return self._reservation(self.admission.memory.budget.results)
+
+    @cached_property
+    def answer(self) -> Reservation:
+        """The memory for what waits to be sent."""
+        return self._reservation(self.admission.memory.budget.answers)
+
+    def release(self) -> None:
+        """Release all of its memory."""
+        for reservation in self._reservations:
+            reservation.release()
+
+    def keep_only_answer(self) -> None:
+        """Release the memory that a slow reader does not need."""
+        for reservation in self._reservations:
+            if reservation is not self.answer:
+                reservation.release()
+
+    def send(self, reader: Reader, sending: Awaitable[None]) -> Awaitable[None]:
+        """Wait for `sending`.  A client that reads nothing meanwhile is dropped, and named in the log."""
+        return self.admission.memory.send(self.client, reader, sending)
+
+    def grant(self) -> Grant | None:
+        """What its token allows now; None where no token is needed.  Raises without a valid token."""
+        if self.admission.tokens is None:
+            return None
+        if grant := self._find_grant():
+            return grant
+        if self._authorization:
+            raise self.error(Reason.UNKNOWN_TOKEN, "this server does not know the bearer token")
+        if name := self._certified_name():
+            # Not UNKNOWN_TOKEN: etcd's clients would authenticate again, and this one has no password.
+            raise self.error(Reason.FORBIDDEN, f"no token has the name of the client's certificate, {shortened(name)}")
+        raise self.error(Reason.NO_TOKEN, "give a token: Authorization: Bearer TOKEN")
+
+    def rights(self) -> Rights | None:
+        """Its token as the store sees it; None where no token is needed."""
+        grant = self.grant()
+        return None if grant is None else rights_of(tuple(grant.prefixes), self.client)
+
+    def may(self, role: Role, keys: Iterable[str]) -> bool:
+        """Whether it has this role for all of these keys or prefixes."""
+        grant = self.grant()
+        return grant is None or not grant.refusal(role, keys)
+
+    def require(self, role: Role, keys: Iterable[str] = ()) -> None:
+        """Raise unless it has this role for these keys or prefixes.  The call ends if it loses the role later."""
+        if (grant := self.grant()) is None:
+            return
+        keys = tuple(keys)
+        if why := grant.refusal(role, keys):
+            raise self.error(Reason.FORBIDDEN, why)
+        self._admitted_by = grant
+        if role == "write":
+            self._role = role
+        keys += self._prefix
+        self._prefix = (commonprefix(keys),) if len(keys) > 1 else keys  # noqa: RUF071 - keys are no paths
+
+    def count(self) -> None:
+        """Count the call against --rate-limit, and raise if its client is over it."""
+        rate = self.admission.rate
+        if rate and not rate.take(self.client):
+            raise self.error(Reason.OVER_RATE, rate.why)
+
+    async def decode(self, decode: Callable[[bytes], T], body: bytes) -> T:
+        """Decode a request.  A large one waits for its client's turn."""
+        if len(body) <= UNPACED_BYTES_MAX:
+            return decode(body)
+        return await self.admission.pace.decode(self.client, decode, body)
+
+    def error(self, reason: Reason, why: str) -> Exception:
+        """The exception for a refusal.  An API with errors of its own overrides this."""
+        return Denied(reason, why)
+
+    def has_lost_rights(self) -> bool:
+        """Judge the call by the present tokens, and keep the reason if it has to end."""
+        before, now = self._admitted_by, self._find_grant()
+        if before is None:
+            return False
+        if now is None:
+            reason = Reason.UNKNOWN_TOKEN if self._authorization else Reason.FORBIDDEN
+            self._ended_by = reason, f"the token {before.name} was removed"
+        elif now.refusal(self._role, before.prefixes) and (why := now.refusal(self._role, self._prefix)):
+            self._ended_by = Reason.FORBIDDEN, why
+        return self._ended_by is not None
+
+    def why_ended(self) -> Exception:
+        """The refusal for a call that has lost its rights."""
+        assert self._ended_by is not None, "`has_lost_rights` has said so"
+        reason, why = self._ended_by
+        if self.is_under_way and self._role == "write":
+            reason, why = Reason.IN_DOUBT, f"{why}; the write may or may not have been done"
+        return self.error(reason, why)
+
+    def __enter__(self) -> Self:
+        """Like `asyncio.timeout`: the block is cancelled when the rights are lost, and then raises the refusal."""
+        if self.admission.tokens is not None and (task := asyncio.current_task()):
+            self.admission.open_calls[self] = task
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: object, _traceback: object) -> None:
+        self.release()
+        if self._reservations and isinstance(error, ConnectionError | asyncio.CancelledError):
+            error.__traceback__ = None  # its frames would keep what was just released
+        task = self.admission.open_calls.pop(self, None)
+        is_cancelled = kind is asyncio.CancelledError
+        if self._ended_by and isinstance(task, asyncio.Task) and task.uncancel() == 0 and is_cancelled:
+            raise self.why_ended() from None
+
+    def _reservation(self, pool: Pool[Reservation]) -> Reservation:
+        self._reservations += (Reservation(pool, self.client),)
+        return self._reservations[-1]
+
+    def _find_grant(self) -> Grant | None:
+        """Look up the token's grant.  The token is hashed once, and again only after the file has changed."""
+        tokens = self.admission.tokens
+        if tokens is not None and self._found_in is not tokens.grants:
+            self._found_in = tokens.grants
+            if self._authorization:
+                self._grant = tokens.grant(self._authorization)
+            elif name := self._certified_name():
+                self._grant = next((grant for grant in tokens.grants if grant.name == name), None)
+        return self._grant
+
+    def _certified_name(self) -> str | None:
+        """With --tls-client-names, the common name of its certificate."""
+        return self.transport.get_extra_info("token_name") if self.transport else None

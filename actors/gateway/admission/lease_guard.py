@@ -1,0 +1,124 @@
+"""Sends a client's rights along with its requests about leases, for the store to judge (storage/kv/lease_rights.py).
+
+Other commands and queries pass unchanged.  A key file's new sessions get its mark (storage/sessions.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import lru_cache
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from actors.app import STORE
+from actors.gateway.admission.permissions import parts_of
+from storage.envelope import MARK_BYTES
+from storage.kv import etcd_protocol as etcd
+from storage.kv import protocol as kv
+from storage.kv.keys import key_bytes
+from storage.kv.lease_rights import FROM_LEVEL, leased_keys
+from storage.kv.leases import Rights
+from transport.protocol import (
+    NONCE_BYTES,
+    SESSION_OPEN,
+    SESSION_PROPOSE,
+    Request,
+    decode_commands,
+    decode_payload,
+    encode_payload,
+)
+from transport.util.decoding import UNDECODABLE, decoder
+
+if TYPE_CHECKING:
+    from actors.identity import Identity
+
+_UPKEEP: Final = {kv.Renew, kv.Revoke, etcd.LeaseKeepAliveRequest, etcd.LeaseRevokeRequest}
+_QUERIES: Final = {kv.LeaseOf, etcd.LeaseTimeToLiveRequest}
+
+_decode_nonce = decoder(bytes)
+
+
+class NoLeasesError(Exception):
+    """A client with prefixes asks for a lease, and the store cannot check its rights."""
+
+
+def store_checks(identity: Identity | None) -> bool:
+    """Whether the store takes rights.  A server that knows no level yet assumes so: at worst the store refuses."""
+    return identity is not None and identity.app == STORE and not 0 < identity.level < FROM_LEVEL
+
+
+@lru_cache(maxsize=1_024)
+def rights_of(prefixes: tuple[str, ...], client: str = "") -> Rights:
+    """The rights of a token or a key file.  Key files have no name, so those with the same prefixes are one client."""
+    name = client or "key:" + blake2b(kv.encode(sorted(prefixes)), digest_size=8).hexdigest()
+    return Rights(name, tuple(map(key_bytes, prefixes)))
+
+
+def limited(request: Any, rights: Rights) -> Any:
+    """A command or query with these rights, if the store needs them for it; else the same object."""
+    kind, has_all_keys = type(request), b"" in rights.prefixes
+    if kind is kv.Limited:
+        return limited(request.request, rights)  # a client cannot name its own rights
+    if kind is etcd.LeaseGrantRequest and request.ID and has_all_keys:
+        return request  # `move` brings the leases of all clients with one token
+    if kind is kv.Grant or kind is etcd.LeaseGrantRequest:
+        return kv.Limited(request, rights)
+    if has_all_keys:
+        return request
+    if kind in _QUERIES:
+        return kv.LimitedQuery(request, rights)
+    return kv.Limited(request, rights) if kind in _UPKEEP or leased_keys(request) else request
+
+
+def with_rights(request: Request, rights: Rights, identity: Identity | None) -> Request:
+    """A request to the gateway, with rights where the store needs them.  Raises NoLeasesError."""
+    try:
+        if request.op == SESSION_OPEN and identity and identity.level >= FROM_LEVEL:
+            mark = blake2b(rights.client.encode(), digest_size=MARK_BYTES).digest()
+            return replace(request, payload=encode_payload(_decode_nonce(request.payload)[:NONCE_BYTES] + mark))
+        # A tag is always spelled out, so most requests need no decoding.
+        tag = b"grant" if b"" in rights.prefixes else b"lease" if request.op == "read" else b""
+        if tag not in request.payload:
+            return request
+        commands, queries = parts_of(request)
+    except UNDECODABLE:
+        return request  # the gateway says what is wrong with it
+    parts = commands or queries
+    changed = _limited_parts(parts, rights, identity, are_commands=bool(commands))
+    return replace(request, payload=_payload(request, changed)) if changed != parts else request
+
+
+def _limited_parts(
+    parts: Sequence[bytes], rights: Rights, identity: Identity | None, *, are_commands: bool
+) -> list[bytes]:
+    decode = kv.decode_command if are_commands else kv.decode_query
+    changed = list(parts)
+    for position, part in enumerate(parts):
+        try:
+            one = decode(part)
+        except UNDECODABLE:
+            continue
+        if (type(one) is kv.Put and not one.lease) or (wrapped := limited(one, rights)) is one:
+            continue
+        if store_checks(identity):
+            changed[position] = kv.encode(wrapped)
+        elif b"" not in rights.prefixes and not leased_keys(one):
+            raise NoLeasesError(
+                f"leases within prefixes need the key-value store at level {FROM_LEVEL}: upgrade every server, or use "
+                "a token or key file for all keys"
+            )
+    return changed
+
+
+def _payload(request: Request, parts: list[bytes]) -> bytes:
+    """The request's payload with other commands or queries."""
+    if request.op == SESSION_PROPOSE:
+        return encode_payload(replace(decode_commands(request.payload), commands=parts))
+    if request.op == "propose":
+        return encode_payload(parts)
+    if request.op == "read":
+        asked, consistency = decode_payload(request.payload)
+        return encode_payload([parts[0] if isinstance(asked, bytes) else parts, consistency])
+    return request.payload

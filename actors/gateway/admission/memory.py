@@ -1,0 +1,110 @@
+"""Calls wait here for their part of the budget (budget.py), and readers that take nothing are dropped."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from typing import Protocol, Self, TypeVar
+
+from actors.gateway.admission.budget import FREE_BYTES, Budget, Pool
+from transport.liveness import STALL_CHECK_S, Stall
+from transport.telemetry.logs import logger
+from transport.util.text import escaped
+
+T = TypeVar("T")
+
+log = logger("quorate.gateway")
+
+
+class Reservation:
+    """One call's bytes in one pool.  A `with` block releases them at its end."""
+
+    __slots__ = ("_client", "_granted", "_pool")
+
+    def __init__(self, pool: Pool[Reservation], client: Hashable) -> None:
+        self._pool = pool
+        self._client = client
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    def release(self) -> None:
+        """Give the bytes back."""
+        self._pool.release(self)
+        self._wake()
+
+    def take(self, size: int) -> bool:
+        """Hold `size` bytes from now on.  Returns False, and holds none, if that would need a wait."""
+        is_taken = self._pool.take(self, self._client, size if size > FREE_BYTES else 0)
+        self._wake()
+        return is_taken
+
+    async def wait(self, size: int) -> None:
+        """Hold `size` bytes, as soon as there is room."""
+        if not self.take(size):
+            self._granted = asyncio.Event()
+            self._pool.enqueue(self, self._client, size)
+            self._wake()
+            await self._granted.wait()
+
+    async def read(self, read: Callable[[], Awaitable[T]], size_of: Callable[[T], int]) -> T:
+        """The result of a read whose size is not known before.  Without room it is dropped, and read again later."""
+        while True:
+            result = await read()
+            size = size_of(result)
+            if self.take(size):
+                return result
+            del result
+            await self.wait(size)
+
+    def _wake(self) -> None:
+        if self._pool.waiting:
+            for reservation in self._pool.grant():
+                reservation._granted.set()
+
+
+class Reader(Protocol):
+    """The client's end of a call."""
+
+    def taken(self) -> object:
+        """A value that changes whenever the client takes bytes."""
+
+    def drop(self) -> str:
+        """End the call.  Returns the client's host."""
+
+
+class Memory:
+    """The budget of one server, and the readers that it waits for."""
+
+    def __init__(self) -> None:
+        self.budget: Budget[Reservation] = Budget()
+        self._readers: dict[Reader, tuple[Hashable, Stall]] = {}
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def send(self, client: Hashable, reader: Reader, sending: Awaitable[None]) -> None:
+        """Wait for `sending`, and drop the reader if it stalls meanwhile."""
+        self._readers[reader] = client, Stall()
+        self._timer = self._timer or asyncio.get_running_loop().call_later(STALL_CHECK_S, self._drop_stalled)
+        try:
+            await sending
+        except ConnectionError as error:
+            # Its frames hold the answer, and may be in a cycle that only a rare full collection frees.
+            raise error.with_traceback(None) from None
+        finally:
+            self._readers.pop(reader, None)
+
+    def _drop_stalled(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(STALL_CHECK_S, self._drop_stalled) if self._readers else None
+        now, is_crowded = loop.time(), bool(self.budget.answers.waiting)
+        dropped = {}
+        for reader, (client, stall) in [*self._readers.items()]:
+            if stall.is_over_limit(now, reader.taken(), is_crowded=is_crowded):
+                del self._readers[reader]
+                host = reader.drop()
+                dropped[host if host == client else f"{client} at {host}"] = now - stall.since
+        for name, stalled_s in dropped.items():
+            log.warning("dropped the client %s: it has read nothing of an answer for %.0f s", escaped(name), stalled_s)

@@ -1,0 +1,129 @@
+"""Gives each client a share of the event loop for decoding its large requests.
+
+A request within all limits may still take milliseconds to decode, and a client can send hundreds at once.  So the time
+is measured, and the client's next large request waits for three times as long.  Ordinary requests cost more to carry
+out than that, and lose nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Hashable
+from typing import Final, NamedTuple, TypeVar
+from weakref import WeakValueDictionary
+
+from actors.gateway.admission.budget import Places
+
+T = TypeVar("T")
+
+UNPACED_BYTES_MAX: Final = 512
+"""Shorter requests are decoded at once."""
+SHARE_PERCENT: Final = 25
+_SKIP_QUEUE_BYTES: Final = 4 << 10
+"""A request up to this size may skip its client's queue, which ordinary puts would otherwise never let drain."""
+_TURNS_BETWEEN: Final = 4
+"""Carrying a request out may fill the whole wait, and another client's put needs a dozen turns of the loop."""
+_BURST_S: Final = 0.01
+_CHARGE_MAX_S: Final = 0.5
+"""The most time that one request is charged.  A longer one means that the whole process was paused."""
+_CLIENTS_KEPT: Final = 4_096
+
+
+class Pace:
+    """Knows when each client's next turn is."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self.clock = clock
+        self._paid_at: dict[Hashable, float] = {}
+        self._lines: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+
+    def wait_s(self, client: Hashable) -> float:
+        """The time until a client's turn."""
+        paid_at = self._paid_at.get(client)
+        return 0.0 if paid_at is None else max(0.0, paid_at - _BURST_S - self.clock())
+
+    def is_due(self, client: Hashable, size: int) -> bool:
+        """Whether a request of this size may be decoded at once."""
+        return not self.wait_s(client) and (size <= _SKIP_QUEUE_BYTES or client not in self._lines)
+
+    def run(self, client: Hashable, work: Callable[[], T]) -> T:
+        """Do the work now, and charge the client for it, also if it raises."""
+        began = self.clock()
+        try:
+            return work()
+        finally:
+            self.charge(client, self.clock() - began)
+
+    def charge(self, client: Hashable, took_s: float) -> None:
+        """Charge the client for work that has just ended."""
+        began, charge_s = self.clock() - took_s, min(took_s * 100 / SHARE_PERCENT, _CHARGE_MAX_S)
+        self._paid_at[client] = max(self._paid_at.pop(client, began), began) + charge_s
+        if len(self._paid_at) > _CLIENTS_KEPT:
+            del self._paid_at[next(iter(self._paid_at))]
+
+    async def decode(self, client: Hashable, decode: Callable[[bytes], T], body: bytes) -> T:
+        """Decode a body in the client's turn."""
+        if self.is_due(client, len(body)):
+            return self.run(client, lambda: decode(body))
+        async with self._lines.setdefault(client, asyncio.Lock()):
+            await asyncio.sleep(self.wait_s(client))
+            for _ in range(_TURNS_BETWEEN):
+                await asyncio.sleep(0)
+            return self.run(client, lambda: decode(body))
+
+
+class _Work(NamedTuple):
+    client: Hashable
+    run: Callable[[], None]
+    size: int
+
+
+class Backlog:
+    """The same for an actor, whose handlers cannot wait.  Each connection's work is done in the order in which it came.
+
+    The connections of one key file share its time and its room, and take turns.
+    """
+
+    def __init__(self, pace: Pace, bytes_max: int) -> None:
+        self._pace = pace
+        self._bytes_max = bytes_max
+        self._room = Places()
+        self.lines: dict[Hashable, deque[_Work]] = {}
+        """By connection.  The one whose turn is next comes first."""
+
+    def add(self, connection: Hashable, work: Callable[[], None], size: int, key_file: str = "") -> bool:
+        """Do the work, now or later.  False if it would have to wait, and there is no room."""
+        client = key_file or connection
+        size += UNPACED_BYTES_MAX  # an empty request takes memory too
+        if connection not in self.lines and client not in self._room and not self._pace.wait_s(client):
+            self._pace.run(client, work)
+        elif self._room.take(client, self._bytes_max, size):
+            self.lines.setdefault(connection, deque()).append(_Work(client, work, size))
+        else:
+            return False
+        return True
+
+    def wait_s(self) -> float:
+        """The time until `resume` has work to do."""
+        return min(map(self._pace.wait_s, {line[0].client for line in self.lines.values()}))
+
+    def resume(self, *, everything: bool = False) -> None:
+        """Do the work whose turn has come."""
+        turns, resting = [*self.lines], set()
+        # Four busy clients fill all the time between them, so this has to end by itself.
+        ends_at = self._pace.clock() + _BURST_S
+        for connection in turns:
+            client, work, size = self.lines[connection][0]
+            if not everything and (client in resting or self._pace.wait_s(client)):
+                resting.add(client)
+                continue
+            line = self.lines.pop(connection)
+            line.popleft()
+            if line:
+                self.lines[connection] = line
+                turns.append(connection)
+            self._room.release(client, size)
+            self._pace.run(client, work)
+            if not everything and self._pace.clock() > ends_at:
+                return

@@ -1,0 +1,109 @@
+"""Counts what is in a large request of the native port before anything decodes it.
+
+One byte of MessagePack can be a whole object, so a limit on bytes does not bound the work.  A command that reached the
+log would cost every server that work.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from msgspec import Meta, Raw, Struct
+
+from actors.gateway.admission.request_limits import GatewayLimits
+from storage.kv.nesting import DEPTH_MAX, FLAT
+from storage.kv.protocol import TXN_OPS_MAX
+from transport.protocol import RESTORE_STEP, SESSION_PROPOSE, Request
+from transport.util.decoding import array_length, count_values, decoder
+
+UNSCREENED_BYTES_MAX: Final = 2 << 10
+ARGUMENT_BYTES_MAX: Final = 128 << 10
+"""For an operator's request."""
+VALUES_MAX: Final = 32_768
+"""Numbers, strings and lists in one command or query.  The largest transaction has about 20,000."""
+REQUEST_VALUES_MAX: Final = 256 << 10
+"""A `Client` puts at most so many bytes into a batch."""
+
+
+class _Read(Struct, array_like=True):
+    parts: Raw
+
+
+class _Session(Struct, array_like=True):
+    session: Raw
+    acknowledged: Raw
+    first: Raw
+    parts: Raw
+
+
+_AROUND_PARTS: Final = {
+    "propose": None,
+    "watch": None,
+    "read": decoder(_Read),
+    SESSION_PROPOSE: decoder(_Session),
+}
+_PUT_MANY: Final = b"\x93\xa8put_many"
+_ONE_KEY: Final = (b"\x93\xa3put", b"\x94\xa3put", b"\x93\xa3get")
+"""How puts and gets without unknown fields begin."""
+_Column = Annotated[list[Raw], Meta(max_length=TXN_OPS_MAX)]
+_decode_columns = decoder(tuple[Raw, _Column, _Column])
+_decode_parts = decoder(bytes | list[bytes])
+
+
+def why_too_large(request: Request, limits: GatewayLimits, *, is_store: bool) -> str:
+    """The limit that a request exceeds, or "".  Raises ValueError for a damaged request.
+
+    is_store: False if its commands have a program's own format.
+    """
+    payload = request.payload
+    if request.op not in _AROUND_PARTS:
+        if request.op != RESTORE_STEP and len(payload) > ARGUMENT_BYTES_MAX:
+            return f"arguments of {len(payload)} bytes are over the limit of {ARGUMENT_BYTES_MAX}"
+        return ""
+    around = _AROUND_PARTS[request.op]
+    encoded = memoryview(around(payload).parts if around else payload)
+    if (count := array_length(encoded) or 0) > limits.commands_per_request_max:
+        return f"{count} commands in one request are over the limit of {limits.commands_per_request_max}"
+    parts = _decode_parts(encoded) if is_store else []
+    if isinstance(parts, bytes):
+        parts = [parts]
+    if not parts or _is_plain(parts, len(payload)):
+        return ""
+    # The store only skips the unknown fields of short commands.
+    if max(map(len, parts)) <= DEPTH_MAX and b"txn" not in payload and b"e.load" not in payload:
+        return ""
+    return _why_too_many(parts)
+
+
+def _is_plain(parts: list[bytes], size: int) -> bool:
+    """Whether a batch is all puts, all gets, or all `put_many` with fewer bytes than the limits allow values."""
+    # If the least and the greatest begin alike, so do all.  This is much quicker than a look at each.
+    least, greatest = min(parts), max(parts)
+    if least.startswith(_PUT_MANY) and greatest.startswith(_PUT_MANY):
+        return size <= REQUEST_VALUES_MAX and max(map(len, parts)) <= VALUES_MAX
+    return least.startswith(_ONE_KEY) and greatest.startswith(least[: len(_ONE_KEY[0])])
+
+
+def _why_too_many(parts: list[bytes]) -> str:
+    total = 0
+    for part in parts:
+        values = _values_in(part)
+        if values > VALUES_MAX:
+            return f"a command or query has more than {VALUES_MAX} fields and items, which is the limit: split it"
+        total += values
+        if total > REQUEST_VALUES_MAX:
+            return f"a request has more than {REQUEST_VALUES_MAX} fields and items, which is the limit: split it"
+    return ""
+
+
+def _values_in(part: bytes) -> int:
+    """Count the values in a command.  Puts, the most common, need no scan."""
+    if not part.startswith(FLAT):
+        return count_values(part, VALUES_MAX)
+    if not part.startswith(_PUT_MANY):
+        return 1
+    try:
+        _, keys, values = _decode_columns(part)
+    except ValueError:
+        return count_values(part, VALUES_MAX)
+    return len(keys) + len(values)

@@ -1,0 +1,78 @@
+"""Keeps the key-value store's requests away from a program's own state machine.
+
+Bytes alone do not say what a request is for: `["delete", "ann"]` in MessagePack may be a program's own command. So
+clients say it (`Request.for_store`). Those of 0.2.0 and before do not, and neither does the command line. Their bytes
+decide only if they cannot be the program's: they come from the command line, or the class has `has_store = False`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from attrs import frozen
+
+from actors.gateway.admission.permissions import parts_of
+from storage.kv.protocol import decode_command, decode_query, decode_result, get
+from storage.kv.store import KeyValueStore
+from storage.state_machine import StateMachine
+from transport.protocol import Request
+from transport.util.decoding import UNDECODABLE
+
+
+@frozen
+class StoreGuard:
+    """For an app without the store.  is_declared: its class says that none of its commands looks like the store's."""
+
+    app: str
+    is_declared: bool
+
+    @property
+    def why(self) -> str:
+        """The answer to a refused request."""
+        return (
+            f"the cluster runs {self.app}, another state machine than the key-value store, and has no keys, locks or "
+            "leases: check the address, or use a client's propose and read; nothing was changed"
+        )
+
+    def refuses(self, request: Request, *, is_http: bool) -> bool:
+        """Whether a request is for the store."""
+        if request.op == "watch":
+            return True
+        if request.for_store is not None:
+            return request.for_store
+        if not (is_http or request.user or self.is_declared):
+            return False
+        try:
+            commands, queries = parts_of(request)
+        except UNDECODABLE:
+            return False  # the gateway says what is wrong with it
+        if is_http:
+            return bool(commands or queries)
+        return _any_decodes(decode_command, commands) or _any_decodes(decode_query, queries)
+
+
+def guard_for(machine: StateMachine) -> StoreGuard | None:
+    """The guard for a new state machine; None if it takes the store's commands."""
+    declared = getattr(machine, "has_store", None)
+    has_store = declared if isinstance(declared, bool) else _has_store(machine)
+    return None if has_store else StoreGuard(type(machine).__name__, declared is False)
+
+
+def _has_store(machine: StateMachine) -> bool:
+    """Whether it is a store, holds one, or answers like one."""
+    if any(isinstance(one, KeyValueStore) for one in (machine, *getattr(machine, "__dict__", {}).values())):
+        return True
+    try:
+        decode_result(machine.read(get("quorate")))
+    except (Exception, SystemExit):
+        return False
+    return True
+
+
+def _any_decodes(decode: Callable[[bytes], object], parts: list[bytes]) -> bool:
+    for part in parts:
+        with suppress(*UNDECODABLE):
+            decode(part)
+            return True
+    return False

@@ -1,0 +1,168 @@
+"""Bearer tokens: a file says what each of them allows over HTTP.
+
+The file has the SHA-256 of each token, from which nobody can get the token:
+
+    [[token]]
+    name = "shop"                 # for people: refusals have it
+    sha256 = "…"                  # 64 hexadecimal digits
+    role = "write"                # or "read"
+    prefixes = ["shop/", "lamp"]  # of the keys; [""], or no such line, is for all keys
+
+The file is read again when it changes.  If it then has a mistake, the tokens from before stay valid.
+
+A token for some prefixes may list and watch keys within them alone, and sees no user events, which have no prefix.  Any
+token may read the state of the servers.  Commands of event handlers may contain passwords, so only a token that may
+write every key sees them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import re
+from collections.abc import Callable, Iterable
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, Final, Literal
+
+import msgspec
+
+from actors.gateway.admission.permissions import missing_right
+from transport.errors import QuorateError
+from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
+from transport.telemetry.logs import logger
+from transport.util.paths import state_of
+from transport.util.text import content_of, escaped, shortened, toml_of
+
+Role = Literal["read", "write"]
+
+TOKENS_MAX: Final = 1_000
+"""Each request's token is compared with all of them, so that the time it takes tells nothing."""
+
+_SCHEME: Final = "bearer "
+
+_ADVICE: Final = {".role`": ": a role is read or write", "`$.token`": ": write [[token]] above each"}
+"""What to try for a fault at the end of a path."""
+
+log = logger("quorate.http")
+
+
+class TokenFileError(QuorateError):
+    """The file of the tokens cannot be used: one line that says why."""
+
+    exit_code = 2
+
+
+class Grant(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What the holder of a token may do."""
+
+    name: str
+    sha256: str
+    role: Role
+    prefixes: list[str] = msgspec.field(default_factory=lambda: [""])
+
+    def refusal(self, role: Role, keys: Iterable[str]) -> str:
+        """Why it does not allow this role for all of these keys or prefixes; "" if it does."""
+        lacks = missing_right(self.role, self.prefixes, role, keys)
+        return lacks and f"the token {self.name} {lacks}"
+
+
+class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    token: list[Grant] = []
+
+
+class Tokens:
+    """The tokens of one server."""
+
+    def __init__(self, grants: Iterable[Grant], path: Path | None = None) -> None:
+        self._path = path
+        self._read = self._seen = state_of(path)
+        self.on_change: Callable[[], None] = lambda: None
+        self._take(grants)
+        self.fault = ""
+        """Why the present content of the file is not used; "" if it is."""
+
+    @classmethod
+    def load(cls, path: Path) -> Tokens:
+        """Read them from a file.  Raises TokenFileError."""
+        return cls(read_grants(path), path)
+
+    def reload(self) -> None:
+        """Make the next check read the file, changed or not."""
+        self._read, self._seen = None, state_of(self._path)
+
+    async def look(self) -> None:
+        """Read the file again if it has changed, but not since the last look: it could be half written."""
+        before, self._seen = self._seen, state_of(self._path)
+        if self._path is None or self._seen == self._read or self._seen != before:
+            return
+        self._read = self._seen
+        old = {grant.name: grant for grant in self.grants}
+        try:
+            # In a thread, as a long file would hold up the event loop.
+            self._take(await asyncio.to_thread(read_grants, self._path))
+        except TokenFileError as error:
+            self.fault = f"{error}; the tokens from before stay in force"
+            log.error("%s", self.fault)
+        else:
+            self.fault = ""
+            log.info("the tokens of %s were read anew: %d are in force", self._path, len(self._grants))
+        new = {grant.name: grant for grant in self.grants}
+        details = {
+            "added": ",".join(name for name in new if name not in old),
+            "removed": ",".join(name for name in old if name not in new),
+            "changed": ",".join(name for name in new if name in old and new[name] != old[name]),
+        }
+        Change("tokens.reload", ANONYMOUS, "file", details=details).log(REFUSED if self.fault else OK)
+
+    def _take(self, grants: Iterable[Grant]) -> None:
+        self.grants = list(grants)
+        """The current grants.  Each reload of the file makes a new list."""
+        self._grants = [(bytes.fromhex(grant.sha256), grant) for grant in self.grants]
+        self.on_change()
+
+    def grant(self, header: str) -> Grant | None:
+        """What the token of an Authorization header allows; None for an unknown token."""
+        token = header[len(_SCHEME) :].strip() if header[: len(_SCHEME)].lower() == _SCHEME else ""
+        digest = sha256(token.encode("utf-8", "surrogateescape")).digest()
+        found = None
+        for known, grant in self._grants:
+            if hmac.compare_digest(known, digest):
+                found = grant
+        return found
+
+
+def read_grants(path: Path) -> list[Grant]:
+    """Read a file of tokens.  Raises TokenFileError."""
+    try:
+        with path.open("rb") as file:
+            tables = toml_of(content_of(file))
+    except OSError as error:
+        raise TokenFileError(
+            f"cannot read the tokens {path} ({error.strerror or error}): `tokens generate` makes the file"
+        ) from None
+    except ValueError as error:
+        raise TokenFileError(f"{path} is no file of tokens: {escaped(str(error))}") from None
+    try:
+        grants = msgspec.convert(_with_plain_roles(tables), _File).token
+    except msgspec.ValidationError as error:
+        fault = escaped(str(error))
+        advice = next((advice for place, advice in _ADVICE.items() if fault.endswith(place)), "")
+        raise TokenFileError(f"{path} is no file of tokens: {fault}{advice}") from None
+    if len(grants) > TOKENS_MAX:
+        raise TokenFileError(f"{path} has {len(grants)} tokens: at most {TOKENS_MAX} are allowed")
+    for grant in grants:
+        if not re.fullmatch("[0-9a-fA-F]{64}", grant.sha256):
+            raise TokenFileError(f"{path}: the sha256 of token {shortened(grant.name)} is not 64 hexadecimal digits")
+        if not grant.name.isprintable() or not grant.prefixes:
+            raise TokenFileError(f"{path}: token {shortened(grant.name)} needs a printable name, and a prefix or none")
+    return grants
+
+
+def _with_plain_roles(tables: dict[str, Any]) -> dict[str, Any]:
+    """The tables, with roles in lowercase."""
+    entries = tables.get("token")
+    for entry in entries if isinstance(entries, list) else ():
+        if isinstance(entry, dict) and isinstance(entry.get("role"), str):
+            entry["role"] = entry["role"].lower()
+    return tables

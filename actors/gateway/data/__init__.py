@@ -1,0 +1,10 @@
+"""Requests about data: reads, writes and watches.
+
+- requests.py: who gets them, and when they are sent again; messages.py: what gateways say to each other
+- write_window.py: queues large writes, so that a bulk load holds up no other client
+- watches.py, pending_watches.py: watches that wait for a change
+- leaderless.py: the reason why no leader can be reached
+- local_client.py: requests from within the server, or from the program that embeds it
+- compactor.py: --compact-after
+- traced.py, histogram.py: the spans and the latencies of requests
+"""

@@ -1,0 +1,46 @@
+"""The actor of --compact-after, which works as etcd's periodic compaction.
+
+Every server notes its revision ten times in a period, so a new leader goes on where the old one stopped.
+"""
+
+import asyncio
+from collections import deque
+from contextlib import suppress
+from typing import Final
+
+from actors.gateway.data.local_client import Requests
+from actors.gateway.data.requests import PROPOSE, READ
+from actors.runtime.actor import Actor, Context
+from storage.kv.etcd_protocol import CompactionRequest
+from storage.kv.protocol import Page, decode_result, encode, list_keys
+from transport.client.errors import ClientError
+from transport.protocol import STALE
+
+_STEPS: Final = 10
+
+
+class Compactor(Actor):
+    """Compacts the history that is older than `age_s`."""
+
+    def __init__(self, context: Context, age_s: float) -> None:
+        super().__init__(context)
+        self._age_s = age_s
+
+    async def on_start(self) -> None:
+        """Begin the first period."""
+        self.context.spawn(self._run(), name="compact")
+
+    async def _run(self) -> None:
+        ask = Requests(lambda: self.context.ref("gateway")).send
+        revisions: deque[int] = deque(maxlen=_STEPS + 1)
+        compacted = 0
+        while True:
+            await asyncio.sleep(self._age_s / _STEPS)
+            with suppress(ClientError):  # the next step makes up for it
+                page = decode_result((await ask(READ, [list_keys(limit=1), STALE], None))[0])
+                assert isinstance(page, Page), "the answer to a query for keys"
+                revisions.append(page.revision)
+                is_due = len(revisions) > _STEPS and revisions[0] > compacted
+                if is_due and (await ask("status", {}, None))["role"] == "leader":
+                    await ask(PROPOSE, [encode(CompactionRequest(revisions[0]))], None)
+                    compacted = revisions[0]

@@ -1,0 +1,131 @@
+"""Why no leader can be reached: a line for errors, `health` and `status`, made of what gossip and Raft know.
+
+Requests that fail together share one question to each of the two actors.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from msgspec.structs import replace
+
+from actors.gossip.member import Status
+from actors.gossip.messages import GossipStatusRequest, MembersRequest
+from actors.raft.core.messages import RaftStatusRequest
+from actors.runtime.actor import AskError
+from transport.util.text import counted
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from actors.gateway.data.requests import Answer
+    from actors.gossip.member import Member
+    from actors.gossip.messages import MembersView
+    from actors.identity import Identity
+    from actors.runtime.actor import Context
+
+ASK_TIMEOUT_S: Final = 0.15
+"""Short, since the client has waited until its deadline."""
+
+SHOWN_MAX: Final = 3
+"""At most so many servers are named."""
+
+_ADVICE: Final = "start the missing servers on their data, or if a majority is lost for good, run `recover --address`"
+_ADVICE_BESIDE_ANOTHER: Final = (
+    "it has met another cluster, which `health` names: if that one was recovered from this one and has your data, "
+    "join it with an empty --data-dir; otherwise see docs/recovery.md"
+)
+
+
+class Leaderless:
+    """Answers requests that found no leader, with the reason."""
+
+    def __init__(self, context: Context, identity: Identity) -> None:
+        self._context = context
+        self._identity = identity
+        self._answers: list[Answer] = []
+
+    def answer(self, answer: Answer) -> None:
+        """Send this answer with the reason added."""
+        self._answers.append(answer)
+        if len(self._answers) == 1:
+            self._context.spawn(self._ask(), name="why no leader")
+
+    async def _ask(self) -> None:
+        why = await self.why()
+        answers, self._answers = self._answers, []
+        for answer in answers:
+            # The reason goes before the semicolon; after it stands what has become of a write.
+            no_leader, semicolon, rest = answer.response.message.partition(";")
+            message = f"{no_leader}: {why}{semicolon}{rest}"
+            self._context.reply(answer.sender, replace(answer.response, message=message))
+
+    async def why(self) -> str:
+        """The reason, in one line."""
+        try:
+            if not self._identity.cluster_id:
+                gossip = await self._context.ref("gossip").ask(GossipStatusRequest(), timeout_s=ASK_TIMEOUT_S)
+                return why_unjoined(self._identity.name, gossip.value)
+            raft = await self._context.ref("raft").ask(RaftStatusRequest(), timeout_s=ASK_TIMEOUT_S)
+            view = await self._context.ref("gossip").ask(MembersRequest(), timeout_s=ASK_TIMEOUT_S)
+        except AskError as error:
+            return f"{self._identity.name} cannot say why ({error})"
+        return why_no_quorum(self._identity.name, raft.value, view)
+
+
+def why_no_quorum(name: str, raft: Mapping[str, Any], view: MembersView) -> str:
+    """The reason of a server that has joined a cluster, and what to try."""
+    members = view.members
+    alive = [member for member in members if member.status == Status.ALIVE]
+    if not any(peer["voter"] for peer in raft["peers"]):
+        return _why_empty(name, raft, members)
+    statuses = {member.id: str(member.status) for member in members}
+    known = {peer["id"] for peer in raft["peers"]}
+    newcomers = {place for member in alive if member.id not in known for place in (member.name, member.address)}
+    for peer in raft["peers"]:
+        if statuses.get(peer["id"]) != Status.ALIVE and newcomers & {peer["name"], peer["address"]}:
+            statuses[peer["id"]] = "replaced by a new server, which has no vote"
+    return why_leaderless(name, raft, statuses, _ADVICE_BESIDE_ANOTHER if view.other_clusters else _ADVICE)
+
+
+def _why_empty(name: str, raft: Mapping[str, Any], members: Sequence[Member]) -> str:
+    """A server without a log knows no voters.  Only a leader can add it."""
+    if raft["storage_error"]:
+        return f"{name} has no data yet, and its disk takes no writes ({raft['storage_error']})"
+    others = [f"{one.name} at {one.address}" for one in members if one.status == Status.ALIVE and one.name != name]
+    ask = f"see `status` at {_some(others)}" if others else "no other member is alive"
+    return (
+        f"{name} has no data yet, and waits for a leader to add it; if this lasts, the cluster has no quorum or cannot "
+        f"reach it: {ask}; {_ADVICE} on a server that has data"
+    )
+
+
+def _some(texts: Sequence[str]) -> str:
+    more = f" and {len(texts) - SHOWN_MAX} more" if len(texts) > SHOWN_MAX else ""
+    return f"{', '.join(texts[:SHOWN_MAX])}{more}"
+
+
+def why_unjoined(name: str, gossip: Mapping[str, Any]) -> str:
+    """The reason of a server that belongs to no cluster yet, from gossip's status."""
+    mustering = gossip.get("mustering") or []
+    if mustering:
+        return f"{name} starts no cluster yet ({'; '.join(mustering[:SHOWN_MAX])})"
+    seeking = gossip.get("seeking") or []
+    heard = [f"{seek['address']}: {seek['error'] or 'no answer yet'}" for seek in seeking[:SHOWN_MAX]]
+    return f"{name} has not joined a cluster yet ({'; '.join(heard) or 'it knows no peer to ask'})"
+
+
+def why_leaderless(name: str, raft: Mapping[str, Any], statuses: Mapping[str, str], advice: str = _ADVICE) -> str:
+    """The reason of a member, from Raft's status and each server's status in gossip.  It knows its own disk alone."""
+    disk = f"; the disk of {name} takes no writes ({raft['storage_error']})" if raft["storage_error"] else ""
+    voters = [peer for peer in raft["peers"] if peer["voter"]]
+    missing = [peer for peer in voters if statuses.get(peer["id"]) != "alive"]
+    quorum = len(voters) // 2 + 1
+    there = f"{len(voters) - len(missing)} of {counted(len(voters), 'voter')} can be reached"
+    named = [f"{peer['name']} at {peer['address']} ({statuses.get(peer['id'], 'unknown')})" for peer in missing]
+    gone = f"; missing: {_some(named)}" if named else ""
+    if len(voters) - len(missing) < quorum:
+        return f"{there} and a quorum takes {quorum}{gone}{disk}; {advice}"
+    # A server that cannot write neither stands for election nor votes.
+    outlook = "" if disk else ": an election may be under way, try again"
+    return f"{there}, which is a quorum{outlook}{gone}{disk}"

@@ -1,0 +1,73 @@
+"""Messages between gateways, and from a gateway to itself.
+
+An answer that comes late or twice must never reach another request, so no number identifies two requests.  Keys count
+up within a gateway, and begin higher in each incarnation of the actor.  `epoch` is the boot count of the server.
+"""
+
+from msgspec import Struct
+
+from transport.wire import message
+
+
+@message("gateway.forward", retry=False)
+class Forward(Struct, frozen=True, array_like=True):
+    """To the leader's gateway: commands, or queries to be read linearizably, each with the sender's key.
+
+    There is one hop: a gateway whose server does not lead answers "not_leader", and the sender tries another one.
+    """
+
+    epoch: int
+    reads: bool
+    batch: list[tuple[int, bytes]]
+    timeout_ms: int
+    traces: tuple[tuple[int, tuple[str, ...]], ...] = ()
+    """The first key of each traced request, and its traceparents."""
+
+
+@message("gateway.forwarded", retry=False)
+class Forwarded(Struct, frozen=True, array_like=True):
+    """The answer to `Forward`: (key, code, result) of each command, with the codes of `Results`."""
+
+    epoch: int
+    results: list[tuple[int, str, bytes]]
+    applied: int
+    age_ms: int
+
+
+@message("gateway.admin", retry=False)
+class OperatorRequest(Struct, frozen=True):
+    """An operator's request (an ask, answered with `Response`): from this server, or forwarded to the leader.
+
+    is_audited: whether the server that took it writes its audit line.  Older releases write none.
+    """
+
+    op: str
+    payload: bytes
+    timeout_ms: int
+    is_audited: bool = False
+
+
+@message("gateway.finish", retry=False)
+class Finish(Struct, frozen=True):
+    """The server stops: take no new requests.  The node asks HTTP first, then the gateway.
+
+    Answered with ``Json``: by HTTP when it expects no more requests, by the gateway when it has answered all.
+    within_s: how long requests may still take.
+    """
+
+    within_s: float
+
+
+@message("gateway.tick", urgent=True)
+class Tick(Struct, frozen=True):
+    """The gateway's timer, for deadlines and retries."""
+
+
+@message("gateway.continue")
+class Continue(Struct, frozen=True):
+    """From the gateway to itself: there were more requests to end than one turn may."""
+
+
+@message("gateway.resume", urgent=True)
+class Resume(Struct, frozen=True):
+    """The gateway's timer for large requests that wait for their client's turn (actors/gateway/admission/pacing.py)."""

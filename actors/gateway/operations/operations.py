@@ -1,0 +1,500 @@
+"""Operators' requests: everything a client can ask of a server besides reading and writing data.
+
+`Operations` has one table: an operation's name, the type of its arguments, and its handler.  Where an actor of this
+server answers, the arguments are the message to that actor.
+
+Types of arguments forbid unknown fields.  So a client of a later release is told what this server does not know, and no
+request is half obeyed.  An operation never raises: whatever goes wrong is a response with a code and a line of text.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from actors.events.messages import EventsStatusRequest, FollowQuery, WatchEvents
+from actors.gateway.data.messages import OperatorRequest
+from actors.gateway.operations.log_tap import Level
+from actors.gateway.operations.metrics import (
+    Samples,
+    actor_samples,
+    gossip_samples,
+    raft_samples,
+    storage_samples,
+    tls_samples,
+)
+from actors.gateway.operations.reports import (
+    failure_tolerance,
+    force_leave_report,
+    health_report,
+    info_report,
+    member_rows,
+    peer_rows,
+    releases_report,
+    requests_report,
+    status_report,
+    version_report,
+    why_report,
+)
+from actors.gossip.messages import (
+    ChangeTags,
+    ForceLeave,
+    GossipStatusRequest,
+    JoinPeers,
+    MembersRequest,
+    RttRequest,
+    RttsRequest,
+    SendEvent,
+    SendQuery,
+)
+from actors.keyring.messages import KeysList, KeysStep
+from actors.leaving import LeaveError
+from actors.persistence import PersistenceStatusRequest
+from actors.raft.apply.differences import Keep, Verify
+from actors.raft.core.messages import BackupRequest, RaftStatusRequest, TakeSnapshot, TransferLeadership
+from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer
+from actors.runtime.actor import AskError, MailboxFull, RemoteError, Timeout
+from transport.errors import QuorateError
+from transport.operations import operation
+from transport.protocol import Code, Response, encode_payload
+from transport.telemetry import audit
+from transport.telemetry.logs import logger
+from transport.util.decoding import decoder
+
+if TYPE_CHECKING:
+    from actors.gateway.data.leaderless import Leaderless
+    from actors.gateway.data.requests import GatewayCore
+    from actors.gateway.operations.server_interface import Faults, Server
+    from actors.gossip.messages import MembersView
+    from actors.runtime.actor import Context
+
+LOOK_TIMEOUT_S: Final = 1.0
+"""The timeout for a local actor's status.  A slower actor counts as down."""
+
+ANSWER_MARGIN_S: Final = 1.0
+"""A wait for events ends this long before its request's deadline, so that the answer arrives in time."""
+
+HOP_MARGIN_S: Final = 0.2
+"""A forwarded request's timeout is this much shorter, so that the client gets the leader's own answer."""
+
+ASKED_AT_ONCE: Final = 16
+"""How many servers are asked for their release at a time."""
+
+log = logger("quorate.gateway")
+
+
+class NoArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An empty map."""
+
+
+class MonitorArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Log lines after a cursor, of a level and above, and how long to wait for one."""
+
+    level: Level = "info"
+    cursor: str = ""
+    wait_s: float = 0.0
+
+
+class TransferArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The next leader by name or id; "" lets Raft choose."""
+
+    name: str = ""
+
+
+class KillArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One incarnation of an actor, as NAME@INCARNATION."""
+
+    target: str
+
+
+class KeyArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """One stage of a key's rotation for one member, as in actors.keyring.messages.KeysStep."""
+
+    member: str
+    stage: str
+    new: str
+    proof: str
+
+
+class ReportArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What a command says of itself for the audit: to a server its writes look like any others."""
+
+    stage: Literal["begun", "done", "failed"]
+    revision: int
+    force: bool = False
+    replace: bool = False
+
+
+class RecoverArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The log whose recovery the operator has confirmed."""
+
+    cluster_id: str
+    last_index: int
+
+
+class CutArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A server's address, and which of its frames are dropped."""
+
+    address: str
+    inbound: bool = True
+    outbound: bool = True
+
+
+class CrashArguments(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An actor by its name."""
+
+    actor: str
+
+
+class OperationError(Exception):
+    """An operation fails: the code, and a line that says why."""
+
+    def __init__(self, code: str, why: str) -> None:
+        super().__init__(why)
+        self.code = code
+
+
+Handler = Callable[[Any, float], Awaitable[Any]]
+"""Takes the arguments and a timeout in seconds; returns the answer, which is encoded for the client."""
+
+
+class Operations:
+    """The operations of one gateway.  core: its requests about data; own_samples: what it has counted."""
+
+    def __init__(
+        self,
+        context: Context,
+        server: Server,
+        core: GatewayCore,
+        leaderless: Leaderless,
+        own_samples: Callable[[], Samples],
+    ) -> None:
+        self._context = context
+        self._server = server
+        self._core = core
+        self._leaderless = leaderless
+        self._own_samples = own_samples
+        self._backed_up_at = 0.0
+        self.table: dict[str, tuple[type[msgspec.Struct], Handler]] = {
+            "status": (NoArguments, self._status),
+            "releases": (NoArguments, self._releases),
+            "info": (NoArguments, self._info),
+            "health": (NoArguments, self._health),
+            "metrics": (NoArguments, self._metrics),
+            "requests": (NoArguments, _report(lambda: requests_report(core))),
+            "links": (NoArguments, _report(server.link_stats)),
+            "version": (NoArguments, _report(version_report)),
+            "monitor": (MonitorArguments, self._monitor),
+            "members": (MembersRequest, self._members),
+            "rtt": (RttRequest, self._rtt),
+            "tags": (ChangeTags, self._tags),
+            "join": (JoinPeers, partial(self._ask, "gossip")),
+            "leave": (NoArguments, self._leave),
+            "force_leave": (ForceLeave, self._force_leave),
+            "event.send": (SendEvent, partial(self._ask, "gossip")),
+            "event.watch": (WatchEvents, self._wait_for_events),
+            "query.send": (SendQuery, partial(self._ask, "gossip")),
+            "query.follow": (FollowQuery, self._wait_for_events),
+            "raft.peers": (NoArguments, self._raft_peers),
+            "raft.transfer": (TransferArguments, self._raft_transfer),
+            "raft.remove": (RemoveServer, partial(self._ask, "reconciler")),
+            "raft.snapshot": (TakeSnapshot, partial(self._ask, "raft")),
+            "verify": (Verify, partial(self._ask, "raft")),
+            "replicas.keep": (Keep, partial(self._ask, "raft")),
+            "backup": (BackupRequest, self._backup),
+            "backup.done": (NoArguments, self._backup_done),
+            "recover.plan": (NoArguments, self._recover_plan),
+            "recover.begin": (RecoverArguments, self._recover_begin),
+            "actors.list": (NoArguments, _report(server.system.actors)),
+            "actors.tree": (NoArguments, _report(server.system.tree)),
+            "actors.mailboxes": (NoArguments, _report(server.system.mailboxes)),
+            "actors.dead_letters": (NoArguments, _report(server.system.dead_letters)),
+            "actors.kill": (KillArguments, self._actors_kill),
+            "keys.list": (NoArguments, self._keys_list),
+            "keys.step": (KeyArguments, self._keys_step),
+            "restore": (ReportArguments, _report(dict)),
+            "compact": (ReportArguments, _report(dict)),
+            "fault.cut": (CutArguments, self._fault_cut),
+            "fault.heal": (NoArguments, self._fault_heal),
+            "fault.crash": (CrashArguments, self._fault_crash),
+        }
+
+    async def answer(self, request: OperatorRequest, *, hop: bool) -> Response:
+        """Carry out one operation; `hop` allows handing it to the leader's gateway.  The response's id is 0."""
+        op = request.op
+        timeout_s = max(request.timeout_ms, 1) / 1000
+        try:
+            known = self.table.get(op)
+            if known is None:
+                raise OperationError(Code.BAD_REQUEST, f"this server does not know the operation {op!r}")
+            shape, handler = known
+            arguments: Any = decoder(shape)(request.payload)
+            answered_by = operation(op).answered_by
+            if hop and answered_by != "server":
+                answer = await self._ask_leader(request, timeout_s)
+                if answer is not None:
+                    return answer
+            if answered_by == "leader" and not self._core.leader.is_me:
+                why = await self._leaderless.why()
+                raise OperationError(Code.NO_LEADER, f"{op} needs the leader, and this server knows none: {why}")
+            return Response(0, Code.OK, encode_payload(await handler(arguments, timeout_s)))
+        except OperationError as error:
+            return Response(0, error.code, b"", str(error))
+        except msgspec.DecodeError as error:
+            return Response(0, Code.BAD_REQUEST, b"", f"the arguments of {op} are not understood: {error}")
+        except AskError as error:
+            return Response(0, _code_of(error), b"", error.text if isinstance(error, RemoteError) else str(error))
+        except LeaveError as error:
+            return Response(0, Code.NO_LEADER, b"", str(error))
+        except QuorateError as error:
+            return Response(0, Code.REFUSED, b"", str(error))
+        except Exception as error:
+            # A question of an operator must not end the data's requests with the gateway, let alone the server.
+            log.exception("the operation %s failed", op)
+            return Response(0, Code.FAILED, b"", f"{op} failed in the server: {type(error).__name__}: {error}")
+
+    async def _ask_leader(self, request: OperatorRequest, timeout_s: float) -> Response | None:
+        """The leader's answer; None when this server has to do without."""
+        leader = self._core.leader
+        if leader.is_me or not leader.leader:
+            return None
+        needs_leader = operation(request.op).answered_by == "leader"
+        gateway = self._context.ref(self._context.name, leader.address)
+        try:
+            answer: Response = await gateway.ask(request, timeout_s=max(timeout_s - HOP_MARGIN_S, timeout_s / 2))
+        except AskError:
+            if needs_leader:
+                raise
+            return None
+        return None if answer.code != Code.OK and not needs_leader else answer
+
+    # --- questions to actors of this server -------------------------------------------------------------------------
+
+    async def _raft(self) -> dict[str, Any]:
+        answer = await self._context.ref("raft").ask(RaftStatusRequest(), timeout_s=LOOK_TIMEOUT_S)
+        value: dict[str, Any] = answer.value
+        return value
+
+    async def _gossip(self, why: str = "") -> MembersView:
+        view: MembersView = await self._context.ref("gossip").ask(MembersRequest(why), timeout_s=LOOK_TIMEOUT_S)
+        return view
+
+    async def _gossip_status(self) -> dict[str, Any]:
+        value: dict[str, Any] = await self._ask("gossip", GossipStatusRequest(), LOOK_TIMEOUT_S)
+        return value
+
+    async def _ask(self, actor: str, message: object, timeout_s: float) -> Any:
+        """The JSON that an actor answers.  Raises OperationError when it says {"ok": false, "reason": …}."""
+        value = (await self._context.ref(actor).ask(message, timeout_s=timeout_s)).value
+        if isinstance(value, dict) and value.get("ok") is False:
+            raise OperationError(Code.REFUSED, str(value.get("reason") or "it was refused"))
+        return value
+
+    # --- operations -------------------------------------------------------------------------------------------------
+
+    async def _status(self, _arguments: NoArguments, _timeout_s: float) -> Any:
+        gossip = await self._gossip_status()
+        return status_report(self._server, await self._raft(), await self._gossip(), gossip)
+
+    async def _releases(self, arguments: NoArguments, timeout_s: float) -> Any:
+        """Ask every living server for its `status`, which all releases answer."""
+        raft, view = await self._raft(), await self._gossip()
+        statuses = {view.local: await self._status(arguments, timeout_s)}
+        others = (one.address for one in view.members if one.status in ("alive", "suspect") and one.id != view.local)
+        wait_s = timeout_s / 4
+        question = OperatorRequest("status", encode_payload({}), int(wait_s * 1000))
+
+        async def ask_others() -> None:
+            for address in others:
+                answer = await _or_none(self._context.ref(self._context.name, address).ask(question, timeout_s=wait_s))
+                if answer is not None and answer.code == Code.OK:
+                    status = decoder(dict[str, Any])(answer.payload)
+                    statuses[status["id"]] = status
+
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.gather(*(ask_others() for _ in range(ASKED_AT_ONCE))), 2 * wait_s)
+        return releases_report(raft, statuses)
+
+    async def _info(self, _arguments: NoArguments, _timeout_s: float) -> Any:
+        gossip = await self._gossip_status()
+        handlers = await _or_none(self._ask("events", EventsStatusRequest(), LOOK_TIMEOUT_S))
+        return info_report(self._server, await self._raft(), gossip, await self._gossip(), handlers or {})
+
+    async def _health(self, _arguments: NoArguments, _timeout_s: float) -> Any:
+        raft, view = await _or_none(self._raft()), await _or_none(self._gossip())
+        # The reconciler starts after Raft: a probe does not wait for both.
+        why_wait = await _or_none(self._ask("reconciler", ReadinessRequest(), LOOK_TIMEOUT_S)) if raft else None
+        return health_report(self._server, raft, view, why_wait)
+
+    async def _metrics(self, _arguments: NoArguments, _timeout_s: float) -> Samples:
+        """What all actors of this server count; one that does not answer is left out."""
+        system = self._server.system
+        samples = self._own_samples() | actor_samples(
+            system.actors(), system.mailboxes(), system.dead_letters(), system.loop_lag_s()
+        )
+        if self._server.tls:
+            samples |= tls_samples(self._server.tls)
+        samples["backup_timestamp_seconds"] = [([], self._backed_up_at)]
+        samples["audit_changes"] = [([outcome], count) for outcome, count in audit.counts.items()]
+        for part in (self._raft_samples, self._gossip_samples, self._storage_samples):
+            samples |= await _or_none(part()) or {}
+        return samples
+
+    async def _raft_samples(self) -> Samples:
+        raft, view = await self._raft(), await _or_none(self._gossip())
+        samples = raft_samples(raft)
+        if view is not None:
+            samples["raft_failure_tolerance"] = [([], failure_tolerance(raft, view))]
+        return samples
+
+    async def _gossip_samples(self) -> Samples:
+        view = await self._gossip()
+        return gossip_samples((str(member.status) for member in view.members), await self._gossip_status())
+
+    async def _storage_samples(self) -> Samples:
+        return storage_samples(await self._ask("persistence", PersistenceStatusRequest(), LOOK_TIMEOUT_S))
+
+    async def _monitor(self, arguments: MonitorArguments, timeout_s: float) -> Any:
+        wait_s = max(0.0, min(arguments.wait_s, timeout_s))
+        return (await self._server.logs.read(arguments.level, arguments.cursor, wait_s)).report()
+
+    async def _members(self, question: MembersRequest, _timeout_s: float) -> Any:
+        view = await self._gossip(question.why)
+        rtts = await _or_none(self._ask("gossip", RttsRequest(), LOOK_TIMEOUT_S))
+        rows = member_rows(view, await _or_none(self._raft()), rtts or {})
+        if not question.why:
+            return rows
+        report = why_report(view, rows)
+        if report is None:
+            raise OperationError(Code.NOT_FOUND, f"no member is called {question.why!r}; 'members' lists them")
+        return report
+
+    async def _rtt(self, question: RttRequest, timeout_s: float) -> Any:
+        answer = await self._ask("gossip", question, timeout_s)
+        return {key: answer[key] for key in ("from", "to", "rtt_ms")}
+
+    async def _tags(self, change: ChangeTags, timeout_s: float) -> Any:
+        answer = await self._ask("gossip", change, timeout_s)
+        return {key: answer[key] for key in ("name", "tags", "incarnation")}
+
+    async def _leave(self, _arguments: NoArguments, _timeout_s: float) -> Any:
+        raft = await _or_none(self._raft())
+        if raft and raft.get("has_last_copy"):
+            raise OperationError(
+                Code.REFUSED,
+                "cannot leave: replicas differ, and no other server has this one's store, which may be the right one; "
+                "see `replicas diff`, and decide with `replicas keep NAME` first",
+            )
+        return await self._server.leave()
+
+    async def _force_leave(self, request: ForceLeave, timeout_s: float) -> Any:
+        member = await self._ask("gossip", request, timeout_s)
+        return force_leave_report(member, await _or_none(self._raft()))
+
+    async def _wait_for_events(self, question: WatchEvents | FollowQuery, timeout_s: float) -> Any:
+        wait_s = max(0.0, min(question.wait_s, timeout_s - ANSWER_MARGIN_S))
+        return await self._ask("events", replace(question, wait_s=wait_s), timeout_s)
+
+    async def _raft_peers(self, _arguments: NoArguments, _timeout_s: float) -> Any:
+        raft = await self._raft()
+        reasons = await _or_none(self._ask("reconciler", ReconcilerStatusRequest(), LOOK_TIMEOUT_S))
+        view = await _or_none(self._gossip())
+        return peer_rows(raft, reasons or {}, view.members if view else ())
+
+    async def _raft_transfer(self, arguments: TransferArguments, timeout_s: float) -> Any:
+        return await self._ask("raft", TransferLeadership(arguments.name), timeout_s)
+
+    async def _backup(self, request: BackupRequest, timeout_s: float) -> Any:
+        page = await self._ask("raft", request, timeout_s)
+        if page is None:
+            raise OperationError(Code.NOT_FOUND, "this server has no view of the store for this backup")
+        return page
+
+    async def _backup_done(self, _arguments: NoArguments, _timeout_s: float) -> Any:
+        """Record a finished backup.  Only the command knows whether the pages have reached a disk."""
+        self._backed_up_at = time.time()
+        return {}
+
+    async def _recover_plan(self, _arguments: NoArguments, _timeout_s: float) -> Any:
+        return await self._server.survivor.examine()
+
+    async def _recover_begin(self, confirmed: RecoverArguments, _timeout_s: float) -> Any:
+        await self._server.survivor.recover(confirmed.cluster_id, confirmed.last_index)
+        return {}
+
+    async def _actors_kill(self, arguments: KillArguments, _timeout_s: float) -> Any:
+        name, at, incarnation = arguments.target.rpartition("@")
+        if not (name and at and incarnation.isdecimal()):
+            raise OperationError(
+                Code.BAD_REQUEST,
+                f"{arguments.target!r} is no incarnation of an actor: write NAME@INCARNATION, such as raft@1",
+            )
+        try:
+            return {"result": self._server.system.kill(name, int(incarnation))}
+        except (LookupError, ValueError) as error:
+            raise OperationError(Code.REFUSED, str(error)) from None
+
+    async def _keys_list(self, _arguments: NoArguments, timeout_s: float) -> Any:
+        return await self._ask("keys", KeysList(timeout_s), timeout_s)
+
+    async def _keys_step(self, step: KeyArguments, timeout_s: float) -> Any:
+        return await self._ask("keys", KeysStep(step.member, step.stage, step.new, step.proof, timeout_s), timeout_s)
+
+    # --- faults on purpose ------------------------------------------------------------------------------------------
+
+    def _faults(self) -> Faults:
+        if self._server.faults is None:
+            raise OperationError(
+                Code.REFUSED, "this server makes no faults on request: only a local cluster or a test can ask"
+            )
+        return self._server.faults
+
+    async def _fault_cut(self, arguments: CutArguments, _timeout_s: float) -> Any:
+        self._faults().cut(arguments.address, inbound=arguments.inbound, outbound=arguments.outbound)
+        return {"cut": arguments.address, "inbound": arguments.inbound, "outbound": arguments.outbound}
+
+    async def _fault_heal(self, _arguments: NoArguments, _timeout_s: float) -> Any:
+        self._faults().heal()
+        return {"healed": True}
+
+    async def _fault_crash(self, arguments: CrashArguments, _timeout_s: float) -> Any:
+        try:
+            self._faults().crash(arguments.actor)
+        except (LookupError, ValueError) as error:
+            raise OperationError(Code.REFUSED, str(error)) from None
+        return {"crashed": arguments.actor}
+
+
+def _report(make: Callable[[], Any]) -> Handler:
+    """A handler that asks no actor."""
+
+    async def answer(_arguments: NoArguments, _timeout_s: float) -> Any:
+        return make()
+
+    return answer
+
+
+T = TypeVar("T")
+
+
+async def _or_none(asked: Awaitable[T]) -> T | None:
+    """The answer, or None where the actor gives none."""
+    try:
+        return await asked
+    except AskError:
+        return None
+
+
+def _code_of(error: AskError) -> Code:
+    if isinstance(error, Timeout):
+        return Code.TIMEOUT
+    if isinstance(error, MailboxFull):
+        return Code.OVERLOADED
+    return Code.REFUSED if isinstance(error, RemoteError) else Code.FAILED

@@ -1,0 +1,454 @@
+"""The answers to operators' questions about a server and its cluster, made of its actors' answers."""
+
+from __future__ import annotations
+
+import os
+import platform
+import threading
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from attrs import asdict
+
+from actors.gateway.data.histogram import BOUNDS_S
+from actors.gateway.data.leaderless import why_no_quorum, why_unjoined
+from actors.gossip.member import Status
+from actors.reconciler.zones import TAG, UNTAGGED, vital_zones, zone_of
+from quorate.version import __version__
+from storage.levels import LEVEL, NEW_AT
+from transport.util.memory import resident_bytes
+
+if TYPE_CHECKING:
+    from actors.gateway.data.requests import GatewayCore
+    from actors.gateway.operations.server_interface import Server
+    from actors.gossip.member import Member
+    from actors.gossip.messages import MembersView
+    from actors.identity import Identity
+
+Json = dict[str, Any]
+
+SERF_NAMES: Final = {
+    "lamport": "member_time",
+    "event_clock": "event_time",
+    "query_clock": "query_time",
+    "queue": "intent_queue",
+}
+"""Serf's names for fields of gossip's status."""
+
+COUNTED: Final = (Status.ALIVE, Status.SUSPECT, Status.FAILED, Status.LEAVING, Status.LEFT)
+
+LOOP_LAG_MAX_S: Final = 1.0
+"""A server whose event loop is later than this may lose leadership, and suspect members that are well."""
+
+APPLY_LAG_MAX: Final = 1_000
+"""Committed entries that a ready server may still have to apply."""
+
+SILENT_S: Final = 5.0
+"""A voter that has not answered its leader for longer is down, in every profile."""
+
+TOLERANT_FROM_SERVERS: Final = 3
+"""A smaller cluster cannot survive a failure, and is not warned of it."""
+
+Raft = Mapping[str, Any]
+
+
+def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping[str, Any]) -> Json:
+    """The answer to `status`: this server, its view of the cluster, and the servers that it wants to join."""
+    identity = server.identity
+    unjoined = why_unjoined(identity.name, gossip)
+    counts = Counter(str(member.status) for member in view.members)
+    return {
+        "cluster_id": identity.cluster_id,
+        "node": identity.name,
+        "id": identity.id,
+        "address": identity.address,
+        **{key: value for key, value in raft.items() if key != "peers"},
+        "why_no_quorum": _why_no_quorum(identity, raft, view) if identity.cluster_id else unjoined,
+        "members": dict(sorted(counts.items())),
+        "join_state": gossip["join_state"],
+        "seeking": gossip["seeking"],
+        "mustering": gossip["mustering"],
+        "turned_away": gossip["turned_away"],
+        "http": server.config.http_address,
+        "http_tokens_fault": server.tokens.fault if server.tokens else "",
+        "tls": _tls(server),
+        "starting": server.is_starting,
+        "recovering": server.survivor.is_recovering,
+        "recovery_fault": server.survivor.fault,
+        "recovery_copy": server.survivor.copy,
+        "monitor_port": server.config.monitor_port or None,
+        "data_dir": str(server.config.data_dir.absolute()),
+        "uptime_s": round(server.uptime_s(), 3),
+        "loop_lag_s": round(server.system.loop_lag_s(), 4),
+        "boot": identity.boot,
+        "version": __version__,
+        "known_level": LEVEL,
+    }
+
+
+def releases_report(raft: Raft, statuses: Mapping[str, Json]) -> Json:
+    """The answer to `releases`, made of the `status` of the servers that have answered, by id.
+
+    `upgrade` is null at this release's level.  Below it, it says what the level brings and which servers it waits for.
+    """
+    servers = []
+    for peer in sorted(raft["peers"], key=lambda peer: peer["name"]):
+        row = {"name": peer["name"], "id": peer["id"], "version": None, "known_level": None}
+        if status := statuses.get(peer["id"]):
+            # Release 0.1.0 does not say what it knows.  It has shown the cluster's level since it knows level 2.
+            known_level = status.get("known_level", 2 if "level" in status else 1)
+            row |= {"version": status["version"], "known_level": known_level}
+        servers.append(row)
+    upgrade = {
+        "level": LEVEL,
+        "brings": [news for level in range(raft["level"], LEVEL) for news in NEW_AT[level + 1]],
+        "waits_for": [row["name"] for row in servers if (row["known_level"] or 0) < LEVEL],
+    }
+    return {"servers": servers, "upgrade": upgrade if servers and raft["level"] < LEVEL else None}
+
+
+def info_report(
+    server: Server, raft: Mapping[str, Any], gossip: Mapping[str, Any], view: MembersView, handlers: Mapping[str, Any]
+) -> Json:
+    """The answer to `info`: this server in detail, in sections as Serf has them."""
+    identity, config = server.identity, server.config
+    counts = Counter(str(member.status) for member in view.members)
+    own = next((member for member in view.members if member.id == view.local), None)
+    return {
+        "agent": {
+            "name": identity.name,
+            "id": identity.id,
+            "address": identity.address,
+            "cluster_id": identity.cluster_id,
+            "version": __version__,
+            "app": identity.app,
+            "profile": config.timing_profile,
+            "data_dir": str(config.data_dir.absolute()),
+            "boot": identity.boot,
+            "uptime_s": round(server.uptime_s(), 3),
+        },
+        "event_handlers": dict(handlers),
+        "runtime": {**_process(), "loop_lag_s": round(server.system.loop_lag_s(), 4)},
+        "gossip": {
+            **{SERF_NAMES.get(key, key): value for key, value in _scalars(gossip).items() if key != "cluster_id"},
+            **{status.value: counts[status.value] for status in COUNTED},
+            "encrypted": config.key_file is not None,
+        },
+        "seeking": {
+            seek["address"]: ", ".join(filter(None, [f"attempt {seek['attempts']}", seek["error"]]))
+            for seek in gossip["seeking"]
+        },
+        "counters": dict(gossip["counters"]),
+        "raft": {
+            **_scalars(raft),
+            "peers": len(raft["peers"]),
+            "voters": len(raft["voters"]),
+            "standbys": len(raft["standbys"]),
+        },
+        "tags": dict(sorted(own.tags.items())) if own is not None else {},
+    }
+
+
+def _scalars(report: Mapping[str, Any]) -> Json:
+    return {key: value for key, value in report.items() if isinstance(value, str | int | float | bool)}
+
+
+def _process() -> Json:
+    """This process and its machine; Linux alone has /proc."""
+    return {
+        "os": platform.system().lower(),
+        "arch": platform.machine(),
+        "python": platform.python_version(),
+        "pid": os.getpid(),
+        "cpu_count": os.cpu_count(),
+        "cpu_s": round(time.process_time(), 3),
+        "memory_bytes": resident_bytes(),
+        "threads": threading.active_count(),
+        "open_files": len(os.listdir("/proc/self/fd")),
+    }
+
+
+def member_rows(view: MembersView, raft: Raft | None, rtts: Mapping[str, float]) -> list[Json]:
+    """The answer to `members`.
+
+    `role` is the server's in Raft, "none" outside its configuration, null if unknown; `status_age_s` is for how
+    long it has not been alive, null if it is; `rtt_ms` is estimated from this server, null if it has not been measured.
+    """
+    roles = {peer["id"]: peer["role"] for peer in raft["peers"]} if raft is not None else {}
+    rows = []
+    for member in sorted(view.members, key=lambda member: (member.name, member.id)):
+        role = None if raft is None else _role(roles.get(member.id, "none"), member.status)
+        rows.append(_member_row(member, role, rtts.get(member.id), is_local=member.id == view.local))
+    return rows
+
+
+def peer_rows(raft: Raft, reasons: Mapping[str, str], members: Sequence[Member]) -> list[Json]:
+    """The answer to `raft peers`: Raft's configuration, with the reconciler's reason for each server.
+
+    `status` is the server's status in gossip, null if it has none.  Members outside the configuration come last, with
+    the role "none".
+    """
+    inside = {peer["id"] for peer in raft["peers"]}
+    statuses = {member.id: str(member.status) for member in members}
+    outside = [member for member in members if member.id in reasons and member.id not in inside]
+    rows = [*raft["peers"], *map(_outsider_row, outside)]
+    rows = [{**row, "status": statuses.get(row["id"]), "reason": reasons.get(row["id"], "")} for row in rows]
+    return [{**row, "role": _role(row["role"], row["status"])} for row in rows] if members else rows
+
+
+def _role(role: str, status: str | None) -> str:
+    """A server that is gone follows nobody, but it has its vote until the configuration changes."""
+    return "voter" if role == "follower" and status in (Status.FAILED, Status.LEFT, None) else role
+
+
+def why_report(view: MembersView, rows: Sequence[Json]) -> Json | None:
+    """The answer to `members --why`: the member and the trail that led to its status; None for an unknown one."""
+    by_id = {row["id"]: row for row in rows}
+    for member_id, trail in view.why.items():
+        if member_id in by_id:
+            steps = [{"age_s": s.age_s, "event": s.event, "by": s.by, "detail": s.detail} for s in trail]
+            return {"member": by_id[member_id], "why": steps}
+    return None
+
+
+def force_leave_report(member: Mapping[str, Any], raft: Raft | None) -> Json:
+    """The answer to `force_leave`: the member, and whether it keeps its vote, as only a leader can remove it."""
+    peers = raft["peers"] if raft is not None and not raft["quorum"] else ()
+    return {**member, "keeps_vote": any(peer["id"] == member["id"] and peer["voter"] for peer in peers)}
+
+
+def health_report(server: Server, raft: Raft | None, view: MembersView | None, why_wait: str | None) -> Json:
+    """The answer to `health`: all checks and their results.
+
+    healthy: this server works, and its cluster has a leader and a quorum.  ready: it also listens at all its ports, is
+    a member, is in the Raft configuration, has applied nearly all committed entries, and waits for no vote.  `why_wait`
+    is from its `Readiness` (actors/reconciler/readiness.py).  An argument is None where its actor does not answer.
+    """
+    why = _why_no_quorum(server.identity, raft, view) if raft and view else ""
+    healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft, why)]
+    ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
+    if server.is_starting:
+        ready.append(_check("started", ok=False, detail="this server does not listen at all its ports yet"))
+    of_raft = [*raft.get("warnings", ()), *_failure_warnings(raft, view)] if raft else []
+    return {
+        "node": server.identity.name,
+        "healthy": all(check["ok"] for check in healthy),
+        "ready": all(check["ok"] for check in (*healthy, *ready)),
+        "checks": [*healthy, *ready],
+        # No check: a balancer that took all servers out would keep away the reads and deletes too.
+        "alarms": [raft["store_full"]] if raft and raft.get("store_full") else [],
+        # These fail the command `health`, but no probe: a restart would not end them.
+        "differences": [*raft.get("differences", ())] if raft else [],
+        "other_clusters": view.other_clusters if view else [],
+        # Faults that an operator should see, but that fail no probe and change no exit code.
+        "warnings": [*server.system.loop_warnings(), *of_raft],
+    }
+
+
+def failure_tolerance(raft: Raft, view: MembersView) -> int:
+    """How many more voters may fail before the quorum is lost, as far as this server knows."""
+    voters = len(raft["voters"])
+    return max(0, (voters - 1) // 2 - sum(peer["voter"] for peer in _down(raft, view)))
+
+
+def _down(raft: Raft, view: MembersView) -> list[Json]:
+    """The servers of the configuration that are not alive in gossip, or that this leader finds silent or stalled."""
+    alive = {member.id for member in view.members if member.status == Status.ALIVE}
+    return [
+        peer
+        for peer in raft["peers"]
+        if peer["id"] not in alive or (peer.get("heard_s_ago") or 0) > SILENT_S or peer.get("stalled")
+    ]
+
+
+_KEEP_ITS_DATA: Final = "its store is in dispute and may be the right one: keep its data, and see `replicas diff`"
+
+
+def _failure_warnings(raft: Raft, view: MembersView | None) -> list[str]:
+    """The servers that have failed although they answer, and the failures that the cluster would not survive."""
+    in_dispute = {name for side in raft.get("sides", ()) for name in side}
+    stalled = [
+        f"{peer['name']} counts as failed: it answers, but stays {peer['lag']} entries behind; "
+        + (_KEEP_ITS_DATA if peer["name"] in in_dispute else "check its disk")
+        for peer in raft["peers"]
+        if peer.get("stalled") and peer["heard_s_ago"] <= SILENT_S
+    ]
+    if view is None or not raft["quorum"]:
+        return stalled
+    down = _down(raft, view)
+    if sum(peer["voter"] or peer not in down for peer in raft["peers"]) < TOLERANT_FROM_SERVERS:
+        return stalled
+    return [*stalled, *_tolerance_warnings(raft, view, down), *_zone_warnings(raft, view, down)]
+
+
+def _zone_warnings(raft: Raft, view: MembersView, down: Sequence[Json]) -> list[str]:
+    members = {member.id: member for member in view.members}
+    zones = {peer["id"]: zone_of(members.get(peer["id"])) for peer in raft["peers"]}
+    if all(zone == UNTAGGED for zone in zones.values()):
+        return []
+    up = [zones[peer["id"]] for peer in raft["peers"] if peer["voter"] and peer not in down]
+    voters = len(raft["voters"])
+    return [
+        f"the cluster would not survive the loss of zone {zone!r}, which has {up.count(zone)} of the {voters} votes: "
+        "run more servers in other zones, of at least three"
+        if zone != UNTAGGED
+        else f"the cluster may not survive the loss of a zone: the tag `{TAG}` is missing on {up.count(zone)} of the "
+        f"{voters} voters; set it with `tags set`"
+        for zone in vital_zones(up, voters)
+    ]
+
+
+def _tolerance_warnings(raft: Raft, view: MembersView, down: Sequence[Json]) -> list[str]:
+    if failure_tolerance(raft, view):
+        return []
+    missing = ", ".join(peer["name"] for peer in down if peer["voter"])
+    advice = f"start or replace {missing}" if missing else "`raft peers` says why no more servers vote"
+    if missing and raft.get("sides"):
+        advice = f"start {missing}, and replace no server before the dispute is decided"
+    return [f"the cluster would not survive the failure of one more voter: {advice}"]
+
+
+def requests_report(core: GatewayCore) -> Json:
+    """The answer to `requests`: how many requests about data this gateway had, and how long they took (Histogram)."""
+    return {
+        "in_progress": core.pending,
+        **{name: value for name, value in asdict(core.stats).items() if name != "requests"},
+        "bounds_s": BOUNDS_S,
+        "writes": core.writes.report(),
+        "reads": core.reads.report(),
+    }
+
+
+def version_report() -> Json:
+    """The answer to `version`: the versions that belong into a bug report."""
+    from importlib.metadata import version
+    from sqlite3 import sqlite_version
+
+    import zmq
+
+    return {
+        "version": __version__,
+        "python": platform.python_version(),
+        "pysyncobj": version("pysyncobj"),
+        "pyzmq": version("pyzmq"),
+        "libzmq": zmq.zmq_version(),
+        "sqlite": sqlite_version,
+    }
+
+
+def _member_row(member: Member, role: str | None, rtt_ms: float | None, *, is_local: bool) -> Json:
+    return {
+        "name": member.name,
+        "id": member.id,
+        "address": member.address,
+        "status": str(member.status),
+        "tags": dict(sorted(member.tags.items())),
+        "role": role,
+        "incarnation": member.incarnation,
+        "status_age_s": None if member.status == "alive" else round(member.status_age_s, 3),
+        "rtt_ms": rtt_ms,
+        "local": is_local,
+    }
+
+
+def _outsider_row(member: Member) -> Json:
+    unknown = dict.fromkeys(("match_index", "lag", "heard_s_ago", "stalled", "snapshot"))
+    return {
+        "name": member.name,
+        "id": member.id,
+        "address": member.address,
+        "role": "none",
+        "voter": False,
+        **unknown,
+    }
+
+
+def _check(name: str, ok: bool, detail: str) -> Json:
+    return {"name": name, "ok": ok, "detail": detail}
+
+
+def _actors_check(actors: Sequence[Raft]) -> Json:
+    down = [f"{row['name']} is {row['state']}" for row in actors if row["state"] != "running"]
+    return _check("actors", not down, ", ".join(down) or f"all {len(actors)} run")
+
+
+def _loop_check(lag_s: float) -> Json:
+    return _check("loop", lag_s <= LOOP_LAG_MAX_S, f"the event loop is {lag_s * 1000:.0f} ms late")
+
+
+def _raft_checks(raft: Raft | None, why_none: str) -> list[Json]:
+    if raft is None:
+        return [_check("raft", ok=False, detail="the raft actor does not answer")]
+    leader = str(raft["leader"] or "")
+    return [
+        _check("leader", bool(leader), f"{leader} leads in term {raft['term']}" if leader else "no leader is known"),
+        _quorum_check(raft, why_none),
+        _disk_check(raft),
+        _check("history", not raft["divergence"], str(raft["divergence"] or "no leader contradicts what is committed")),
+        *([_check("replica", ok=False, detail=raft["quarantine"])] if raft.get("quarantine") else ()),
+        *([_check("apply", ok=False, detail=raft["apply_error"])] if raft.get("apply_error") else []),
+    ]
+
+
+def _disk_check(raft: Raft) -> Json:
+    if stuck_s := raft.get("disk_stuck_s"):
+        return _check("disk", ok=False, detail=f"a write to raft.db has not ended for {stuck_s:.0f} s")
+    return _check("disk", not raft["storage_error"], str(raft["storage_error"] or "raft.db takes writes"))
+
+
+def _why_no_quorum(identity: Identity, raft: Raft, view: MembersView) -> str:
+    if not identity.cluster_id:
+        return f"{identity.name} has not joined a cluster yet: `status` says what its peers answer"
+    return "" if raft["quorum"] else why_no_quorum(identity.name, raft, view)
+
+
+def _quorum_check(raft: Raft, why_none: str) -> Json:
+    because = f": {why_none}" if why_none else ""
+    if not raft["voters"]:
+        return _check("quorum", ok=False, detail=f"this server is in no Raft configuration{because}")
+    quorum = bool(raft["quorum"])
+    return _check("quorum", quorum, f"{'a' if quorum else 'no'} majority of the voters answers{because}")
+
+
+def _member_check(view: MembersView | None) -> Json:
+    if view is None:
+        return _check("member", ok=False, detail="the gossip actor does not answer")
+    status = next((str(member.status) for member in view.members if member.id == view.local), "not a member")
+    return _check("member", status == "alive", f"this server is {status}")
+
+
+def _serving_checks(raft: Raft | None, identity: Identity, why_wait: str | None) -> list[Json]:
+    if raft is None:
+        return []
+    role = str(raft["role"])
+    if all(peer["id"] != identity.id for peer in raft["peers"]):
+        outside = "the Raft configuration" if identity.cluster_id else "any: it has not joined a cluster yet"
+        return [
+            _check("configuration", ok=False, detail=f"this server is not in {outside}"),
+            _check("applied", ok=False, detail="this server does not know what is committed"),
+        ]
+    behind = max(0, raft["commit_index"] - raft["applied_index"])
+    detail = f"{behind} committed {'entry is' if behind == 1 else 'entries are'} not applied yet"
+    if not raft["caught_up"]:
+        detail = "this server has not caught up with a leader"
+    return [
+        _check("configuration", ok=True, detail=f"this server's role in Raft is {role}"),
+        _check("applied", raft["caught_up"] and behind <= APPLY_LAG_MAX, detail),
+        _vote_check(raft, why_wait),
+    ]
+
+
+def _vote_check(raft: Raft, why_wait: str | None) -> Json:
+    if raft["role"] != "standby" and (why_wait == "" or raft["configuration_committed"]):
+        return _check("vote", ok=True, detail="this server votes")
+    if why_wait is None:
+        return _check("vote", ok=False, detail="the reconciler actor does not answer")
+    return _check("vote", not why_wait, why_wait or "this server stands by")
+
+
+def _tls(server: Server) -> dict[str, str] | None:
+    if (tls := server.tls) is None:
+        return None
+    return {"expires": tls.expires.isoformat(), "expiring": tls.earliest.what, "fault": tls.fault}

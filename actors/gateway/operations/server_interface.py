@@ -1,0 +1,126 @@
+"""What the gateway needs of its server, and no actor can answer.
+
+The node implements these protocols, and tests fake them.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Protocol
+
+if TYPE_CHECKING:
+    from actors.config import NodeConfig
+    from actors.gateway.admission.tokens import Tokens
+    from actors.gateway.operations.log_tap import LogTap
+    from actors.http.certificates import Certificates
+    from actors.identity import Identity
+
+
+class Actors(Protocol):
+    """What operators see of the actor system; `actors.runtime.system.System` has it."""
+
+    def actors(self) -> list[dict[str, Any]]:
+        """One row an actor: name, incarnation, state, restarts, mailbox, handled, last_error and more."""
+
+    def tree(self) -> Any:
+        """The supervision tree, nested."""
+
+    def mailboxes(self) -> list[dict[str, Any]]:
+        """One row a mailbox: depth, limit, refused and more."""
+
+    def dead_letters(self) -> Any:
+        """Messages that could not be delivered: totals and the latest ones."""
+
+    def kill(self, name: str, incarnation: int) -> str:
+        """Kill one incarnation of an actor; its supervisor starts the next.  Returns what happened.
+
+        Raises LookupError or ValueError if there is no such incarnation.
+        """
+
+    def loop_warnings(self) -> list[str]:
+        """A line if the event loop was blocked lately."""
+
+    def loop_lag_s(self) -> float:
+        """How late the event loop runs, in seconds."""
+
+
+class Faults(Protocol):
+    """Makes faults for tests, in a server that was started with fault hooks."""
+
+    def cut(self, address: str, *, inbound: bool, outbound: bool) -> None:
+        """Drop frames from and to a server."""
+
+    def heal(self) -> None:
+        """Drop no more frames."""
+
+    def crash(self, name: str) -> None:
+        """Make an actor fail as if its code had raised; unlike a kill it counts towards the restart intensity."""
+
+
+class Survivor(Protocol):
+    """A server's part in a recovery; `actors.server.survivor.Survivor` has it."""
+
+    is_recovering: bool
+    fault: str
+    copy: str
+
+    async def examine(self) -> dict[str, Any]:
+        """What a recovery here would do.  Raises QuorateError if it must not be done."""
+
+    async def recover(self, cluster_id: str, last_index: int) -> None:
+        """Begin it, if the log is still that one.  All actors restart after this returns.  Raises QuorateError."""
+
+
+class Server(Protocol):
+    """One whole server."""
+
+    @property
+    def identity(self) -> Identity:
+        """Who this server is."""
+
+    @property
+    def config(self) -> NodeConfig:
+        """Its settings."""
+
+    @property
+    def system(self) -> Actors:
+        """Its actors."""
+
+    @property
+    def faults(self) -> Faults | None:
+        """Its fault hooks, None when they are off."""
+
+    @property
+    def survivor(self) -> Survivor:
+        """Its part in a recovery."""
+
+    @property
+    def logs(self) -> LogTap:
+        """Its latest log lines."""
+
+    @property
+    def tokens(self) -> Tokens | None:
+        """The tokens of HTTP, None if no request needs one."""
+
+    @property
+    def tls(self) -> Certificates | None:
+        """The certificates of HTTP, None without TLS."""
+
+    @property
+    def is_starting(self) -> bool:
+        """Whether it is still starting; HTTP starts last."""
+
+    def uptime_s(self) -> float:
+        """Seconds since the start of this process."""
+
+    def link_stats(self) -> dict[str, Any]:
+        """Counters of the links to other servers."""
+
+    def client_host(self, routing_id: bytes) -> str:
+        """The host of a client at the links; "" if it has gone."""
+
+    async def leave(self) -> dict[str, Any]:
+        """Hand leadership over, leave Raft, leave gossip; {"left": True, …} when the others have acknowledged it.
+
+        The process ends with exit code 0 a moment after this returns: late enough for the answer to reach the client
+        that asked.  Raises QuorateError when leaving is not possible now (no quorum), and the server stays.
+        """

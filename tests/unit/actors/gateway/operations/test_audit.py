@@ -1,0 +1,77 @@
+"""No operator's change can be added without its audit line.  tests/operating reads the lines of real servers."""
+
+import logging
+from pathlib import Path
+
+import click
+
+from actors.config import NodeConfig
+from actors.etcd import methods
+from actors.gateway.operations.log_tap import level_override
+from actors.http.openapi import PATHS
+from commands.root import root
+from scripts.reference import _commands, _is_remote
+from tests.unit.actors.gateway.fakes import ONE, Server
+from tests.unit.actors.runtime.virtual_time import story
+from transport.operations import OPERATIONS
+from transport.telemetry.audit import DENIED, OK, Change, counts
+from transport.telemetry.logs import BURST
+
+
+def lines(caplog):
+    """The fields of each audit line."""
+    return [record.audit for record in caplog.records if hasattr(record, "audit")]
+
+
+@story
+async def test_an_operation_that_changes_something_has_one_line(caplog):
+    """Also if it is refused.  Events and queries are messages of programs."""
+    changes = {op for op, row in OPERATIONS.items() if row.is_audited}
+    others = {op for op, row in OPERATIONS.items() if row.is_repeatable or row.answered_by == "raft"}
+    assert OPERATIONS.keys() - changes - others == {"event.send", "query.send"}
+    async with Server(NodeConfig(data_dir=Path("data"))) as server:
+        await server.follow(ONE)
+        for op in ("status", *sorted(changes)):
+            await server.request(op, {"new": "secret", "put": {"zone": "secret"}, "outcome": "ok"})
+    assert [(line["action"], line["outcome"]) for line in lines(caplog)] == [(op, "refused") for op in sorted(changes)]
+    assert "secret" not in caplog.text
+
+
+def test_the_other_ways_in_change_nothing_unaudited():
+    """A new method, route or command without a server has to be audited, or to be listed here."""
+    of_operators = {one for one in methods.METHODS if not one.name.startswith(("KV", "Watch", "Lease", "Lock", "Elec"))}
+    assert {one.name.partition("/")[2] for one in of_operators - methods.CHANGES} == {
+        *("MemberList", "Status", "Hash", "HashKV", "Snapshot", "Alarm"),
+        *("Authenticate", "AuthStatus", "UserList", "UserGet", "RoleList", "RoleGet"),
+    }
+    writing = {path.split("/")[2] for path, verbs in PATHS.items() if verbs.keys() & {"put", "post", "patch", "delete"}}
+    assert writing == {"kv", "txn", "leases"}
+    leaves = [one for one in _commands(click.Context(root, info_name="q")) if not isinstance(one.command, click.Group)]
+    offline = {one.command_path.split()[1] for one in leaves if not _is_remote(one.command)}
+    audited = {"recover", "move", "tokens"}
+    assert offline - audited <= {"start", "install-service", "cluster", "keys", "check", "completion", "version"}
+
+
+def test_no_level_and_no_flood_hides_a_change(caplog):
+    """Also not while `monitor` runs.  Denials are limited for each caller, and all are counted."""
+    caplog.set_level(logging.ERROR, "quorate")
+    caplog.handler.setLevel(logging.NOTSET)
+    before = counts[DENIED]
+    level_override("quorate").add("monitor", logging.DEBUG)
+    try:
+        for _ in range(3 * BURST):
+            Change("tags", "key:all", "port").log(OK)
+            Change("tags", "anonymous", "etcd").log(DENIED)
+    finally:
+        level_override("quorate").remove("monitor")
+    Change("tags", "token:shop", "etcd").log(DENIED)
+    callers = [line["who"] for line in lines(caplog)]
+    assert (callers.count("key:all"), callers[-1]) == (3 * BURST, "token:shop")
+    assert BURST <= callers.count("anonymous") < 2 * BURST
+    assert counts[DENIED] - before == 3 * BURST + 1
+
+
+def test_an_argument_passes_for_no_other_field(caplog):
+    """Nor for another line."""
+    Change("tags", "anonymous", "port", details={"name": 'a" who=root\n'}).log(OK)
+    assert caplog.messages == [r'action=tags outcome=ok who=anonymous via=port name="a\" who=root\n"']

@@ -61,6 +61,12 @@ demo: $(or $(wildcard $(READY)),$(SERVERS_READY)) ## Three servers, a killed lea
 test: $(READY)  ## Run all tests, on every processor
 	@$(RUN) -m pytest -n $$(($$(nproc) + 1)) --dist worksteal
 
+slow: $(READY) ## The stories that take too long for make test (5 minutes)
+	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
+
+long: $(READY) ## The stories that take too long for CI (15 minutes)
+	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
+
 unit: $(READY)  ## Run the unit tests alone
 	@$(RUN) -m pytest tests/unit
 

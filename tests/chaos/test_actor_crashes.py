@@ -47,6 +47,7 @@ def test_actors_are_killed_in_every_role(cluster: Cluster, seed: int) -> None:
                     story.recovered(f"{actor} of {server} ({role}) killed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "actors",
     [("persistence", "links", "gossip"), pytest.param(("raft", "reconciler", "gateway"), marks=pytest.mark.long)],

@@ -32,6 +32,7 @@ def three_under_writes(folder: Path, *options: str, program: tuple[str, str] = P
         writer.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "signal"),
     [

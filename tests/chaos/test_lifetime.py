@@ -21,6 +21,7 @@ SHORT = Size(rounds=1, restored_servers=1, bulk_keys=1_024)
 LONG = Size(rounds=max(2, rounds_wanted()), restored_servers=3, bulk_keys=VISITS_MAX + 1_024)
 
 
+@pytest.mark.slow
 async def test_no_program_is_misled(cluster: Cluster, seed: int) -> None:
     """Each act once. Backups are restored into a single server."""
     cluster.program = PATIENT

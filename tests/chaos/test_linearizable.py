@@ -18,6 +18,7 @@ SECONDS = 5.0
 STALE_SECONDS = 1.0
 
 
+@pytest.mark.slow
 def test_what_clients_were_told_is_linearizable(tmp_path: Path, seed: int) -> None:
     """Servers killed, stopped, cut off; actors killed; leads handed over: no read or write tells of it."""
     account = run(Plan(seed, servers=3, seconds=SECONDS, folder=tmp_path / "run"))

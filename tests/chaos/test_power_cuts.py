@@ -25,6 +25,7 @@ def test_all_servers_are_killed_at_once(cluster: Cluster, seed: int) -> None:
             cluster.agree()
 
 
+@pytest.mark.slow
 def test_a_majority_is_killed(cluster: Cluster, seed: int) -> None:
     """Two of three die: the third serves nobody alone, and with one of them back the cluster does."""
     with chaos(cluster, seed) as story:

@@ -151,6 +151,7 @@ def equal_without_alarm(cluster: Cluster) -> None:
     cluster.check_no_alarm()
 
 
+@pytest.mark.slow
 def test_a_cluster_is_replaced_server_by_server(cluster: Cluster, earlier: Program, seed: int, tmp_path: Path) -> None:
     """An old server leads a new one, then the other way round; a lock is held from before to after."""
     start(cluster, earlier)

@@ -15,6 +15,7 @@ from tests.support.cluster import Cluster
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 
+@pytest.mark.slow
 def test_watchers_across_leader_kills(cluster: Cluster, seed: int, tmp_path: Path) -> None:
     """SIGKILL of the leader: through the library and by server-sent events, staying, breaking off and going on."""
     cluster.form(3)

@@ -23,6 +23,7 @@ FOR_GOOD = ("leave", "force-leave", "raft remove", "join", "keys rotate", "actor
 """Commands that are tried by those alone who may not."""
 
 
+@pytest.mark.slow
 def test_every_command_asks_for_what_the_table_says(cluster: Cluster, tmp_path: Path) -> None:
     """Whom it refuses hears so at once, and nothing was done."""
     cluster.key = generate(tmp_path / "cluster.key")

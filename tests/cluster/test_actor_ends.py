@@ -13,6 +13,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("actor", ["raft", "gateway"])
 def test_four_crashes_in_30_s_end_the_process(cluster: Cluster, actor: str) -> None:
     """Three crashes are borne; the fourth ends the process with 70 and a line that says which actor, and why."""

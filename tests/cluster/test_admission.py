@@ -568,6 +568,7 @@ async def a_watch_ends_when_its_certificate_is_revoked_or_expires(server, connec
 # --- the test ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("story", "door", "settings"), RULES)
 async def test_every_rule_holds_at_every_port(tmp_path, caplog, story, door, settings):
     """No rule is kept by way of a crash."""

@@ -35,6 +35,7 @@ def restore_from_pipe(server: Server, pipe: Path, file: Path) -> None:
     feeder.join()
 
 
+@pytest.mark.slow
 def test_a_backup_is_one_picture_and_goes_into_a_new_cluster(cluster: Cluster, tmp_path: Path) -> None:
     """Taken while others write; each key is as at the revision, whatever comes after."""
     (one,) = cluster.form(1).servers

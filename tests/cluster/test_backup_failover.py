@@ -20,6 +20,7 @@ VALUE_BYTES = 16 * 1024
 """So many pages of 1 MiB that most of them are still to come when the first one is there."""
 
 
+@pytest.mark.slow
 def test_a_backup_outlives_its_server(cluster: Cluster) -> None:
     """Through the leader, which is killed when a part is written; the others know the revision too."""
     cluster.form(3)

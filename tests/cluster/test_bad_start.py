@@ -93,6 +93,7 @@ def flipped(content: bytes) -> bytes:
     return content.replace(b"v" * 64, b"w" * 64)
 
 
+@pytest.mark.slow
 def test_a_corrupt_raft_db(cluster: Cluster) -> None:
     """It is named, with the way out, at every start; the way out works."""
     cluster.form(3)
@@ -175,6 +176,7 @@ def test_a_key_file_that_is_none(cluster: Cluster, tmp_path: Path, content: str)
     ends(server, 2, str(key))
 
 
+@pytest.mark.slow
 def test_no_server_there(cluster: Cluster) -> None:
     """Every client command ends with 3 and says how to find or start a server."""
     address = f"127.0.0.1:{cluster.port(0)}"
@@ -190,6 +192,7 @@ def test_no_server_there(cluster: Cluster) -> None:
         assert f"no server at {address} (connection refused): start one" in outcome.error
 
 
+@pytest.mark.slow
 def test_a_peer_that_is_the_server_itself(cluster: Cluster) -> None:
     """It would wait for ever; a server that has a cluster already may name itself, as every line of a fleet may."""
     server = cluster.add()

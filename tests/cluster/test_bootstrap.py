@@ -22,6 +22,7 @@ def equals(cluster: Cluster, count: int) -> list[Server]:
     return servers
 
 
+@pytest.mark.slow
 def test_b1_three_equal_servers_are_one_cluster(cluster: Cluster) -> None:
     """B1, B2, B7: nothing with two; three voters with the third, one leader; a fourth joins and moves no term."""
     cluster.program = PATIENT

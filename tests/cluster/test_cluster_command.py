@@ -82,6 +82,7 @@ def states(rows: list[dict[str, Any]]) -> list[str]:
     return [row["state"] for row in rows]
 
 
+@pytest.mark.slow
 def test_servers_outlive_the_command_and_end_with_down(tool: Tool) -> None:
     """`up` returns when all agree and leaves the servers running in sessions of their own; `down` ends them all."""
     rows = tool.up(3)
@@ -96,6 +97,7 @@ def test_servers_outlive_the_command_and_end_with_down(tool: Tool) -> None:
     assert states(tool.status()) == ["stopped"] * 3
 
 
+@pytest.mark.slow
 def test_down_stops_exactly_its_own(cli: Tool, tmp_path: Path) -> None:
     """Another local cluster goes on when this one is stopped."""
     other = Tool(tmp_path / "other", ("cli.py", "cluster"))
@@ -109,6 +111,7 @@ def test_down_stops_exactly_its_own(cli: Tool, tmp_path: Path) -> None:
         other.run("down")
 
 
+@pytest.mark.slow
 def test_a_killed_server_is_started_again(cli: Tool) -> None:
     """`kill` ends one server, the others go on, and a second `up` brings it back with its data."""
     cli.up(3)
@@ -154,6 +157,7 @@ def test_a_cut_off_leader_is_replaced_and_follows_when_healed(cli: Tool) -> None
     assert rows[leader]["role"] == "follower"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [

@@ -88,6 +88,7 @@ def steps(shell: Shell) -> Iterator[tuple[str, str, str]]:
             yield prompt, line, ".*".join(r"\s+".join(map(re.escape, row)) for row in rows if row)
 
 
+@pytest.mark.slow
 def test_the_page_from_top_to_bottom(tmp_path: Path) -> None:
     """Every line succeeds and shows what the page shows.  The console has every command of the page's table."""
     table = (ROOT / PAGE).read_text("utf-8").partition("| In the console |")[2]

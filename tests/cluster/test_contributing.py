@@ -20,6 +20,7 @@ PAGE = "CONTRIBUTING.md"
 ADD = "Add an operation"
 
 
+@pytest.mark.slow
 def test_the_quick_test() -> None:
     """It passes in the environment that the two lines before it make."""
     setup, activate, test = blocks(PAGE)[0].commands

@@ -199,6 +199,7 @@ class Yielding(Visitors):
         yield from self.names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("machine", [Visitors, Yielding])
 async def test_commands_that_come_while_a_snapshot_is_saved_count_once(tmp_path: Path, machine: type[Visitors]) -> None:
     """However `snapshot` is written: after a restart nothing is applied again that the snapshot holds."""

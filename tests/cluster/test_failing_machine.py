@@ -79,6 +79,7 @@ async def until_it_says(text: str, ask: Callable[[], Awaitable[object]]) -> None
             await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 async def test_a_server_waits_out_a_shortage_and_applies_the_command_once(config: NodeConfig, cause: Path) -> None:
     """Meanwhile it is unhealthy, and shows the state before the entry."""
     async with Node(config, Fragile) as node, Client(config.bind, timeout_s=DEADLINE_S) as client:

@@ -84,6 +84,7 @@ def test_a_joined_server_comes_by_command(cluster: Cluster) -> None:
     assert unreachable.error
 
 
+@pytest.mark.slow
 def test_the_same_lines_start_it_all_again(cluster: Cluster) -> None:
     """A server stopped, killed, and all of them killed: the same command lines bring everything back.
 

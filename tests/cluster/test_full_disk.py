@@ -108,6 +108,7 @@ def test_a_full_follower_holds_nobody_up(cluster: Cluster, way: Way) -> None:
         check(cluster, load, witness)
 
 
+@pytest.mark.slow
 @each_way
 def test_a_lone_server_acknowledges_nothing_while_it_is_full(cluster: Cluster, way: Way) -> None:
     """It says so, goes on by itself, and has every write that it acknowledged, also after a stop."""

@@ -18,6 +18,7 @@ def value_at(server, revision):
     return answer.code if isinstance(answer, Failed) else answer.value[0]
 
 
+@pytest.mark.slow
 def test_a_restarted_and_a_refilled_server_serve_the_past(cluster):
     """40 updates are more than a history holds at any age, and more than the log keeps behind a snapshot."""
     first, refilled, sparing = cluster.add(), cluster.add(), cluster.add("--history-size", "8MiB")
@@ -43,6 +44,7 @@ def test_a_restarted_and_a_refilled_server_serve_the_past(cluster):
     assert update.changes[0].value == bytes([1]) * VALUE_BYTES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("options", "oldest"), [((), "compacted"), (("--history-size", "256MiB"), 0)])
 def test_the_default_history_fits_a_memory_limit(cluster, options, oldest):
     """A writer of large values filled the default history, and killed a leader that had 1 GiB."""

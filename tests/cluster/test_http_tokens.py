@@ -29,6 +29,7 @@ def status(server: Server, token: str, path: str, data: bytes | None = None) -> 
             return error.code
 
 
+@pytest.mark.slow
 def test_a_token_is_asked_for_and_can_be_taken_back(cluster: Cluster, tmp_path: Path) -> None:
     """By the file alone.  One that cannot be read changes nothing, not even when HTTP starts again with it."""
     file = tmp_path / "tokens"

@@ -169,6 +169,7 @@ def test_who_has_joined_nobody_serves_nobodys_cluster(cluster: Cluster) -> None:
     new.kill()
 
 
+@pytest.mark.slow
 async def test_a_client_stays_with_its_cluster(cluster: Cluster) -> None:
     """A founder that lost its disk founds another cluster at a known address: nothing of the client's goes there."""
     cluster.form(3)

@@ -97,6 +97,7 @@ def test_a_rotation_under_load(cluster: Cluster, tmp_path: Path) -> None:
         assert stat.S_IMODE((server.data_dir / "keyring").stat().st_mode) == 0o600
 
 
+@pytest.mark.slow
 def test_a_client_that_waits_with_a_retired_key_is_told(cluster: Cluster, tmp_path: Path) -> None:
     """Commands that run until something happens live through the rotation, and end with the old key: each says why."""
     old, new = generate(tmp_path / "old.key"), generate(tmp_path / "new.key")

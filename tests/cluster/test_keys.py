@@ -20,6 +20,7 @@ def generate(path: Path, *options: str) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_a_cluster_with_a_key(cluster: Cluster, tmp_path: Path) -> None:
     """Three servers with the key form a cluster; clients with it or a client's file are served, others are not."""
     cluster.key = generate(tmp_path / "cluster.key")
@@ -40,6 +41,7 @@ def test_a_cluster_with_a_key(cluster: Cluster, tmp_path: Path) -> None:
     assert cluster.running[0].cli("kv", "get", "k").out == "v"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", ["none", "another", "a client's"])
 def test_a_server_with_the_wrong_key_stays_out(cluster: Cluster, tmp_path: Path, which: str) -> None:
     """It does not join, says why in its log (or ends, with a client's file), and the cluster goes on (S27)."""

@@ -23,6 +23,7 @@ def limited(path: Path, cluster: Cluster, role: str, *prefixes: str) -> Path:
     return generate(path, "--client-of", str(cluster.key), "--role", role, *options)
 
 
+@pytest.mark.slow
 def test_a_key_file_allows_what_it_says(cluster: Cluster, tmp_path: Path) -> None:
     """Reading, writing and operating, for some keys or for all; changing the file gains nothing."""
     cluster.key = generate(tmp_path / "cluster.key")

@@ -73,6 +73,7 @@ def test_a_users_afternoon(do: Do, ports: int) -> None:
     assert run("status", "--address", address).code == 3
 
 
+@pytest.mark.slow
 def test_partition_and_heal(do: Do, ports: int) -> None:
     """A leader cut off from both others steps down; healed, all agree again. One way cuts one way."""
     assert do("up", "3", "--base-port", str(ports)).code == 0

@@ -135,6 +135,7 @@ async def test_a_lease_that_nobody_renews_takes_its_keys_along(shared: Cluster) 
             await client.kv.renew(lease)
 
 
+@pytest.mark.slow
 async def test_a_lock_outlives_the_leader(cluster: Cluster) -> None:
     """The lease is kept alive across the election: the next leader renews it, and the lock is held all the time."""
     cluster.form(3)
@@ -198,6 +199,7 @@ def test_a_job_that_starts_on_three_machines_runs_on_one(shared: Cluster) -> Non
             job.kill()
 
 
+@pytest.mark.slow
 def test_a_lock_is_left_although_no_server_answers(cluster: Cluster) -> None:
     """`lock` tries for --timeout.  It would try for an hour if it did so for as long as the lease lasts."""
     one = cluster.add()

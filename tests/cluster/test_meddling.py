@@ -24,6 +24,7 @@ def server(cluster: Cluster) -> Server:
     return alone
 
 
+@pytest.mark.slow
 def test_a_server_survives_that_its_logs_and_its_lock_are_removed(cluster: Cluster, server: Server) -> None:
     """Also when nothing is written afterwards: what it had acknowledged is there after a kill, and what came later."""
     files = [server.data_dir / name for name in ("raft.db-wal", "serf.db-wal", "lock")]

@@ -28,6 +28,7 @@ def gone(cluster: Cluster, server: Server, others: list[Server]) -> float:
     return time.monotonic() - began
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", [pytest.param("follower", marks=pytest.mark.long), "leader"])
 def test_a_server_leaves_under_load(cluster: Cluster, seed: int, role: str) -> None:
     """`leave` ends with 0 and the process too; the others forget the server, and writes go on.

@@ -58,6 +58,7 @@ def store(left: Left) -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_a_cluster_goes_on_where_it_was(left: Left, store: Cluster) -> None:
     """Two were killed and have a WAL.  Keys, values and revisions, members and tags, the lease and the session: all."""
     expected = left.expected["store"]
@@ -95,6 +96,7 @@ def test_a_cluster_goes_on_where_it_was(left: Left, store: Cluster) -> None:
     assert store.same_state().keys() == left.state.keys() - set(lease["keys"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "left", [RELEASE, *(pytest.param(one, marks=pytest.mark.long) for one in (LEVEL_2, PREVIOUS))], indirect=True
 )
@@ -122,6 +124,7 @@ def test_a_server_is_recovered_alone(left: Left, store: Cluster) -> None:
     assert {key: value for key, (value, _) in second.state().items()} == content
 
 
+@pytest.mark.slow
 def test_a_state_machine_of_ones_own(left: Left) -> None:
     """Its snapshot and the log behind it."""
     for cluster in made(left.folder / "counter"):
@@ -132,6 +135,7 @@ def test_a_state_machine_of_ones_own(left: Left) -> None:
             assert int(client.read(b"")) == left.expected["counter"]["count"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", [LEVEL_2, PREVIOUS])
 def test_what_was_written_through_etcds_api(release: str, tmp_path: Path) -> None:
     """Versions, revisions of creation, keys that are no text, and leases are kept.  The backup has keys and TTLs."""
@@ -171,6 +175,7 @@ def test_a_replicated_class_goes_on_with_its_rows_and_their_history(tmp_path: Pa
         assert b64decode(note["value"]) == b"before"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("file", ["shop.backup", "shop.snapshot"])
 def test_the_backups_of_a_replicated_class_are_restored(cluster: Cluster, file: str, tmp_path: Path) -> None:
     """One was made by `backup`, the other by `etcdctl snapshot save`."""
@@ -269,6 +274,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_clients_of_an_earlier_release_are_served(cluster: Cluster, earlier: tuple[str, str], tmp_path: Path) -> None:
     """Its library and its command line, by a cluster at this release's level."""
     (server,) = cluster.form(1).servers
@@ -308,6 +314,7 @@ def test_two_releases_of_the_library_share_a_replicated_object(cluster: Cluster,
         assert (shop.content()["outbox"], shop.content()["sold"]) == (["ann", "bob", "cem"], 2)
 
 
+@pytest.mark.slow
 def test_status_shows_what_waits_for_the_last_old_server(cluster: Cluster, old: tuple[str, str]) -> None:
     """The level also waits while that server is down, and rises when it is back with this release."""
     last, asked, _ = cluster.add(), cluster.add(), cluster.add()

@@ -32,6 +32,7 @@ OPERATIONS = [
 CHECKS = [status_code_conformance, content_type_conformance, response_schema_conformance]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", list(GenerationMode))
 def test_a_server_answers_as_documented(cluster: Cluster, mode: GenerationMode) -> None:
     """Status codes, content types and bodies; and nothing of it is a fault of the server (500)."""

@@ -67,6 +67,7 @@ def tags(cluster: Cluster, name: str) -> list[Any]:
     return [row["tags"] for server in cluster.servers for row in server.ask("members") if row["name"] == name]
 
 
+@pytest.mark.slow
 def test_views_of_a_cluster(cluster: Cluster, tmp_path: Path) -> None:
     """Round trips are known, tags are seen by all and stand after a restart, and who follows is told of everything."""
     one = cluster.add("--tag", "role=web", "--log-level", "warning")

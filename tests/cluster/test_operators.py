@@ -16,6 +16,7 @@ pytestmark = pytest.mark.cluster
 ACTORS = {"persistence", "links", "gossip", "raft", "reconciler", "gateway", "http"}
 
 
+@pytest.mark.slow
 def test_every_server_tells_the_same_story(shared: Cluster) -> None:
     """status, members and raft peers agree on names, roles and the leader, in JSON and as tables."""
     leader = shared.leader()

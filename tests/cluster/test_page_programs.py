@@ -38,6 +38,7 @@ def test_a_script(server: Server, tmp_path: Path) -> None:
     assert server.get("greeting") == b"hello"
 
 
+@pytest.mark.slow
 def test_a_transaction_and_a_watch(server: Server, tmp_path: Path) -> None:
     """Both changes are made, and the watch is told of its own."""
     program = one_with("docs/programs.md", "kv.txn").replace("7946", str(server.port))
@@ -46,6 +47,7 @@ def test_a_transaction_and_a_watch(server: Server, tmp_path: Path) -> None:
     assert server.get("sales/1") == b"apple"
 
 
+@pytest.mark.slow
 def test_a_lock_and_a_lease(server: Server, tmp_path: Path) -> None:
     """What is written under a lock names its token; a lease is gone with the program."""
     lock, lease = (program.replace("7946", str(server.port)) for program in programs("docs/locks.md"))

@@ -13,6 +13,7 @@ from tests.support.terminal import Terminal
 pytestmark = pytest.mark.cluster
 
 
+@pytest.mark.slow
 def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:
     """Each ends well, with what those before it have left."""
     terminal = Terminal(tmp_path, cluster)

@@ -66,6 +66,7 @@ class HttpWriters(Writing):
                 self.lost.append(f"{server}: {said}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stops", [2, pytest.param(10, marks=pytest.mark.long)])
 def test_leaders_that_are_stopped_lose_no_write(cluster: Cluster, stops: int) -> None:
     """They hand over first, and answer what they have taken themselves: not one write ends as unknown."""

@@ -21,6 +21,7 @@ def recover(server: Server, *options: str) -> str:
     return done.out
 
 
+@pytest.mark.slow
 def test_q3_one_of_three_is_left(cluster: Cluster) -> None:
     """Two are destroyed: the third goes on alone with everything, two new ones join, the destroyed stay outside."""
     cluster.form(3)
@@ -59,6 +60,7 @@ def test_q3_one_of_three_is_left(cluster: Cluster) -> None:
     assert sorted(survivor.status()["voters"]) == ["s0", "s3", "s4"]
 
 
+@pytest.mark.slow
 def test_a_recovery_is_undone(cluster: Cluster) -> None:
     """After the recovered server ran and was killed: what it wrote since goes, what was there before comes back.
 

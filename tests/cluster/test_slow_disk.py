@@ -59,6 +59,7 @@ def hang_in_a_write(server: Server, disk: SlowDisk) -> None:
     assert (server.get("kept"), server.get(key)) == (b"1", None)
 
 
+@pytest.mark.slow
 def test_a_leader_whose_disk_is_stuck_hands_over_and_says_so(cluster: Cluster, program: Path) -> None:
     """The others serve, and it catches up when its disk goes on."""
     disks = on_slow_disks(cluster, 3, program)

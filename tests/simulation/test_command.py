@@ -47,6 +47,7 @@ def test_a_failing_seed_has_a_line_that_replays_it(capsys: pytest.CaptureFixture
     assert capsys.readouterr().out.splitlines()[-1] == failed[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("arguments", [("--replay", "3"), ("--seeds", "3-3", "--jobs", "1")])
 @pytest.mark.parametrize(("sink", "said"), [(">/dev/full", "error: cannot write the output"), ("| true", "")])
 def test_output_that_cannot_be_written(arguments: tuple[str, ...], sink: str, said: str) -> None:

@@ -67,6 +67,7 @@ def invariant(request: pytest.FixtureRequest) -> Iterator[Invariant]:
         yield invariant
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("invariant", MUTATIONS, indirect=True)
 def test_rule_that_is_switched_off_is_missed(invariant: Invariant) -> None:
     """By its name, and soon."""

@@ -31,6 +31,7 @@ QUICK = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*QUICK, "entry_of_any_size_is_taken"])
 def test_mutation_is_caught(name: str) -> None:
     """The product without this guard does not hold."""

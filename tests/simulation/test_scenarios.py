@@ -5,6 +5,7 @@ import pytest
 from tests.simulation.runner import run_seed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_writes_go_on_while_a_platform_replaces_and_scales(seed: int) -> None:
     """The platform looks only at readiness.  No write is lost, no pause is long, and the votes follow."""

@@ -71,6 +71,7 @@ KINDS = (
 )
 
 
+@pytest.mark.slow
 def test_storm_and_calm() -> None:
     """Every invariant of the judge holds in the storm, with every kind of fault in it; in the calm the cluster serves.
 
@@ -104,6 +105,7 @@ def test_the_raw_engine_violates_what_the_guard_holds() -> None:
     assert "convergence" in found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("guard", ["on", "off"])
 def test_seed_replays_run(guard: str) -> None:
     """A seed gives the same trace, byte for byte, in another process with another order of sets."""

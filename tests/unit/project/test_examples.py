@@ -42,6 +42,7 @@ def test_the_counter_service_counts_each_once(tmp_path: Path) -> None:
     assert text.endswith("the remaining two servers have 200: each command was applied once\n")
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_the_scheduler_does_each_job_once(tmp_path: Path) -> None:
     """The leader is stopped, another takes over with a higher token, and no job is done by both."""
@@ -54,6 +55,7 @@ def test_the_scheduler_does_each_job_once(tmp_path: Path) -> None:
     assert f"{first[1]} leads no more" in text
 
 
+@pytest.mark.slow
 @pytest.mark.cluster
 def test_the_carts_of_the_shop_survive_a_server(tmp_path: Path) -> None:
     """What one shop was told the others know when it is killed, and it knows what they were told when it is back."""

@@ -69,6 +69,7 @@ def contents(wheel: Path) -> dict[str, bytes]:
         return {name: archive.read(name) for name in archive.namelist() if not name.endswith("RECORD")}
 
 
+@pytest.mark.slow
 def test_the_wheel_holds_quorate_and_nothing_else(wheel: Path) -> None:
     """A top-level `storage` in site-packages would overwrite another package's, and be overwritten by it."""
     assert {name.split("/")[0] for name in contents(wheel)} == {"quorate", f"quorate_ha-{__version__}.dist-info"}
@@ -116,6 +117,7 @@ def test_a_given_link_that_is_none_stops_the_build(monkeypatch) -> None:
         project_urls(ROOT)
 
 
+@pytest.mark.slow
 def test_the_checkouts_names_do_not_leak(installed: Path, tmp_path: Path) -> None:
     """After an install only `quorate` is importable; actors, storage, transport and cli are not."""
     ask = f"from importlib.util import find_spec; print([name for name in {MOVED} if find_spec(name)])"

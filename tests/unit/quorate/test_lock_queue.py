@@ -253,6 +253,7 @@ async def test_a_waiter_queues_again_after_an_outage() -> None:
     assert await waiter > before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("why", ["time", "closed", "refused", "replaced"])
 async def test_a_waiter_gives_up_in_an_outage_for_a_reason(why: str) -> None:
     """Its time is over, its client is closed, its key file is refused, or its cluster is gone."""

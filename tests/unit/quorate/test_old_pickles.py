@@ -52,6 +52,7 @@ def build_wheel(checkout: Path, folder: Path) -> Path:
     return next(folder.glob("*.whl"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("earlier", "module"), MODULES_OF_FOUND, indirect=["earlier"])
 def test_pickles_of_an_earlier_checkout_load(module: bytes, earlier: tuple[str, str]) -> None:
     """A pickle names the module that each class had when it was written."""

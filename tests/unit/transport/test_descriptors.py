@@ -69,6 +69,7 @@ for free in range(int(first), int(last) + 1):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("what", "error", "needed", "last"),
     [("sync", "Unreachable", 12, 16), ("client", "Unreachable", 9, 16), ("node", "DescriptorsError", 64, 64)],

@@ -103,6 +103,7 @@ def test_every_message_is_heard() -> None:
     assert set(Lone("a").core._handlers) == set(BETWEEN_SERVERS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster_id", ["c0", ""])
 @settings(max_examples=50)
 @given(messages=st.lists(st.tuples(TEXTS, MESSAGES, st.sampled_from([0.0, 0.01, 1.0, 30.0])), max_size=12))

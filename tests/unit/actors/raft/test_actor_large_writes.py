@@ -59,6 +59,7 @@ async def test_a_small_write_passes_a_bulk_load_but_not_its_own_session(tmp_path
         assert list(built.answers) == [0, 1, 2, 3, 101, 102, *range(4, 24), 100]
 
 
+@pytest.mark.slow
 @story
 async def test_a_snapshot_keeps_ahead_of_a_bulk_load(tmp_path):
     """It wrote one chunk for each 4 MiB of log, so the log stayed in memory until the server had none left."""

@@ -20,6 +20,7 @@ FRAME = 24 + 4096
 HEADER = 32
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_", range(3))
 def test_every_acknowledged_write_survives_kill_9(tmp_path: Path, seed: int, round_: int) -> None:
     """Persist, then speak: whatever the writer has said is in the file, whenever it is killed."""

@@ -75,6 +75,7 @@ def test_a_lease_from_level_2_stays_its_owners():
     assert _allows(store, kv.Revoke(lease), SHOP)
 
 
+@pytest.mark.slow
 def test_a_client_that_takes_all_it_gets_leaves_20000_leases_for_the_next():
     """The count outlasts a restart, and falls when leases end."""
     store = _new_store()

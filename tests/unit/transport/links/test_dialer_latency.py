@@ -14,6 +14,7 @@ ONE_WAY_S = 0.3
 HANDSHAKE_S = 8 * ONE_WAY_S
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_heard", [False, True], ids=["silent", "heard"])
 async def test_a_handshake_with_a_server_far_away_comes_to_its_end(is_heard: bool) -> None:
     """An attempt that is cut off costs its whole time, and writes wait for a new leader's links.

@@ -31,6 +31,7 @@ async def given_up(server: Server, address: str) -> None:
     await until(lambda: server.links.why_down(address) and not server.links._dialer._probes, "the link is given up")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_secured", [False, True], ids=["no key", "key"])
 async def test_a_server_that_takes_the_place_of_another_program_is_reached(key: ClusterKey, is_secured: bool) -> None:
     """Only this server speaks, so nothing but its own dialling can bring the link up."""

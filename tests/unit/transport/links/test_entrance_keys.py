@@ -117,6 +117,7 @@ async def test_a_peer_without_a_key_is_refused(key: ClusterKey) -> None:
         assert not server.frames
 
 
+@pytest.mark.slow
 async def test_a_wrong_key_has_a_reason_in_words(key: ClusterKey, caplog: pytest.LogCaptureFixture) -> None:
     """The one who dials learns what the matter may be, and the other one where the wrong key is."""
     other = keys.parse(keys.generate().encode(), "generated")

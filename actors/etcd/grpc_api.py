@@ -24,9 +24,9 @@ from actors.etcd.json_http2 import Http2Exchange
 from actors.etcd.methods import METHODS, Kind, Method, Needs
 from actors.etcd.services import WAITING, Services
 from actors.etcd.store_client import LongRange
-from actors.gateway.admission.budget import FREE_BYTES, Places
+from actors.gateway.admission.budget import FREE_BYTES, Slots
 from actors.gateway.admission.memory import Reservation
-from actors.gateway.admission.pacing import Pace
+from actors.gateway.admission.pacing import DecodeThrottle
 from actors.http.limits import BODY_TIMEOUT_S
 from storage.kv.etcd_protocol import TOO_LARGE, RangeResponse
 from transport.util.text import shortened
@@ -50,15 +50,15 @@ class GrpcApi:
             with suppress(KeyError):  # it is refused, or for JSON alone
                 self._codecs[method] = Codec(method)
         self._methods = {one.route.encode(): one for one in METHODS if one in self._codecs or one.instead}
-        self._calls = Places()
+        self._calls = Slots()
         self._direct = DirectCalls(services, self._calls, self._repeat)
         self._direct_methods: dict[bytes | None, Method] = {
             path: one for path, one in self._methods.items() if one.name in METHOD_NAMES and not services.trace
         }
         self._health = grpc_health.Health()
-        self._health_calls = Places()
-        """They need no token, so they must not take the places of other calls."""
-        self._frames = Pace(monotonic)
+        self._health_calls = Slots()
+        """They need no token, so they must not take the slots of other calls."""
+        self._frames = DecodeThrottle(monotonic)
 
     def connection(self) -> GrpcConnection:
         """The protocol of a new connection."""

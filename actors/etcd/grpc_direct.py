@@ -18,7 +18,7 @@ from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import PREFIX_BYTES, Call
 from actors.etcd.sizes import result_bytes_max
 from actors.etcd.store_client import answer_bytes, encoded, result_of
-from actors.gateway.admission.budget import FREE_BYTES, Places
+from actors.gateway.admission.budget import FREE_BYTES, Slots
 from actors.gateway.admission.lease_guard import limited
 from actors.gateway.admission.pacing import UNPACED_BYTES_MAX
 from storage.kv.etcd_protocol import NOT_BEGUN, PutRequest, RangeRequest, RequestOp, TxnRequest
@@ -34,12 +34,12 @@ _FAILURE_BYTES_MAX: Final = result_bytes_max(TxnRequest(failure=[RequestOp(Range
 
 
 class DirectCalls:
-    """Begins calls on the short way.  places: those of all calls.  repeat: serves a counted call on the usual way."""
+    """Begins calls on the short way.  slots: those of all calls.  repeat: serves a counted call on the usual way."""
 
-    def __init__(self, services: Services, places: Places, repeat: Callable[[Call, Caller], Awaitable[None]]) -> None:
+    def __init__(self, services: Services, slots: Slots, repeat: Callable[[Call, Caller], Awaitable[None]]) -> None:
         self.admission = services.admission
         self.backend = services.backend
-        self.places = places
+        self.slots = slots
         self.repeat = repeat
 
     def begin(self, call: Call, caller: Caller, codec: Codec) -> bool:
@@ -51,16 +51,16 @@ class DirectCalls:
         message = bytes(data[PREFIX_BYTES:])
         if size <= UNPACED_BYTES_MAX:
             request = codec.decode(message)
-        elif self.admission.pace.is_due(client, size):
-            request = self.admission.pace.run(client, partial(codec.decode, message))
+        elif self.admission.throttle.is_due(client, size):
+            request = self.admission.throttle.run(client, partial(codec.decode, message))
         else:
             return False
-        if not _is_simple(request) or not self.places.take(client, limits.CALLS_MAX):
+        if not _is_simple(request) or not self.slots.take(client, limits.CALLS_MAX):
             return False
         try:
             DirectCall(self, call, caller, client, codec).begin(request)
         except EtcdError:
-            self.places.release(client)
+            self.slots.release(client)
             raise
         return True
 
@@ -173,7 +173,7 @@ class DirectCall:
     def _release(self, _task: object = None) -> None:
         self._caller.release()
         self._calls.admission.open_calls.pop(self._caller, None)
-        self._calls.places.release(self._client)
+        self._calls.slots.release(self._client)
 
 
 def _is_simple(request: RangeRequest | PutRequest | TxnRequest) -> bool:

@@ -36,7 +36,7 @@ RENEWALS_MAX: Final = 8_192
 _FLAT_PARTS_MAX: Final = 3 * TXN_OPS_MAX
 """The most comparisons and operations of a transaction without nested ones."""
 _PART_S: Final = 30e-6
-"""What each further one costs its client's pace.  Decoding, which is measured, is only a tenth of the work for it."""
+"""What each further one is charged to its client.  Decoding, which is measured, is only a tenth of the work for it."""
 
 
 class Keys:
@@ -75,7 +75,7 @@ class Keys:
         if caller.grant() is not None:
             caller.check("read" if kv.is_read_only(request) else "write", request)
         if nested := sum(1 for _ in islice(kv.parts_of(request), _FLAT_PARTS_MAX, kv.NESTED_OPS_MAX)):
-            caller.admission.pace.charge(caller.client, nested * _PART_S)
+            caller.admission.throttle.charge(caller.client, nested * _PART_S)
         return await self._store.call(request, caller.lease_rights())
 
     async def _read_own_copy(self, request: kv.RangeRequest, reserving: Reserving | None = None) -> Any:

@@ -18,7 +18,7 @@ from actors.etcd.auth import Caller, end_of
 from actors.etcd.errors import EtcdError
 from actors.etcd.keys import reserving_for
 from actors.etcd.store_client import answer_bytes
-from actors.gateway.admission.budget import Places
+from actors.gateway.admission.budget import Slots
 from storage.kv import etcd_protocol as kv
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ class Locks:
     def __init__(self, backend: Backend, leases: Leases) -> None:
         self._store = backend.store
         self._leases = leases
-        self._waiting = Places()
+        self._waiting = Slots()
 
     async def lock(self, request: m.LockRequest, caller: Caller) -> m.LockResponse:
         """Wait for a lock.  The name lock/NAME is Quorate's own lock NAME, with NAME percent-encoded."""

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
-from actors.gateway.admission.budget import Places
+from actors.gateway.admission.budget import Slots
 
 Request = TypeVar("Request")
 Result = TypeVar("Result")
@@ -18,7 +18,7 @@ Result = TypeVar("Result")
 _PER_TURN: Final = 256
 """Requests that one stream begins, and results that it yields, before others have a turn."""
 _STREAMS: Final = 4
-"""It takes so many streams to fill all places.  One whose client reads nothing leaves room for its others."""
+"""It takes so many streams to fill all slots.  One whose client reads nothing leaves room for its others."""
 
 
 class Pipeline:
@@ -26,7 +26,7 @@ class Pipeline:
 
     def __init__(self, ahead_max: int) -> None:
         self._ahead_max = ahead_max
-        self._places = Places()
+        self._slots = Slots()
 
     async def results(
         self, client: str, requests: AsyncIterator[Request], handle: Callable[[Request], Coroutine[Any, Any, Result]]
@@ -58,16 +58,16 @@ class Pipeline:
                 yield await begun[0]
                 begun.popleft()
                 if begun:
-                    self._places.release(client)
+                    self._slots.release(client)
                 has_ended.set()
                 if (number := number + 1) % _PER_TURN == 0:
                     await asyncio.sleep(0)
             reading.result()
         finally:
-            self._places.release(client, max(0, len(begun) - 1))
+            self._slots.release(client, max(0, len(begun) - 1))
             for task in (reading, *begun):
                 if not task.cancel() and not task.cancelled():
                     task.exception()  # or asyncio logs an error that no client waits for
 
     def _take_place(self, client: str, own: int) -> bool:
-        return own <= self._ahead_max // _STREAMS and self._places.take(client, self._ahead_max)
+        return own <= self._ahead_max // _STREAMS and self._slots.take(client, self._ahead_max)

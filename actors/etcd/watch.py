@@ -24,7 +24,7 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.feed import Feed, Options, Watcher
 from actors.etcd.messages import WatchCreateRequest, WatchRequest, WatchResponse
 from actors.etcd.pipeline import Pipeline
-from actors.gateway.admission.budget import FREE_BYTES, Places
+from actors.gateway.admission.budget import FREE_BYTES, Slots
 from actors.gateway.admission.memory import Reservation
 from actors.gateway.data.requests import SMALL_ANSWER_BYTES
 from storage.kv.etcd_protocol import RangeWatch, ResponseHeader, Revisions
@@ -53,11 +53,11 @@ _FANOUT_MAX: Final = 256
 
 
 class Watches:
-    """The service Watch.  places: the watchers of all streams."""
+    """The service Watch.  slots: the watchers of all streams."""
 
-    def __init__(self, backend: Backend, places: Places) -> None:
+    def __init__(self, backend: Backend, slots: Slots) -> None:
         self.backend = backend
-        self.places = places
+        self.slots = slots
         self.feed = Feed(backend)
         self.pipeline = Pipeline(_REQUESTS_MAX)
 
@@ -139,7 +139,7 @@ class _Stream:
         self._post(EtcdError(error.code, error.message) if isinstance(error, EtcdError) else error)
 
     def _close(self) -> None:
-        self._service.places.release(self._client, len(self._watchers))
+        self._service.slots.release(self._client, len(self._watchers))
         self._feed.waiting.discard(self)
         while self._watchers:
             self._feed.remove(self._watchers.popitem()[1])
@@ -201,7 +201,7 @@ class _Stream:
         start = request.start_revision or now.revision + 1
         query = RangeWatch(request.key or b"\0", request.range_end, start - 1)
         reason = self._why_not(request.watch_id, query)
-        if not reason and not self._service.places.take(self._client, WATCHERS_MAX):
+        if not reason and not self._service.slots.take(self._client, WATCHERS_MAX):
             reason = f"quorate: {WATCHERS_MAX} watches are open here: try another server"
         if reason:
             self._send(now.revision, _NO_ID, created=True, canceled=True, cancel_reason=reason)
@@ -210,7 +210,7 @@ class _Stream:
         self._send(now.revision, watch_id, created=True)
         if start < max(now.compact_revision, 0):
             self._send(0, watch_id, canceled=True, compact_revision=now.compact_revision or -1)
-            self._service.places.release(self._client)
+            self._service.slots.release(self._client)
             return
         watcher = self._watchers[watch_id] = Watcher(watch_id, self, query.after, query.after, request.fragment)
         options = Options(request.prev_kv, frozenset(request.filters))
@@ -243,7 +243,7 @@ class _Stream:
             self._notified.pop(watcher, None)
             if step := self._steps.pop(watcher, None):
                 step.cancel()
-            self._service.places.release(self._client)
+            self._service.slots.release(self._client)
             self._send(revision, watch_id, canceled=True, compact_revision=compact_revision)
 
     # --- rounds -------------------------------------------------------------------------------------------------------

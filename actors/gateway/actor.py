@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from actors.app import STORE
 from actors.gateway.admission.admission import Admission, Denied, Reason
-from actors.gateway.admission.pacing import Backlog, Pace
+from actors.gateway.admission.pacing import Backlog, DecodeThrottle
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.admission.screening import UNSCREENED_BYTES_MAX, why_too_large
 from actors.gateway.data.leaderless import Leaderless
@@ -100,7 +100,7 @@ class Gateway(Actor):
         self._raft = context.ref("raft")
         self._commits: dict[tuple[Sender, int], Change | None] = {}
         """Commits of restores whose audit line waits for their answer, by sender and request."""
-        self._backlog = Backlog(Pace(context.now), self._limits.pending_bytes_max)
+        self._backlog = Backlog(DecodeThrottle(context.now), self._limits.pending_bytes_max)
         self._resumes = False
         """Whether a `Resume` is on its way."""
         self._ticking = False
@@ -121,7 +121,7 @@ class Gateway(Actor):
     def on_request(self, msg: Request, sender: Sender) -> None:
         """Handle a request with full rights, or one that the actor of HTTP or of etcd's API has checked."""
         if sender.routing_id and (len(msg.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.lines):
-            self._pace(msg, sender, partial(self._take, msg, sender))
+            self._throttle(msg, sender, partial(self._take, msg, sender))
         else:
             self._take(msg, sender)
 
@@ -130,7 +130,7 @@ class Gateway(Actor):
         """Handle a request from a client with a limited key file."""
         sender = replace(sender, key_file=self._admission.key_file_name(msg.grant))
         if len(msg.request.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.lines:
-            self._pace(msg.request, sender, partial(self._take_limited, msg, sender))
+            self._throttle(msg.request, sender, partial(self._take_limited, msg, sender))
         else:
             self._take_limited(msg, sender)
 
@@ -146,7 +146,7 @@ class Gateway(Actor):
             self._resumes = True
             self.context.after(min(self._backlog.wait_s(), self._limits.tick_s), Resume())
 
-    def _pace(self, request: Request, sender: Sender, take: Callable[[], None]) -> None:
+    def _throttle(self, request: Request, sender: Sender, take: Callable[[], None]) -> None:
         work = partial(self._screen, request, sender, take, self.context.boot_now())
         if self._stopping.is_set():
             work()

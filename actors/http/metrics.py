@@ -13,7 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import generate_latest
 from prometheus_client.registry import Collector
 
-from actors.gateway.admission.budget import Places
+from actors.gateway.admission.budget import Slots
 from actors.gateway.operations.metrics import DEFINITIONS, PREFIX, Samples
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -32,7 +32,7 @@ class HttpCounts:
     """Counts requests by route and class of status, and open watches."""
 
     def __init__(self) -> None:
-        self.streams = Places()
+        self.streams = Slots()
         self._answered: Counter[tuple[str, str]] = Counter()
 
     @web.middleware

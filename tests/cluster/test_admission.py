@@ -18,7 +18,7 @@ from grpclib.exceptions import GRPCError, StreamTerminatedError
 from actors.etcd.grpc.schema import messages_of
 from actors.etcd.store_client import LongRange
 from actors.gateway.admission.budget import Budget, Pool
-from actors.gateway.admission.pacing import Pace
+from actors.gateway.admission.pacing import DecodeThrottle
 from actors.gateway.data.requests import GatewayCore
 from storage.kv import lease_rights
 from storage.kv.protocol import encode
@@ -191,7 +191,10 @@ async def too_many_operations_are_refused_in_the_clients_share_of_the_time(serve
     else:
         call, why = shop.call("kv/txn", success=[{}] * 2_000), "too many operations"
 
-    with patch.object(Pace, "run", autospec=True, side_effect=Pace.run) as paced, pytest.raises(Exception, match=why):
+    with (
+        patch.object(DecodeThrottle, "run", autospec=True, side_effect=DecodeThrottle.run) as paced,
+        pytest.raises(Exception, match=why),
+    ):
         await call
     paced.assert_called_once()
 
@@ -203,7 +206,10 @@ async def nested_transactions_are_charged_for_more_than_their_decoding(server, c
     reads = [{"request_range": {"key": "c2hvcC9h"}}] * 63  # shop/a
 
     async def charged_s(success):
-        with patch.object(Pace, "run", lambda _, __, work: work()), patch.object(Pace, "charge") as charge:
+        with (
+            patch.object(DecodeThrottle, "run", lambda _, __, work: work()),
+            patch.object(DecodeThrottle, "charge") as charge,
+        ):
             await shop.call("kv/txn", success=success)
         return max((call.args[1] for call in charge.call_args_list if call.args[0] == "token:shop"), default=0)
 
@@ -370,7 +376,7 @@ async def a_write_that_is_under_way_ends_in_doubt(server, connect):
 
 @rule(*WITH_TOKENS)
 async def one_client_cannot_take_the_last_watches(server, connect):
-    """The limit is 16 here, which leaves two places to spare."""
+    """The limit is 16 here, which leaves two slots to spare."""
     greedy, other = await connect("greedy"), await connect("other")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("actors.http.api.STREAMS_MAX", 16)

@@ -23,7 +23,7 @@ from actors.etcd.grpc.frames import GOAWAY, PREFACE, frame
 from actors.etcd.grpc.port import Undecided
 from actors.etcd.grpc.schema import COMPILED, FileDescriptorSet, messages_of
 from actors.etcd.methods import METHODS
-from actors.gateway.admission.pacing import Pace
+from actors.gateway.admission.pacing import DecodeThrottle
 from actors.gateway.data.requests import GatewayCore
 from quorate import KeyValue, Node, NodeConfig
 from scripts.protos import compile_to
@@ -518,7 +518,7 @@ async def test_the_listener_may_have_tls(scene, tmp_path):
         await call.send(call.connection.transport.get_extra_info("peercert")["subject"][0][0][1].encode())
         call.connection.go_away()
 
-    grpc = partial(GrpcConnection, lambda call: call.start(serve), Pace(asyncio.get_running_loop().time))
+    grpc = partial(GrpcConnection, lambda call: call.start(serve), DecodeThrottle(asyncio.get_running_loop().time))
     listen = asyncio.get_running_loop().create_server
     async with await listen(lambda: Undecided(asyncio.Protocol, grpc), HOST, scene.port, ssl=ours):
         client = await scene.connect(ssl=theirs)

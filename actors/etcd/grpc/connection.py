@@ -17,7 +17,7 @@ from actors.etcd.grpc.headers import header_block
 from actors.etcd.grpc.http2 import Http2, Stream
 from actors.etcd.grpc.limits import CALLS_PER_CONNECTION_MAX, CONTROL_FRAMES_PER_S
 from actors.gateway.admission.memory import Reservation
-from actors.gateway.admission.pacing import SHARE_PERCENT, UNPACED_BYTES_MAX, Pace
+from actors.gateway.admission.pacing import SHARE_PERCENT, UNPACED_BYTES_MAX, DecodeThrottle
 from actors.http.guard import request_log
 from actors.http.limits import IDLE_S
 from storage.kv.etcd_protocol import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, EtcdError
@@ -271,7 +271,7 @@ class Call:
 class GrpcConnection(asyncio.BufferedProtocol):
     """The protocol of a connection.  begin: takes each new call, and has to end it or `start` it."""
 
-    def __init__(self, begin: Callable[[Call], object], pace: Pace) -> None:
+    def __init__(self, begin: Callable[[Call], object], throttle: DecodeThrottle) -> None:
         self.h2 = Http2(CALLS_PER_CONNECTION_MAX)
         self.loop = asyncio.get_running_loop()
         self.calls: dict[int, Call] = {}
@@ -283,7 +283,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
         self.is_refused = False
         """Whether it is beyond the limit of connections."""
         self._begin = begin
-        self._pace = pace
+        self._throttle = throttle
         self._buffer = memoryview(bytearray(BYTES_PER_TURN))
         self._blocked: dict[Call, tuple[memoryview, asyncio.Future[None]]] = {}
         """The calls that wait for room, with their unsent bytes.  The one whose turn is next comes first."""
@@ -375,8 +375,8 @@ class GrpcConnection(asyncio.BufferedProtocol):
             if took_s <= _READ_S + _CALL_S * max(0, len(h2.streams) - streams):
                 took_s = 0.0
         if took_s or h2.unearned:
-            self._pace.charge(self.host, max(took_s, h2.unearned * _CONTROL_FRAME_S))
-            if wait_s := self._pace.wait_s(self.host):
+            self._throttle.charge(self.host, max(took_s, h2.unearned * _CONTROL_FRAME_S))
+            if wait_s := self._throttle.wait_s(self.host):
                 self._rests = True
                 self.transport.pause_reading()
                 self.loop.call_later(wait_s, self._end_rest)

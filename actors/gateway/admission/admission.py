@@ -17,10 +17,10 @@ from os.path import commonprefix
 from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol, Self, TypeVar
 
-from actors.gateway.admission.budget import Places, Pool
+from actors.gateway.admission.budget import Pool, Slots
 from actors.gateway.admission.lease_guard import NoLeasesError, rights_of, with_rights
 from actors.gateway.admission.memory import Memory, Reader, Reservation
-from actors.gateway.admission.pacing import UNPACED_BYTES_MAX, Pace
+from actors.gateway.admission.pacing import UNPACED_BYTES_MAX, DecodeThrottle
 from actors.gateway.admission.permissions import why_refused
 from actors.keyring.keyring import Keyring
 from transport.links.port import peer_host
@@ -84,13 +84,13 @@ class Admission:
     ) -> None:
         self.tokens = tokens
         self.rate = rate
-        self.pace = Pace(monotonic)
+        self.throttle = DecodeThrottle(monotonic)
         self.identity = identity
         self._keyring = keyring or Keyring(None)
         self._proven: dict[KeyGrant, str] = {}
         self._proven_by = self._keyring.ring
         self.memory = Memory()
-        self.etcd_watchers = Places()
+        self.etcd_watchers = Slots()
         self.open_calls: dict[Caller, Serving] = {}
         """The calls that depend on a token, and what serves them."""
         if tokens is not None:
@@ -240,7 +240,7 @@ class Caller:
         """Decode a request.  A large one waits for its client's turn."""
         if len(body) <= UNPACED_BYTES_MAX:
             return decode(body)
-        return await self.admission.pace.decode(self.client, decode, body)
+        return await self.admission.throttle.decode(self.client, decode, body)
 
     def error(self, reason: Reason, why: str) -> Exception:
         """The exception for a refusal.  An API with errors of its own overrides this."""

@@ -5,7 +5,7 @@
 2. A client has a share of each pool.  Its reservations wait in order, and clients take turns.
 3. Small reservations have a share of their own, and the last quarter of the pool.  So a watch goes on beside a long
    list, also where both programs count as one client.
-4. Calls and watches are counted, and one client cannot take the last places.
+4. Calls and watches are counted, and one client cannot take the last slots.
 """
 
 from __future__ import annotations
@@ -112,17 +112,17 @@ class Budget(Generic[Holder]):
 
 
 def with_spare(limit: int) -> int:
-    """The most that all clients together get of `Places` with this limit."""
+    """The most that all clients together get of `Slots` with this limit."""
     return limit + limit // 8
 
 
 def fits_spare(used: int, own: int, limit: int) -> bool:
-    """Whether a client may have `own` places while all have `used`, which is over the limit."""
+    """Whether a client may have `own` slots while all have `used`, which is over the limit."""
     return used <= with_spare(limit) and own <= limit // 16
 
 
-class Places:
-    """Counts what clients have open.  Beyond the limit, spare places are left for clients that have few."""
+class Slots:
+    """Counts what clients have open.  Beyond the limit, spare slots are left for clients that have few."""
 
     def __init__(self) -> None:
         self.used = 0
@@ -132,7 +132,7 @@ class Places:
         return client in self._used_by
 
     def take(self, client: Hashable, limit: int, count: int = 1) -> bool:
-        """Take places, if this client may have them."""
+        """Take slots, if this client may have them."""
         used, own = self.used + count, self._used_by.get(client, 0) + count
         if used > limit and not fits_spare(used, own, limit):
             return False
@@ -140,7 +140,7 @@ class Places:
         return True
 
     def release(self, client: Hashable, count: int = 1) -> None:
-        """Give places back."""
+        """Give slots back."""
         self.used -= count
         if left := self._used_by.pop(client, 0) - count:
             self._used_by[client] = left

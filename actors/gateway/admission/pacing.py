@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable
 from typing import Final, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
-from actors.gateway.admission.budget import Places
+from actors.gateway.admission.budget import Slots
 
 T = TypeVar("T")
 
@@ -30,7 +30,7 @@ _CHARGE_MAX_S: Final = 0.5
 _CLIENTS_KEPT: Final = 4_096
 
 
-class Pace:
+class DecodeThrottle:
     """Knows when each client's next turn is."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -85,10 +85,10 @@ class Backlog:
     The connections of one key file share its time and its room, and take turns.
     """
 
-    def __init__(self, pace: Pace, bytes_max: int) -> None:
-        self._pace = pace
+    def __init__(self, throttle: DecodeThrottle, bytes_max: int) -> None:
+        self._throttle = throttle
         self._bytes_max = bytes_max
-        self._room = Places()
+        self._room = Slots()
         self.lines: dict[Hashable, deque[_Work]] = {}
         """By connection.  The one whose turn is next comes first."""
 
@@ -96,8 +96,8 @@ class Backlog:
         """Do the work, now or later.  False if it would have to wait, and there is no room."""
         client = key_file or connection
         size += UNPACED_BYTES_MAX  # an empty request takes memory too
-        if connection not in self.lines and client not in self._room and not self._pace.wait_s(client):
-            self._pace.run(client, work)
+        if connection not in self.lines and client not in self._room and not self._throttle.wait_s(client):
+            self._throttle.run(client, work)
         elif self._room.take(client, self._bytes_max, size):
             self.lines.setdefault(connection, deque()).append(_Work(client, work, size))
         else:
@@ -106,16 +106,16 @@ class Backlog:
 
     def wait_s(self) -> float:
         """The time until `resume` has work to do."""
-        return min(map(self._pace.wait_s, {line[0].client for line in self.lines.values()}))
+        return min(map(self._throttle.wait_s, {line[0].client for line in self.lines.values()}))
 
     def resume(self, *, everything: bool = False) -> None:
         """Do the work whose turn has come."""
         turns, resting = [*self.lines], set()
         # Four busy clients fill all the time between them, so this has to end by itself.
-        ends_at = self._pace.clock() + _BURST_S
+        ends_at = self._throttle.clock() + _BURST_S
         for connection in turns:
             client, work, size = self.lines[connection][0]
-            if not everything and (client in resting or self._pace.wait_s(client)):
+            if not everything and (client in resting or self._throttle.wait_s(client)):
                 resting.add(client)
                 continue
             line = self.lines.pop(connection)
@@ -124,6 +124,6 @@ class Backlog:
                 self.lines[connection] = line
                 turns.append(connection)
             self._room.release(client, size)
-            self._pace.run(client, work)
-            if not everything and self._pace.clock() > ends_at:
+            self._throttle.run(client, work)
+            if not everything and self._throttle.clock() > ends_at:
                 return

@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Final
 
 from attrs import define
 
-from actors.gateway.admission.budget import SMALL_BYTES, Places
+from actors.gateway.admission.budget import SMALL_BYTES, Slots
 from actors.gateway.data.pending_watches import ChangesFor, PendingWatch, PendingWatches
 from actors.gateway.data.requests import Answer, refusal
 from actors.raft.core.messages import Follow, Read
@@ -114,7 +114,7 @@ class Watches:
         """Watches whose answer has not been sent."""
         self.raw_count = 0
         """Those of them that stand for the watchers of etcd's API."""
-        self._places = Places()
+        self._slots = Slots()
         self._reader = _Reader()
         self._waiting = PendingWatches()
         """Watches that the reader serves."""
@@ -155,8 +155,8 @@ class Watches:
     def request(self, now: float, sender: Sender, request: Request) -> None:
         """A client asks.  The payload is the bytes of a Watch, a RangeWatch or a RawWatch."""
         client = sender.key_file or sender.routing_id or sender.actor
-        if is_full := not self._places.take(client, self._limits.watches_max):
-            self._places.take(client, maxsize)  # until its refusal is sent
+        if is_full := not self._slots.take(client, self._limits.watches_max):
+            self._slots.take(client, maxsize)  # until its refusal is sent
         self.count += 1
         try:
             query = decode_watch(decode_payload(request.payload))
@@ -324,7 +324,7 @@ class Watches:
             response = make_response(pending)
             self.count -= 1
             self.raw_count -= pending.is_raw
-            self._places.release(pending.sender.key_file or pending.sender.routing_id or pending.sender.actor)
+            self._slots.release(pending.sender.key_file or pending.sender.routing_id or pending.sender.actor)
             yield Answer(pending.sender, response)
             size += len(response.payload)
             if size >= self._limits.watch_bytes_per_turn:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.gateway.admission.budget import SMALL_BYTES, Places, Pool
+from actors.gateway.admission.budget import SMALL_BYTES, Pool, Slots
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.data.requests import GatewayCore
 from actors.runtime.actor import Sender
@@ -66,13 +66,13 @@ def test_no_order_of_calls_overdraws_the_pool_or_leaves_a_waiter(seed):
     assert (waiting, pool.waiting, pool.used) == ({}, {}, 0)
 
 
-def test_places_beyond_the_limit_are_for_clients_with_few():
+def test_slots_beyond_the_limit_are_for_clients_with_few():
     """One client may have the whole limit."""
-    places = Places()
-    taken = [sum(places.take(client, 160) for _ in range(200)) for client in "abcd"]
+    slots = Slots()
+    taken = [sum(slots.take(client, 160) for _ in range(200)) for client in "abcd"]
     assert taken == [160, 10, 10, 0]
-    places.release("a", 160)
-    assert places.take("d", 160, 140)
+    slots.release("a", 160)
+    assert slots.take("d", 160, 140)
 
 
 def test_a_client_that_fills_the_gateway_leaves_room_for_another():

@@ -11,7 +11,7 @@ from msgspec.msgpack import decode, encode
 from actors.app import STORE
 from actors.config import NodeConfig
 from actors.etcd import json_codec
-from actors.gateway.admission.pacing import Backlog, Pace
+from actors.gateway.admission.pacing import Backlog, DecodeThrottle
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.admission.screening import why_too_large
 from actors.gateway.data.messages import Finish
@@ -101,13 +101,13 @@ def test_json_with_too_many_operations_is_refused_before_they_are_made(request_)
 async def test_a_stream_of_refused_requests_gets_a_quarter_of_the_time_and_others_go_first():
     """Each takes 0.1 s of this clock."""
     loop, decoded = asyncio.get_running_loop(), []
-    pace, began = Pace(lambda: loop.time() + 0.1 * len(decoded)), loop.time()
+    throttle, began = DecodeThrottle(lambda: loop.time() + 0.1 * len(decoded)), loop.time()
 
     def refuse(body):
         decoded.append(body[:1])
         raise ValueError
 
-    calls = [pace.decode(client, refuse, client * 1_000) for client in [b"a"] * 11 + [b"b"]]
+    calls = [throttle.decode(client, refuse, client * 1_000) for client in [b"a"] * 11 + [b"b"]]
     await asyncio.gather(*calls, return_exceptions=True)
 
     assert decoded.index(b"b") == 1
@@ -117,7 +117,7 @@ async def test_a_stream_of_refused_requests_gets_a_quarter_of_the_time_and_other
 def test_a_backlog_keeps_the_order_and_has_a_size():
     """A full one still serves a client that need not wait."""
     done, idle_s = [], 0
-    backlog = Backlog(Pace(lambda: idle_s + 0.1 * len(done)), 25_000)
+    backlog = Backlog(DecodeThrottle(lambda: idle_s + 0.1 * len(done)), 25_000)
 
     assert [backlog.add("a", partial(done.append, n), 10_000) for n in range(4)] == [True, True, True, False]
     assert backlog.add("b", partial(done.append, "b"), 10_000)
@@ -130,7 +130,7 @@ def test_a_backlog_keeps_the_order_and_has_a_size():
 def test_the_connections_of_a_key_file_share_its_time_and_room_and_take_turns():
     """Another client still finds room to wait."""
     done, idle_s = [], 0
-    backlog = Backlog(Pace(lambda: idle_s + 0.1 * len(done)), 35_000)
+    backlog = Backlog(DecodeThrottle(lambda: idle_s + 0.1 * len(done)), 35_000)
 
     added = [backlog.add(name, partial(done.append, name), 11_000, "key:shop") for name in "abbcd"]
     assert added == [True, True, True, True, False]
@@ -151,7 +151,7 @@ async def test_requests_that_wait_for_their_turn_are_answered(monkeypatch, timeo
     async with Server(CONFIG) as server:
         linked({ONE: server.stage})
         await server.follow(ONE)
-        monkeypatch.setattr(Pace, "wait_s", lambda *_: 1.0)
+        monkeypatch.setattr(DecodeThrottle, "wait_s", lambda *_: 1.0)
         for number, command in enumerate((b"a" * 9_000, b"b"), 1):
             server.from_client(b"client", Request(number, "propose", encode([command]), timeout_ms))
         await server.stage.settle(1)

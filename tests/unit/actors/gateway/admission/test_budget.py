@@ -96,6 +96,6 @@ def test_a_reader_may_be_slow_but_must_not_stop():
 
 def test_the_manifest_requests_the_sum_of_the_limits():
     """Rounded up to 256 MiB."""
-    manifest = (Path(__file__).parents[4] / "deploy/kubernetes/quorate.yaml").read_text()
+    manifest = (Path(__file__).parents[5] / "deploy/kubernetes/quorate.yaml").read_text()
     (requested,) = re.findall(r"requests: \{cpu: \w+, memory: (\d+)Mi\}", manifest)
     assert 0 <= int(requested) * MIB - sum(size for _, size, _ in memory_rows()) < 256 * MIB

@@ -2,7 +2,7 @@
 PYTHON ?= python3
 VENV := .venv
 RUN := $(VENV)/bin/python
-INSTALL := $(RUN) -m pip install --quiet --disable-pip-version-check
+INSTALL := $(RUN) -m pip install --quiet --disable-pip-version-check --constraint constraints.txt
 READY := $(VENV)/.ready
 SERVERS_READY := $(VENV)/.servers-ready
 BENCH_READY := $(VENV)/.bench-ready
@@ -13,6 +13,7 @@ FUZZ_READY := $(VENV)/.fuzz-ready
 PATRONI_READY := $(VENV)/.patroni-ready
 PACKAGE_READY := $(VENV)/.package-ready
 DOCS_READY := $(VENV)/.docs-ready
+ACTIONLINT := $(VENV)/actionlint/bin/actionlint
 ROUNDS ?= 20
 SECONDS ?= 60
 SEEDS ?= 0-1999
@@ -23,106 +24,62 @@ LATE ?= 1
 # What is imported again and again is compiled once, here too where Python is told to keep nothing of it.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help setup demo test unit simulate mutate fuzz live chaos linearizable platform bookings neighbours soak page recipes beat etcd patroni kubernetes operating package deployments distance lint format check bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-serf scale snapshots growth failover gossip-scale reference docs clean
+##@ Daily work
+.PHONY: help setup demo test unit lint format check reference docs hooks clean
 
 help:           ## Show the targets
-	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 18
+	@sed -n -e 's/^##@ /\n/p' -e 's/^\([a-z-]*\):[^#]*## /  \1\t/p' $(MAKEFILE_LIST) | tail -n +2 | expand -t 20
 
 setup: $(READY) ## Create .venv and install the dependencies
-
-$(RUN):
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-		|| { echo "Quorate needs Python 3.11 or newer: run make PYTHON=/path/to/python3.11" >&2; exit 1; }
-	@echo "creating $(VENV) (once) ..."
-	@$(PYTHON) -m venv $(VENV) \
-		|| { echo "cannot create $(VENV): on Debian install python3-venv" >&2; rm -rf $(VENV); exit 1; }
-
-$(READY): pyproject.toml hatch_build.py | $(RUN)
-	@echo "installing Quorate and the tools to develop it into $(VENV) (once) ..."
-	@# Release 0.1.0 was called quorate, and owns the same command.
-	@$(RUN) -m pip uninstall -qq --yes quorate
-	@$(INSTALL) --editable '.[dev]'
-	@$(RUN) -c 'from bench.needs import compile_modules; compile_modules()'
-	@touch $@
-
-# What a server imports, and no tool of development: half the time.
-$(SERVERS_READY): pyproject.toml | $(RUN)
-	@echo "installing what the servers import into $(VENV) (once) ..."
-	@$(RUN) -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' \
-		> $(VENV)/servers.txt
-	@$(INSTALL) --requirement $(VENV)/servers.txt
-	@$(RUN) -c 'from bench.needs import compile_modules; compile_modules()'
-	@touch $@
 
 demo: $(or $(wildcard $(READY)),$(SERVERS_READY)) ## Three servers, a killed leader, nothing lost: the main job, in under a minute
 	@$(RUN) scripts/demo.py
 
 # Stories of real servers wait as much as they work: one worker more than there are processors leaves none of these idle.
-test: $(READY)  ## Run all tests, on every processor
+test: $(READY)  ## Run the tests, but the slow and long ones, on every processor
 	@$(RUN) -m pytest -n $$(($$(nproc) + 1)) --dist worksteal
-
-slow: $(READY) ## The stories that take too long for make test (5 minutes)
-	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
-
-long: $(READY) ## The stories that take too long for CI (15 minutes)
-	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
 
 unit: $(READY)  ## Run the unit tests alone
 	@$(RUN) -m pytest tests/unit
 
-simulate: $(READY) ## Thousands of simulated runs with every fault: SEEDS=0-1999 PLATFORM_SEEDS=0-99
-	@$(RUN) -m tests.simulation --seeds $(SEEDS)
-	@$(RUN) -m tests.simulation --scenario deposing --seeds 0-19
-	@$(RUN) -m tests.simulation --scenario stalling --seeds 0-39
-	@$(RUN) -m tests.simulation --scenario platform --seeds $(PLATFORM_SEEDS)
+lint: $(READY)  ## Style and types
+	@$(RUN) -m ruff check .
+	@$(RUN) -m ruff format --check .
+	@$(RUN) -m mypy .
 
-mutate: $(READY) ## Switch each part of the guard off in turn: all of them have to be found out (10 minutes)
-	@$(RUN) -m tests.simulation.mutate
+format: $(READY) ## Put the code into the project's format
+	@$(RUN) -m ruff format .
+	@$(RUN) -m ruff check --fix .
 
-fuzz: $(FUZZ_READY) ## Fuzz HTTP/2's frames and headers for MINUTES=30, guided by coverage
-	@$(RUN) -m tests.fuzz.http2 -max_total_time=$$(($(MINUTES) * 60)) -print_final_stats=1
+check: lint test ## Style, types and make test: run it before you propose a change
 
-chaos: $(READY) ## The chaos tests for long: ROUNDS=20 rounds of each story
-	@QUORATE_SEED=random QUORATE_CHAOS_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/chaos -m chaos -rP
+reference: $(READY) ## Make the references of Python, commands, configuration, HTTP and metrics anew, in docs/
+	@$(RUN) -m scripts.reference
 
-live: $(READY)  ## All stories of real servers, also the long ones that make test leaves out (12 minutes)
-	@QUORATE_SEED=random $(RUN) -m pytest tests/cluster tests/chaos -m "cluster or chaos"
+docs: $(DOCS_READY) ## Build the manual into a searchable site, build/site; a broken link or a page outside the navigation fails
+	@rm -rf build/site build/doctrees
+	@$(RUN) -m sphinx --quiet --fail-on-warning --conf-dir scripts/site --doctree-dir build/doctrees . build/site
+	@echo "open build/site/index.html"
 
-linearizable: ROUNDS = 30
-linearizable: $(READY) ## Chaos on real servers under the linearizability checker: ROUNDS=30 of SECONDS=60
-	@$(RUN) -m tests.chaos --rounds $(ROUNDS) --seconds $(SECONDS)
+hooks: $(READY) ## Let git run ruff before each commit
+	@$(INSTALL) pre-commit
+	@$(RUN) -m pre_commit install
 
-platform: $(READY) ## Replace all servers ROUNDS=20 times by probe and signal, then scale; HOSTS=1: on hosts of their own (root)
-	@$(RUN) -m tests.autoscaler --rounds $(ROUNDS) $(if $(HOSTS),--hosts)
+clean:          ## Remove the virtual environment and what the tools left
+	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
-bookings: $(READY) ## The example on three hosts takes 10,000 bookings through kills, replacements and an upgrade (root; Debian: iproute2)
-	@$(INSTALL) --editable '.[bookings-tests]'
-	@$(RUN) -m tests.bookings
+##@ Suites that CI runs too
+.PHONY: slow recipes etcd kubernetes operating package workflow
 
-neighbours: $(READY) ## Misbehaving clients at each port must not harm a steady one (5 minutes); ROWS="grpc json/ranges" runs some
-	@$(RUN) -m bench.neighbours $(ROWS)
-
-soak: $(READY)  ## Everything at once for MINUTES=30 on busy processors: all are told within LATE=1 s, and nothing grows
-	@$(RUN) -m tests.soak --minutes $(MINUTES) --late $(LATE)
-
-page: $(PAGE_READY) ## The status page in a real Chromium, also behind nginx (Debian: chromium-driver, nginx-light), in two minutes
-	@$(RUN) -m tests.page.needs
-	@$(RUN) -m pytest tests/page -m page
+slow: $(READY) ## The stories that take too long for make test (5 minutes)
+	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
 
 recipes: $(RECIPES_READY) ## The programs of the docs with FastAPI, Flask, Celery and APScheduler, in a minute
 	@$(RUN) -m pytest tests/recipes -m "recipes and not long" -n auto
 
-beat: $(RECIPES_READY) ## Three Celery beats whose leader dies ROUNDS=20 times: no tick twice, none LATE=1 s beyond the ttl
-	@QUORATE_BEAT_ROUNDS=$(ROUNDS) QUORATE_BEAT_LATE=$(LATE) $(RUN) -m pytest tests/recipes -m beat -rP
-
 etcd: $(ETCD_READY) ## etcd's API beside a real etcd, under etcdctl and the suites of its clients (Debian: etcd-server, etcd-client)
 	@$(RUN) -m bench.needs etcd etcdctl
 	@$(RUN) -m pytest tests/etcd -m "etcd and not long" -n 3 --dist loadfile
-
-patroni: ROUNDS = 1
-patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: ROUNDS=1 of two minutes (Debian: postgresql)
-	@$(RUN) -m tests.patroni.needs
-	@QUORATE_PATRONI_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/patroni -m patroni --quiet --capture=no --exitfirst
 
 kubernetes: SIZE = full
 kubernetes: $(READY) ## Kubernetes' control plane on Quorate through kills, restarts and a restore; SIZE=short (micromamba; Debian: etcd-client)
@@ -137,23 +94,68 @@ package: $(PACKAGE_READY) ## Try the package with pip, uv, pipx, each Python and
 	@QUORATE_ALSO='$(ALSO)' $(RUN) -m pytest tests/package -m package -n 2 --dist worksteal
 	@$(RUN) -m hatchling build --clean
 
+workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (micromamba)
+	@$(ACTIONLINT) .github/workflows/*.yml
+
+##@ Longer suites
+.PHONY: long live simulate mutate linearizable chaos platform bookings neighbours soak fuzz page beat patroni deployments
+
+long: $(READY) ## The stories that take too long for CI (15 minutes)
+	@$(RUN) -m pytest -m long -n $$(($$(nproc) + 1)) --dist worksteal
+
+live: $(READY)  ## All stories of real servers, also the slow and long ones, with new seeds (30 minutes)
+	@QUORATE_SEED=random $(RUN) -m pytest tests/cluster tests/chaos -m "cluster or chaos"
+
+simulate: $(READY) ## Thousands of simulated runs with every fault: SEEDS=0-1999 PLATFORM_SEEDS=0-99
+	@$(RUN) -m tests.simulation --seeds $(SEEDS)
+	@$(RUN) -m tests.simulation --scenario deposing --seeds 0-19
+	@$(RUN) -m tests.simulation --scenario stalling --seeds 0-39
+	@$(RUN) -m tests.simulation --scenario platform --seeds $(PLATFORM_SEEDS)
+
+mutate: $(READY) ## Switch each part of the guard off in turn: all of them have to be found out (10 minutes)
+	@$(RUN) -m tests.simulation.mutate
+
+linearizable: ROUNDS = 30
+linearizable: $(READY) ## Chaos on real servers under the linearizability checker: ROUNDS=30 of SECONDS=60
+	@$(RUN) -m tests.chaos --rounds $(ROUNDS) --seconds $(SECONDS)
+
+chaos: $(READY) ## The chaos tests for long: ROUNDS=20 rounds of each story
+	@QUORATE_SEED=random QUORATE_CHAOS_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/chaos -m chaos -rP
+
+platform: $(READY) ## Replace all servers ROUNDS=20 times by probe and signal, then scale; HOSTS=1: on hosts of their own (root)
+	@$(RUN) -m tests.autoscaler --rounds $(ROUNDS) $(if $(HOSTS),--hosts)
+
+bookings: $(READY) ## The example on three hosts takes 10,000 bookings through kills, replacements and an upgrade (root; Debian: iproute2)
+	@$(INSTALL) --editable '.[bookings-tests]'
+	@$(RUN) -m tests.bookings
+
+neighbours: $(READY) ## Misbehaving clients at each port must not harm a steady one (5 minutes); ROWS="grpc json/ranges" runs some
+	@$(RUN) -m bench.neighbours $(ROWS)
+
+soak: $(READY)  ## Everything at once for MINUTES=30 on busy processors: all are told within LATE=1 s, and nothing grows
+	@$(RUN) -m tests.soak --minutes $(MINUTES) --late $(LATE)
+
+fuzz: $(FUZZ_READY) ## Fuzz HTTP/2's frames and headers for MINUTES=30, guided by coverage
+	@$(RUN) -m tests.fuzz.http2 -max_total_time=$$(($(MINUTES) * 60)) -print_final_stats=1
+
+page: $(PAGE_READY) ## The status page in a real Chromium, also behind nginx (Debian: chromium-driver, nginx-light), in two minutes
+	@$(RUN) -m tests.page.needs
+	@$(RUN) -m pytest tests/page -m page
+
+beat: $(RECIPES_READY) ## Three Celery beats whose leader dies ROUNDS=20 times: no tick twice, none LATE=1 s beyond the ttl
+	@QUORATE_BEAT_ROUNDS=$(ROUNDS) QUORATE_BEAT_LATE=$(LATE) $(RUN) -m pytest tests/recipes -m beat -rP
+
+patroni: ROUNDS = 1
+patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: ROUNDS=1 of two minutes (Debian: postgresql)
+	@$(RUN) -m tests.patroni.needs
+	@QUORATE_PATRONI_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/patroni -m patroni --quiet --capture=no --exitfirst
+
 deployments: $(READY) ## The unit under systemd, the image, compose and Kubernetes (root; Compose 2; Debian: debootstrap, systemd-container, buildah)
 	@$(INSTALL) --editable '.[deploy-tests]'
 	@$(RUN) -m pytest tests/operating/test_systemd.py tests/operating/test_containers.py -m operating
 
-distance: $(READY) ## Failovers of both profiles on slow links (8 minutes; root; Debian: vde-switch, vde-wirefilter), into docs/performance.md
-	@$(RUN) -m tests.operating.distance
-
-lint: $(READY)  ## Style and types
-	@$(RUN) -m ruff check .
-	@$(RUN) -m ruff format --check .
-	@$(RUN) -m mypy .
-
-format: $(READY) ## Put the code into the project's format
-	@$(RUN) -m ruff format .
-	@$(RUN) -m ruff check --fix .
-
-check: lint test ## What has to pass before a change lands
+##@ Benchmarks
+.PHONY: bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-serf failover distance growth scale snapshots gossip-scale
 
 bench: $(BENCH_READY) ## Compare with etcd and raw PySyncObj on this machine (15 minutes), into docs/performance.md
 	@$(RUN) -m bench.needs
@@ -181,6 +183,9 @@ failover: $(BENCH_READY) ## Time failovers of Quorate and etcd (5 minutes), into
 	@$(RUN) -m bench.needs
 	@$(RUN) -m bench.failover
 
+distance: $(READY) ## Failovers of both profiles on slow links (8 minutes; root; Debian: vde-switch, vde-wirefilter), into docs/performance.md
+	@$(RUN) -m tests.operating.distance
+
 growth: $(BENCH_READY) ## Five million puts: does anything grow for ever? (10 minutes), into docs/performance.md
 	@$(RUN) bench/growth.py --out docs/results/growth
 
@@ -195,6 +200,32 @@ gossip-scale: $(READY) ## Gossip of up to 3,000 simulated members: detection, lo
 		|| $(INSTALL) --editable '.[bench]'
 	@$(RUN) -m tests.membership
 
+# What the targets install.
+
+$(RUN):
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
+		|| { echo "Quorate needs Python 3.11 or newer: run make PYTHON=/path/to/python3.11" >&2; exit 1; }
+	@echo "creating $(VENV) (once) ..."
+	@$(PYTHON) -m venv $(VENV) \
+		|| { echo "cannot create $(VENV): on Debian install python3-venv" >&2; rm -rf $(VENV); exit 1; }
+
+$(READY): pyproject.toml constraints.txt hatch_build.py | $(RUN)
+	@echo "installing Quorate and the tools to develop it into $(VENV) (once) ..."
+	@# Release 0.1.0 was called quorate, and owns the same command.
+	@$(RUN) -m pip uninstall -qq --yes quorate
+	@$(INSTALL) --editable '.[dev]'
+	@$(RUN) -c 'from bench.needs import compile_modules; compile_modules()'
+	@touch $@
+
+# What a server imports, and no tool of development: half the time.
+$(SERVERS_READY): pyproject.toml | $(RUN)
+	@echo "installing what the servers import into $(VENV) (once) ..."
+	@$(RUN) -c 'import tomllib; print(*tomllib.load(open("pyproject.toml", "rb"))["project"]["dependencies"], sep="\n")' \
+		> $(VENV)/servers.txt
+	@$(INSTALL) --requirement $(VENV)/servers.txt
+	@$(RUN) -c 'from bench.needs import compile_modules; compile_modules()'
+	@touch $@
+
 $(BENCH_READY): $(READY)
 	@$(INSTALL) --editable '.[bench]'
 	@touch $@
@@ -208,7 +239,7 @@ $(PAGE_READY): $(READY)
 	@touch $@
 
 $(RECIPES_READY): $(READY)
-	@$(RUN) -m pip install --quiet --disable-pip-version-check --editable '.[recipes]'
+	@$(INSTALL) --editable '.[recipes]'
 	@touch $@
 
 $(ETCD_READY): $(READY)
@@ -223,17 +254,9 @@ $(PATRONI_READY): $(READY)
 	@$(INSTALL) --editable '.[patroni-tests]'
 	@touch $@
 
-reference: $(READY) ## Make the references of Python, commands, configuration, HTTP and metrics anew, in docs/
-	@$(RUN) -m scripts.reference
-
 $(DOCS_READY): $(READY)
 	@$(INSTALL) --editable '.[docs]'
 	@touch $@
 
-docs: $(DOCS_READY) ## Build the manual into a searchable site, build/site; a broken link or a page outside the navigation fails
-	@rm -rf build/site build/doctrees
-	@$(RUN) -m sphinx --quiet --fail-on-warning --conf-dir scripts/site --doctree-dir build/doctrees . build/site
-	@echo "open build/site/index.html"
-
-clean:          ## Remove the virtual environment and what the tools left
-	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
+$(ACTIONLINT): | $(RUN)
+	@micromamba create -qy -p "$(CURDIR)/$(VENV)/actionlint" --override-channels -c conda-forge actionlint=1.7.11

@@ -111,7 +111,7 @@ class _Failure:
 
 def _run_story(task: tuple[Mutation, bool]) -> int:
     one, is_mutated = task
-    arguments = ["-q", "-x", "-p", "no:cacheprovider", f"tests/unit/{one.story}"]
+    arguments = ["-q", "-x", "-m", "", "-p", "no:cacheprovider", f"tests/unit/{one.story}"]
     failure = _Failure()
     with redirect_stdout(StringIO()), redirect_stderr(StringIO()), one.apply() if is_mutated else nullcontext():
         code = pytest.main(arguments, plugins=[failure])

@@ -263,11 +263,11 @@ def age_s(age_ms: int) -> float | None:
 # --- attested reads ---------------------------------------------------------------------------------------------------
 #
 # A leader may answer a lone linearizable read only after a round trip to a majority. In an attested read the client
-# asks the leader and enough followers at the same time, and that round trip is saved. Each of them gives its *word*.
+# asks the leader and enough followers at the same time, and that round trip is saved. Each of them gives its *attestation*.
 # Why that is as good (compare the thesis, section 6.4):
 #
-# 1. The leader's word holds its term and the voters of its latest configuration, and comes with the answer from what it
-#    had committed, all at a moment after the read began. A follower's word holds its term, at such a moment too.
+# 1. The leader's attestation holds its term and the voters of its latest configuration, and comes with the answer from what it
+#    had committed, all at a moment after the read began. A follower's attestation holds its term, at such a moment too.
 # 2. Suppose that a majority of those voters is in the leader's term. Then no leader of a later term was elected before
 # the read began: a majority had to vote for it, and one of these servers among them. Its term would have been later
 # from then on, also after a crash. Configurations one change apart have majorities that meet, and there is never more
@@ -280,7 +280,7 @@ def age_s(age_ms: int) -> float | None:
 LENGTH_BYTES = 2
 
 
-class Word(msgspec.Struct, frozen=True, array_like=True):
+class Attestation(msgspec.Struct, frozen=True, array_like=True):
     """A server's report of its term.  voters: their ids, if it leads and has committed an entry of its term."""
 
     server: str
@@ -288,25 +288,25 @@ class Word(msgspec.Struct, frozen=True, array_like=True):
     voters: list[str]
 
 
-_decode_word = decoder(Word)
+_decode_attestation = decoder(Attestation)
 
 
-def encode_word(word: Word) -> bytes:
-    """Encode a term report.  It starts an answer; the leader's result of the query follows."""
-    encoded = _encode(word)
+def encode_attestation(attestation: Attestation) -> bytes:
+    """Encode an attestation.  It starts an answer; the leader's result of the query follows."""
+    encoded = _encode(attestation)
     return len(encoded).to_bytes(LENGTH_BYTES) + encoded
 
 
-def decode_word(answer: bytes) -> tuple[Word, bytes]:
-    """A server's term report, and its answer to the query, b"" unless it leads. Raises WireError."""
+def decode_attestation(answer: bytes) -> tuple[Attestation, bytes]:
+    """A server's attestation, and its answer to the query, b"" unless it leads. Raises WireError."""
     end = LENGTH_BYTES + int.from_bytes(answer[:LENGTH_BYTES])
     try:
-        return _decode_word(answer[LENGTH_BYTES:end]), answer[end:]
+        return _decode_attestation(answer[LENGTH_BYTES:end]), answer[end:]
     except ValueError as error:
         raise WireError(f"a server's word does not decode: {error}") from error
 
 
-def is_confirmed(leader: Word, words: Sequence[Word]) -> bool:
+def is_confirmed(leader: Attestation, attestations: Sequence[Attestation]) -> bool:
     """Whether a majority of the leader's voters, itself included, has said that it is in the leader's term."""
-    agreeing = {word.server for word in (leader, *words) if word.term == leader.term}
+    agreeing = {attestation.server for attestation in (leader, *attestations) if attestation.term == leader.term}
     return len(agreeing.intersection(leader.voters)) > len(leader.voters) // 2

@@ -15,7 +15,7 @@ from actors.raft.core.entries import encode_commands, time_of
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
 from actors.raft.core.messages import Read, SnapshotChunk
 from storage.disk.raft_messages import RaftWrite
-from transport.protocol import ATTESTED, LINEARIZABLE, Word, encode_word
+from transport.protocol import ATTESTED, LINEARIZABLE, Attestation, encode_attestation
 
 NEWS_S: Final = 2.0
 """How long after a read or watch a server counts as having readers.  Open watches ask more often than this."""
@@ -43,10 +43,10 @@ def _attest(query: Query, core: RaftCore, applier: Applier) -> None:
     """Answer with this server's term. A leader adds its voters and what its state is at the present commit index."""
     state = core.state
     if core.leader.is_established:
-        word = Word(state.self_id, state.engine.term, sorted(state.configuration.voters))
-        applier.read_at(state.engine.commit, query, encode_word(word))
+        attestation = Attestation(state.self_id, state.engine.term, sorted(state.configuration.voters))
+        applier.read_at(state.engine.commit, query, encode_attestation(attestation))
     else:
-        applier.say(query[0], encode_word(Word(state.self_id, state.engine.term, [])))
+        applier.say(query[0], encode_attestation(Attestation(state.self_id, state.engine.term, [])))
 
 
 NOTICED_S: Final = 0.01

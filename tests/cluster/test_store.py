@@ -13,7 +13,7 @@ from quorate import Client, TooLarge
 from storage.kv.protocol import TXN_OPS_MAX, VALUE_BYTES_MAX
 from tests.support.cluster import Cluster
 from transport.client import quorum_reads as client_attested
-from transport.protocol import Word, is_confirmed
+from transport.protocol import Attestation, is_confirmed
 
 pytestmark = pytest.mark.cluster
 
@@ -30,11 +30,11 @@ def test_any_server_takes_writes_and_linearizable_reads(shared: Cluster) -> None
 
 
 def test_a_lone_reader_confirms_its_reads_itself(shared: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The words of the leader and of a follower are enough, and what is read is what was written last."""
+    """The attestations of the leader and of a follower are enough, and what is read is what was written last."""
     weighed: list[bool] = []
 
-    def weigh(leader: Word, words: Sequence[Word]) -> bool:
-        weighed.append(is_confirmed(leader, words))
+    def weigh(leader: Attestation, attestations: Sequence[Attestation]) -> bool:
+        weighed.append(is_confirmed(leader, attestations))
         return weighed[-1]
 
     monkeypatch.setattr(client_attested, "is_confirmed", weigh)

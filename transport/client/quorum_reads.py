@@ -14,7 +14,7 @@ from typing import Final
 from attrs import define, field
 
 from transport.client.requests import Call, Calls
-from transport.protocol import ATTESTED, Word, decode_word, is_confirmed
+from transport.protocol import ATTESTED, Attestation, decode_attestation, is_confirmed
 from transport.wire import WireError
 
 PATIENCE_S: Final = 0.25
@@ -53,14 +53,14 @@ class QuorumReads:
 
 @define(eq=False)
 class _Read:
-    """One query in flight.  words: the servers' reports of their terms.  leader: the leader's report."""
+    """One query in flight.  attestations: the servers' reports of their terms.  leader: the leader's report."""
 
     reads: QuorumReads
     call: Call
     outstanding: int
     pause_until: float
-    words: list[Word] = field(factory=list)
-    leader: Word | None = None
+    attestations: list[Attestation] = field(factory=list)
+    leader: Attestation | None = None
     value: bytes = b""
 
     def heard(self, answer: bytes | None) -> None:
@@ -70,7 +70,7 @@ class _Read:
         self.outstanding -= 1
         if answer is not None:
             self._weigh(answer)
-        if self.leader is not None and is_confirmed(self.leader, self.words):
+        if self.leader is not None and is_confirmed(self.leader, self.attestations):
             self.outstanding = 0
             self.reads.confirmed += 1
             if not self.call.promise.done():
@@ -80,12 +80,12 @@ class _Read:
 
     def _weigh(self, answer: bytes) -> None:
         try:
-            word, value = decode_word(answer)
+            attestation, value = decode_attestation(answer)
         except WireError:
             return
-        self.words.append(word)
-        if word.voters and (self.leader is None or word.term > self.leader.term):
-            self.leader, self.value = word, value
+        self.attestations.append(attestation)
+        if attestation.voters and (self.leader is None or attestation.term > self.leader.term):
+            self.leader, self.value = attestation, value
 
 
 @define(eq=False)

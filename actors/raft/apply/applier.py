@@ -185,25 +185,25 @@ class Applier:
         if index <= self.applied:
             self._answer_copies()
 
-    def read_at(self, index: int, query: Query, word: bytes = b"") -> None:
-        """Answer a query as soon as ``index`` is applied; the answer begins with ``word``."""
+    def read_at(self, index: int, query: Query, attestation: bytes = b"") -> None:
+        """Answer a query as soon as ``index`` is applied; the answer begins with ``attestation``."""
         if index <= self.applied:
-            self.read_now(query, word)
+            self.read_now(query, attestation)
         else:
             self._reads_seen += 1
-            heapq.heappush(self._reads, (index, self._reads_seen, query, word))
+            heapq.heappush(self._reads, (index, self._reads_seen, query, attestation))
 
-    def read_now(self, query: Query, word: bytes = b"") -> None:
+    def read_now(self, query: Query, attestation: bytes = b"") -> None:
         """Answer a query from the state as it is, in this turn or one of the next."""
         is_crowded = self._read_bytes >= READ_BYTES_PER_TURN or bool(self._due)
         if is_long_read(query[1]) or ((is_crowded or self._long) and self._is_large(query[1])):
-            self._long.append((query, word))
+            self._long.append((query, attestation))
             self.has_due = True
         elif is_crowded:
-            self._due.append((query, word))
+            self._due.append((query, attestation))
             self.has_due = True
         else:
-            self._read(query, word)
+            self._read(query, attestation)
 
     def read_on(self) -> None:
         """Answer queries that were put off, as far as this turn allows."""
@@ -218,9 +218,9 @@ class Applier:
                 self._read(*self._long.popleft())
         self.has_due = bool(self._due or self._long)
 
-    def say(self, key: int, word: bytes) -> None:
-        """Answer a query with ``word`` alone."""
-        self.answers.append((key, "ok", word))
+    def say(self, key: int, attestation: bytes) -> None:
+        """Answer a query with ``attestation`` alone."""
+        self.answers.append((key, "ok", attestation))
 
     def refuse(self, keys: Sequence[int], code: str, why: bytes = b"") -> None:
         """Answer without applying anything."""
@@ -240,13 +240,13 @@ class Applier:
         self._remembering = machine if isinstance(machine, Remembering) else None
         self._weighing = machine if isinstance(machine, Weighing) else None
 
-    def _read(self, query: Query, word: bytes) -> None:
+    def _read(self, query: Query, attestation: bytes) -> None:
         if self.holds_reads:
-            self.read_at(self.applied + 1, query, word)
+            self.read_at(self.applied + 1, query, attestation)
             return
         key, body = query
         try:
-            answer = word + self._machine.read(body)
+            answer = attestation + self._machine.read(body)
         except Exception as error:
             _log.exception("a query failed")
             self.answers.append((key, "failed", fault_of(error).encode()))
@@ -254,7 +254,7 @@ class Applier:
             # A list may have looked at many keys for a short answer, and so may a long transaction.
             self._read_bytes += max(len(answer), max(LIST_BYTES, _QUERY_WEIGHT * len(body)) if asks_much(body) else 0)
             self.answers.append((key, "ok", answer))
-            self.needs_age |= not word
+            self.needs_age |= not attestation
 
     def _is_large(self, query: bytes) -> bool:
         return self._weighing is not None and self._weighing.answer_bytes(query) >= LARGE_BYTES

@@ -15,7 +15,7 @@ from actors.raft.proposals import Repeats
 from storage.sessions import SessionMachine
 from tests.simulation.mutations.table import Patch, Table
 from transport.client import quorum_reads as client_attested
-from transport.protocol import Word, encode_word
+from transport.protocol import Attestation, encode_attestation
 
 MUTATIONS = Table()
 
@@ -81,19 +81,22 @@ def a_new_leader_reads_at_once() -> Patch:
 
 
 @MUTATIONS.row(20, scenario="deposing")
-def words_of_any_term_confirm_a_read() -> Patch:
+def attestations_of_any_term_confirm_a_read() -> Patch:
     """an attested read is confirmed by servers that may have voted for another leader since"""
 
-    def is_confirmed(leader: Word, words: Sequence[Word]) -> bool:
-        return len({word.server for word in words}.intersection(leader.voters)) > len(leader.voters) // 2
+    def is_confirmed(leader: Attestation, attestations: Sequence[Attestation]) -> bool:
+        return (
+            len({attestation.server for attestation in attestations}.intersection(leader.voters))
+            > len(leader.voters) // 2
+        )
 
     return patch.object(client_attested, "is_confirmed", is_confirmed)
 
 
 @MUTATIONS.row(20, scenario="deposing")
-def a_leaders_word_confirms_a_read() -> Patch:
+def a_leaders_attestation_confirms_a_read() -> Patch:
     """an attested read is confirmed by the leader alone"""
-    return patch.object(client_attested, "is_confirmed", lambda leader, words: True)
+    return patch.object(client_attested, "is_confirmed", lambda leader, attestations: True)
 
 
 @MUTATIONS.row(20, scenario="deposing", seed=2)
@@ -103,7 +106,9 @@ def a_new_leader_attests_at_once() -> Patch:
     def attest(query: Query, core: RaftCore, applier: Applier) -> None:
         state = core.state
         voters = sorted(state.configuration.voters) if state.engine.is_leader else []
-        applier.read_at(state.engine.commit, query, encode_word(Word(state.self_id, state.engine.term, voters)))
+        applier.read_at(
+            state.engine.commit, query, encode_attestation(Attestation(state.self_id, state.engine.term, voters))
+        )
 
     return patch.object(attesting, "_attest", attest)
 
@@ -123,7 +128,9 @@ def a_minority_confirms_a_read() -> Patch:
 @MUTATIONS.row(20, seed=3)
 def a_read_does_not_wait_to_be_applied() -> Patch:
     """a read is answered from the state as it is, whatever index it has to see"""
-    return patch.object(Applier, "read_at", lambda self, index, query, word=b"": self.read_now(query, word))
+    return patch.object(
+        Applier, "read_at", lambda self, index, query, attestation=b"": self.read_now(query, attestation)
+    )
 
 
 @MUTATIONS.row(21, seed=2)

@@ -74,9 +74,9 @@ FORMS = {
         of(list[session_protocol.Outcome]), session_protocol.encode_outcomes, session_protocol.decode_outcomes
     ),
     "word": Form(
-        lambda rng: (value_of(attestation.Word, rng), b"answer"),
-        lambda value: attestation.encode_word(value[0]) + value[1],
-        attestation.decode_word,
+        lambda rng: (value_of(attestation.Attestation, rng), b"answer"),
+        lambda value: attestation.encode_attestation(value[0]) + value[1],
+        attestation.decode_attestation,
         WireError,
     ),
     "queries": Form(of(list[bytes]), envelope.wrap_queries, envelope.unwrap_queries),

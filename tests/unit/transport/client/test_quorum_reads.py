@@ -8,12 +8,12 @@ from tests.unit.transport.client.harness import A, B, Bench, Promise
 from transport.client.errors import Unreachable
 from transport.client.quorum_reads import PATIENCE_S, PAUSE_S, QuorumReads
 from transport.client.requests import Call
-from transport.protocol import LINEARIZABLE, Word, decode_word, encode_word, is_confirmed
+from transport.protocol import LINEARIZABLE, Attestation, decode_attestation, encode_attestation, is_confirmed
 from transport.wire import WireError
 
 C = "10.0.0.3:7946"
 VOTERS = ["a", "b", "c"]
-LEADER = encode_word(Word("a", 7, VOTERS)) + b"value"
+LEADER = encode_attestation(Attestation("a", 7, VOTERS)) + b"value"
 
 
 class AttestedBench(Bench):
@@ -37,32 +37,32 @@ def test_the_leader_and_a_follower_of_its_term_confirm_a_read(back: tuple[int, i
     promise = bench.read(B)
     assert [(address, request.op) for address, request in bench.sent] == [(A, "read"), (B, "read")]
 
-    words = {2: LEADER, 1: encode_word(Word("b", 7, []))}
+    attestations = {2: LEADER, 1: encode_attestation(Attestation("b", 7, []))}
     for one in back:
         assert promise.result is None
-        bench.answer([words[one], 5, 0], back=one)
+        bench.answer([attestations[one], 5, 0], back=one)
 
     assert promise.result == b"value"
     assert bench.calls.is_idle
 
 
 @pytest.mark.parametrize(
-    "words",
+    "attestations",
     [
-        (LEADER, encode_word(Word("b", 8, []))),  # it may have voted for another leader
-        (LEADER, encode_word(Word("b", 6, []))),
-        (LEADER, encode_word(Word("d", 7, []))),  # no voter
+        (LEADER, encode_attestation(Attestation("b", 8, []))),  # it may have voted for another leader
+        (LEADER, encode_attestation(Attestation("b", 6, []))),
+        (LEADER, encode_attestation(Attestation("d", 7, []))),  # no voter
         (LEADER, LEADER),
         (LEADER, b"\xff\xffnonsense"),
-        (encode_word(Word("a", 7, [])), encode_word(Word("b", 7, []))),  # nobody leads
+        (encode_attestation(Attestation("a", 7, [])), encode_attestation(Attestation("b", 7, []))),  # nobody leads
     ],
 )
-def test_without_a_majority_of_one_term_a_read_goes_the_common_way(words: tuple[bytes, bytes]) -> None:
+def test_without_a_majority_of_one_term_a_read_goes_the_common_way(attestations: tuple[bytes, bytes]) -> None:
     """And so do those of a while: the new leader has to be found first."""
     bench = AttestedBench()
     promise = bench.read(B)
-    bench.answer([words[0], 5, 0], back=2)
-    bench.answer([words[1], 5, 0])
+    bench.answer([attestations[0], 5, 0], back=2)
+    bench.answer([attestations[1], 5, 0])
 
     assert bench.flush() == [[[b"query"], "linearizable"]]
     bench.answer([[b"value"], 6, 0])
@@ -76,11 +76,11 @@ def test_of_five_two_followers_are_needed() -> None:
     """One alone is no majority with the leader."""
     bench = AttestedBench()
     promise = bench.read(B, C)
-    bench.answer([encode_word(Word("a", 7, [*VOTERS, "d", "e"])) + b"value", 5, 0], back=3)
-    bench.answer([encode_word(Word("b", 7, [])), 5, 0], back=2)
+    bench.answer([encode_attestation(Attestation("a", 7, [*VOTERS, "d", "e"])) + b"value", 5, 0], back=3)
+    bench.answer([encode_attestation(Attestation("b", 7, [])), 5, 0], back=2)
     assert promise.result is None
 
-    bench.answer([encode_word(Word("c", 7, [])), 5, 0])
+    bench.answer([encode_attestation(Attestation("c", 7, [])), 5, 0])
 
     assert promise.result == b"value"
 
@@ -94,7 +94,7 @@ def test_a_server_that_stands_still_is_not_waited_for_long() -> None:
     assert bench.calls.expire(PATIENCE_S, "") == {B}
 
     assert bench.flush(now=PATIENCE_S) == [[[b"query"], "linearizable"]]
-    bench.answer([encode_word(Word("b", 7, [])), 5, 0], back=2, now=PATIENCE_S)
+    bench.answer([encode_attestation(Attestation("b", 7, [])), 5, 0], back=2, now=PATIENCE_S)
     assert promise.result is None, "it comes too late"
 
 
@@ -121,17 +121,17 @@ def test_without_a_connection_nothing_is_begun() -> None:
     assert not bench.reads.begin(0.0, Call(LINEARIZABLE, b"query", 10.0, Promise()), A, [B])
 
 
-def test_words_travel() -> None:
+def test_an_attestation_decodes_as_it_was_encoded() -> None:
     """And what is none is found out."""
-    assert decode_word(LEADER) == (Word("a", 7, VOTERS), b"value")
-    assert decode_word(encode_word(Word("b", 1, []))) == (Word("b", 1, []), b"")
+    assert decode_attestation(LEADER) == (Attestation("a", 7, VOTERS), b"value")
+    assert decode_attestation(encode_attestation(Attestation("b", 1, []))) == (Attestation("b", 1, []), b"")
     for answer in (b"", b"\x00", b"\x00\x02\x01\x02", LEADER[:5]):
         with pytest.raises(WireError):
-            decode_word(answer)
+            decode_attestation(answer)
 
 
 def test_a_cluster_of_one_confirms_itself() -> None:
     """Its leader is the majority; of two, both are."""
-    assert is_confirmed(Word("a", 1, ["a"]), [])
-    assert not is_confirmed(Word("a", 1, ["a", "b"]), [Word("a", 1, ["a", "b"])])
-    assert not is_confirmed(Word("a", 1, []), [])
+    assert is_confirmed(Attestation("a", 1, ["a"]), [])
+    assert not is_confirmed(Attestation("a", 1, ["a", "b"]), [Attestation("a", 1, ["a", "b"])])
+    assert not is_confirmed(Attestation("a", 1, []), [])

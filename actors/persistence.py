@@ -39,7 +39,7 @@ from tenacity import AsyncRetrying, retry_if_exception_type, wait_fixed
 
 from actors.runtime.actor import Actor, Context, Sender, StartAnew, handles
 from actors.runtime.jobs import Job, Jobs
-from storage.disk.disk_thread import STALL_S, Pace
+from storage.disk.disk_thread import STALL_S, CommitLatency
 from storage.disk.keyring_file import KeyringWrite, KeyringWritten, write_keyring
 from storage.disk.quarantine import begin_quarantine, end_quarantine, keep_evidence
 from storage.disk.raft_messages import (
@@ -136,7 +136,7 @@ class PersistenceActor(Actor):
         self._raft: RaftDb
         self._serf: SerfDb
         self._jobs = Jobs(context, data_dir.thread)
-        self._pace = Pace()
+        self._latency = CommitLatency()
         self._tell_raft = context.ref("raft").tell
         self._raft_incarnation = 0
         self._written = 0
@@ -209,7 +209,7 @@ class PersistenceActor(Actor):
             self._tell_raft(RaftWritten(msg.incarnation, msg.sequence))
             return
         try:
-            if self._full is not None or self._pace.needs_thread(self.context.now()):
+            if self._full is not None or self._latency.needs_thread(self.context.now()):
                 yield from self._commit("raft.db", partial(self._prepare_write, msg), is_of_log=True)
             else:
                 self._write_on_loop(msg)
@@ -398,7 +398,7 @@ class PersistenceActor(Actor):
     def _look(self) -> None:
         try:
             try:
-                self._data_dir.look()
+                self._data_dir.check_intact()
             except StorageError as error:
                 self._fail(error)
         except WriteError as error:
@@ -468,9 +468,9 @@ class PersistenceActor(Actor):
         if file:
             self._commits[file].add(elapsed_s)
         if is_of_log:
-            self._pace.note(ended, elapsed_s)
+            self._latency.note(ended, elapsed_s)
         if elapsed_s >= STALL_S:
-            self._pace.stalled(ended)
+            self._latency.stalled(ended)
             what = f"a commit of {file}" if file else "tidying the files"
             _log.warning("%s took %.0f ms: the disk is slow or busy", what, elapsed_s * 1000)
 

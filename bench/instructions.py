@@ -40,8 +40,9 @@ def count(*_):
 
 signal.signal(signal.SIGURG, count)
 if os.path.exists("storage/disk/disk_thread.py"):
-    from storage.disk.disk_thread import Pace
-    Pace.needs_thread = lambda self, now: False
+    from storage.disk import disk_thread
+    latency = getattr(disk_thread, "CommitLatency", None) or disk_thread.Pace  # its name in 0.3.0
+    latency.needs_thread = lambda self, now: False
 runpy.run_path("cli.py", run_name="__main__")
 """
 """Valgrind writes its count when a process ends, and a child inherits the count so far. It makes every

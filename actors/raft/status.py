@@ -120,7 +120,7 @@ def _server_view(core: RaftCore, server: Server) -> ServerView:
 
 def _is_stalled(core: RaftCore, server_id: str) -> bool:
     progress = core.leader.progress.get(server_id)
-    return progress is not None and progress.pace.is_stalled
+    return progress is not None and progress.lag.is_stalled
 
 
 def _match(core: RaftCore, server_id: str) -> int | None:

@@ -56,7 +56,7 @@ class DirLock:
         self._is_parents = False
         tell_forks(self)
 
-    def look(self) -> None:
+    def retake(self) -> None:
         """Take the lock again when its file was removed or replaced: another server could be started here."""
         path = self._folder / LOCK_FILE
         with suppress(OSError):
@@ -249,20 +249,20 @@ class DataDir:
         self._serf = SerfDb(self.path / SERF_DB)
         return self._serf
 
-    def look(self) -> None:
+    def check_intact(self) -> None:
         """Make sure that the files are as this server left them, and that no other one can be started here.
 
-        Raises as `RaftDb.look`.
+        Raises as `RaftDb.check_intact`.
         """
         for db in (self._raft, self._serf):
             if db is not None:
-                db.look()
-        self._lock.look()
+                db.check_intact()
+        self._lock.retake()
 
     def check_log(self) -> None:
         """Read all of raft.db while it is in use, as a start would. Blocks. Raises StorageError."""
         self.thread.wait()
-        self.look()
+        self.check_intact()
         for fault in (self._raft or self.open_raft()).faults():
             raise CorruptFile(self.path / RAFT_DB, fault)
 

@@ -21,36 +21,38 @@ WARY_S: Final = 10.0
 """How long after a stall another one is expected."""
 QUIET_S: Final = 0.05
 """Writes that are so far apart can afford the thread."""
-_DOUBT_MAX: Final = 16
+_SLOW_SCORE_MAX: Final = 16
 _FORK_WAIT_S: Final = 0.1
 
 
-class Pace:
-    """Says whether the next write of the log goes to the thread.
+class CommitLatency:
+    """Tracks how long commits take, to decide whether the next write of the log goes to the thread.
 
     The thread costs a lone write a fifth to a half more processor time. So the loop commits by itself, but only a
     steady stream of writes to a disk that has shown itself to be fast.
     """
 
     def __init__(self) -> None:
-        self._doubt = _DOUBT_MAX
+        self._slow_score = _SLOW_SCORE_MAX
         """Rises with each slow commit, and falls faster with each fast one: a busy processor makes some look slow."""
         self._stalled_at = self._ended_at = -inf
 
     def needs_thread(self, now: float) -> bool:
         """Whether a commit that begins now may be slow, or is too rare to be worth the risk."""
-        return self._doubt > _DOUBT_MAX // 2 or now - self._ended_at > QUIET_S or now - self._stalled_at < WARY_S
+        return (
+            self._slow_score > _SLOW_SCORE_MAX // 2 or now - self._ended_at > QUIET_S or now - self._stalled_at < WARY_S
+        )
 
     def note(self, ended_at: float, elapsed_s: float) -> None:
-        """A write of the log took so long."""
+        """Record how long a write of the log took."""
         self._ended_at = ended_at
         if elapsed_s >= SLOW_S:
-            self._doubt = min(self._doubt + 1, _DOUBT_MAX)
-        elif self._doubt:
-            self._doubt = max(self._doubt - 3, 0)
+            self._slow_score = min(self._slow_score + 1, _SLOW_SCORE_MAX)
+        elif self._slow_score:
+            self._slow_score = max(self._slow_score - 3, 0)
 
     def stalled(self, ended_at: float) -> None:
-        """Any commit took `STALL_S` or longer."""
+        """Record that a commit, of any file, took `STALL_S` or longer."""
         self._stalled_at = ended_at
 
 

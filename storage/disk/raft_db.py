@@ -347,14 +347,14 @@ class RaftDb:
             put_state(self._file.connection, state)
         self._state = state
 
-    def look(self) -> None:
+    def check_intact(self) -> None:
         """Make sure that what was written is still on the disk, and count the free pages.
 
         Raises FileGone, or as ``write``.
         """
-        self._file.look()
+        self._file.check_intact()
         snapshot = self._snapshots.present.in_force
-        self._space.look(reserved_bytes=snapshot.size if snapshot else 0)
+        self._space.count_free_pages(reserved_bytes=snapshot.size if snapshot else 0)
 
     @property
     def fold_error(self) -> str:

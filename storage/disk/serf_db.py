@@ -181,10 +181,10 @@ class SerfDb:
         """`write` up to its commit."""
         return self._prepare(replace(self.me, **_outcome(self.me, write)), write.upsert, write.remove)
 
-    def look(self) -> None:
-        """As `RaftDb.look`."""
-        self._file.look()
-        self._space.look()
+    def check_intact(self) -> None:
+        """As `RaftDb.check_intact`."""
+        self._file.check_intact()
+        self._space.count_free_pages()
 
     @property
     def fold_error(self) -> str:

@@ -217,7 +217,7 @@ class SqliteFile:
         """Within a transaction: let only releases that know this level open the file."""
         self.connection.execute(f"PRAGMA user_version = {FORMAT + level - 1}")
 
-    def look(self) -> None:
+    def check_intact(self) -> None:
         """Make sure that what was written is still on the disk. Raises FileGone, or as `transaction`."""
         if not self._pair.has_log(is_sure=True):
             self._begin_log()
@@ -457,7 +457,7 @@ class FreeSpace:
         self._surplus = 0
         """How many pages to give back."""
 
-    def look(self, reserved_bytes: int = 0) -> None:
+    def count_free_pages(self, reserved_bytes: int = 0) -> None:
         """Count the free pages. To be called once a second."""
         self._looks += 1
         self._least_free = min(self._least_free, self._number("freelist_count"))

@@ -155,7 +155,7 @@ class Loyal(Client):
     def is_in_doubt(self) -> bool:
         """Whether it tries something again that may have been done."""
         sent = [call for request in self._calls._sent.values() for call in request.calls]
-        return any(call.doubt for call in [*sent, *self._calls._queues[SESSION_COMMANDS]])
+        return any(call.may_be_applied for call in [*sent, *self._calls._queues[SESSION_COMMANDS]])
 
 
 async def open_sessions(client: Client) -> None:

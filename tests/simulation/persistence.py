@@ -103,7 +103,7 @@ class SimPersistence:
         self._context = _Context(self._clock, self._written, self._called_back)
         files = _Files(self._disk, self._clock, self._thread)
         self._actor = PersistenceActor(cast("Context", self._context), cast("DataDir", files))
-        self._actor._pace.needs_thread = lambda now: self._is_slow()
+        self._actor._latency.needs_thread = lambda now: self._is_slow()
         # It awaits nothing.
         for _ in self._actor.on_start().__await__():
             raise AssertionError("the persistence actor waits at its start")

@@ -206,7 +206,7 @@ class Call:
     op: one of the kinds above, or the name of an operation.
     body: the command, the query, or the operation's arguments, as `checked_body` returns them.
     sequence: the command's number in `session`, from its first attempt on.
-    doubt: whether an attempt may have been carried out without an answer.
+    may_be_applied: whether an attempt may have been carried out without an answer.
     silences: how many attempts had no answer in time.
     trouble: why the latest attempt was certainly not carried out.
     """
@@ -218,7 +218,7 @@ class Call:
     for_store: bool = False
     session: ClientSession | None = None
     sequence: int = 0
-    doubt: bool = False
+    may_be_applied: bool = False
     silences: int = 0
     trouble: ClientError | None = None
     traces: tracing.Parents = ()
@@ -235,7 +235,7 @@ class Call:
 
     def refuse(self, error: ClientError) -> None:
         """Fail a call that was refused or never sent.  An earlier attempt may have been applied."""
-        if self.doubt and self.op == SESSION_COMMANDS and error.certainly_not_applied:
+        if self.may_be_applied and self.op == SESSION_COMMANDS and error.certainly_not_applied:
             # The server's text is about the latest attempt alone.
             why = str(error).replace("; nothing was changed", "")
             error = OutcomeUnknown(f"{why}; an earlier attempt may have been applied")
@@ -568,7 +568,7 @@ class Calls:
             # The gateway crashed over it, or lost its leader. Another one can be asked, or this one once it is back.
             is_slow = now >= sent.ends - _ATTEMPT_GRACE_S
             for call in sent.calls:
-                call.doubt = True
+                call.may_be_applied = True
                 call.silences += is_slow
             if sent.calls[0].op in _HARMLESS:
                 # There is no outcome of a question to be in doubt about.
@@ -637,7 +637,7 @@ class Calls:
         if calls[0].session is self.session:
             self.session = None
         for call in calls:
-            if call.doubt:
+            if call.may_be_applied:
                 why = "the session expired while the command was tried again: it may or may not be applied"
                 call.fail(SessionExpired(why))
             else:
@@ -718,7 +718,7 @@ class Calls:
     def _retry(self, calls: Sequence[Call]) -> None:
         """Queue calls again that may have been carried out."""
         for call in reversed(calls):
-            call.doubt = True
+            call.may_be_applied = True
             if not call.promise.done():
                 self._queue_of(call).appendleft(call)
 

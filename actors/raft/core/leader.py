@@ -88,7 +88,7 @@ class Spread:
 
 
 @define
-class Pace:
+class Lag:
     """How a peer keeps up with the majority, as of the last heartbeat (stalled_peers.py)."""
 
     match: int = 0
@@ -131,7 +131,7 @@ class Progress:
     is_in_quarantine: bool = False
     must_compare: bool = False
     """The peer was restarted: it has what it acknowledged, but does not know yet that it is still our log."""
-    pace: Pace = field(factory=Pace)
+    lag: Lag = field(factory=Lag)
 
     def sent(self, entries: list[Entry]) -> int:
         """Note an append on its way; returns its sequence number. A probe takes no room in the window."""
@@ -420,7 +420,7 @@ class Leader:
     def working_peers(self) -> list[str]:
         """The peers that have answered within the largest election timeout, and are not stalled."""
         since = self._state.now - self._state.timing.election_max_s
-        return [peer for peer, p in self.progress.items() if p.last_ack >= since and not p.pace.is_stalled]
+        return [peer for peer, p in self.progress.items() if p.last_ack >= since and not p.lag.is_stalled]
 
     @property
     def knows_who_answers(self) -> bool:

@@ -16,7 +16,7 @@ from math import inf
 from typing import Final
 
 from actors.raft.core.entries import NO_OP
-from actors.raft.core.leader import Leader, Pace, Progress
+from actors.raft.core.leader import Lag, Leader, Progress
 from actors.raft.core.snapshots import SnapshotSender
 from actors.raft.core.state import RaftState
 from actors.raft.core.stuck_disk import STUCK_TIMEOUTS
@@ -29,7 +29,7 @@ _log = logger("quorate.raft")
 
 
 class StalledPeers:
-    """Keeps each peer's ``Pace`` while this server leads."""
+    """Keeps each peer's ``Lag`` while this server leads."""
 
     def __init__(self, state: RaftState, leader: Leader, sender: SnapshotSender) -> None:
         self._state = state
@@ -55,21 +55,21 @@ class StalledPeers:
         self._waited_s = 0.0 if majority_stores else self._waited_s + period_s
         needs_probe = False
         for peer, progress in self._leader.progress.items():
-            pace = progress.pace
-            self._note_progress(peer, pace)
+            lag = progress.lag
+            self._note_progress(peer, lag)
             is_silent = state.now - progress.last_ack > state.timing.election_max_s
             if is_silent or self._waited_s > self._stuck_s:
                 # A silent peer has failed anyway. It gets its full time to catch up when it is back.
-                pace.idle_s = pace.behind_s = 0.0
-                pace.may_need_snapshot |= is_silent
-            elif majority_stores and pace.match < commit:
-                pace.idle_s += period_s
-                pace.behind_s += period_s
-                if pace.is_stalled or not self._is_overdue(progress):
+                lag.idle_s = lag.behind_s = 0.0
+                lag.may_need_snapshot |= is_silent
+            elif majority_stores and lag.match < commit:
+                lag.idle_s += period_s
+                lag.behind_s += period_s
+                if lag.is_stalled or not self._is_overdue(progress):
                     continue
                 # A probe for each probe that a slow peer lacks would never end.
                 if has_committed or commit == self._probe_index:
-                    self._stall(peer, pace)
+                    self._stall(peer, lag)
                 else:
                     needs_probe = True
         return needs_probe
@@ -84,34 +84,34 @@ class StalledPeers:
 
     def stored_s_ago(self, peer: str) -> float:
         """How long ago the peer last acknowledged a new entry; infinity if it has not in this term."""
-        pace = self._leader.progress[peer].pace
-        return 0.0 if self._state.engine.match_index[peer] > pace.match else self._state.now - pace.stored_at
+        lag = self._leader.progress[peer].lag
+        return 0.0 if self._state.engine.match_index[peer] > lag.match else self._state.now - lag.stored_at
 
-    def _note_progress(self, peer: str, pace: Pace) -> None:
+    def _note_progress(self, peer: str, lag: Lag) -> None:
         state = self._state
         match, commit = state.engine.match_index[peer], state.engine.commit
         transfer = self._sender.progress_of(peer)
         chunks = transfer.chunks if transfer else 0
-        if match > pace.match:
-            pace.stored_at, pace.idle_s, pace.may_need_snapshot = state.now, 0.0, False
-        if chunks > pace.chunks:
-            pace.idle_s, pace.behind_s, pace.may_need_snapshot = 0.0, 0.0, True
-        pace.match, pace.chunks = match, chunks
-        if match >= pace.goal:
-            if pace.is_stalled and (match >= commit or pace.behind_s <= self._stuck_s):
-                pace.is_stalled = False
+        if match > lag.match:
+            lag.stored_at, lag.idle_s, lag.may_need_snapshot = state.now, 0.0, False
+        if chunks > lag.chunks:
+            lag.idle_s, lag.behind_s, lag.may_need_snapshot = 0.0, 0.0, True
+        lag.match, lag.chunks = match, chunks
+        if match >= lag.goal:
+            if lag.is_stalled and (match >= commit or lag.behind_s <= self._stuck_s):
+                lag.is_stalled = False
                 _log.info("%s stores entries again, and has caught up", state.configuration.name_of(peer))
-            pace.goal, pace.behind_s = commit, 0.0
+            lag.goal, lag.behind_s = commit, 0.0
 
     def _is_overdue(self, progress: Progress) -> bool:
-        pace = progress.pace
-        patience_s = CHUNK_S if progress.has_snapshot_pending and pace.may_need_snapshot else self._stuck_s
-        return pace.idle_s > patience_s or pace.behind_s > BEHIND_S
+        lag = progress.lag
+        patience_s = CHUNK_S if progress.has_snapshot_pending and lag.may_need_snapshot else self._stuck_s
+        return lag.idle_s > patience_s or lag.behind_s > BEHIND_S
 
-    def _stall(self, peer: str, pace: Pace) -> None:
-        pace.is_stalled = True
+    def _stall(self, peer: str, lag: Lag) -> None:
+        lag.is_stalled = True
         _log.warning(
             "%s counts as failed: it answers, but stays %d entries behind a majority that stores them; check its disk",
             self._state.configuration.name_of(peer),
-            self._state.engine.commit - pace.match,
+            self._state.engine.commit - lag.match,
         )

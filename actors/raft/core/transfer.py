@@ -52,7 +52,7 @@ class Transfer:
             return f"{state.configuration.name_of(target or successor)} cannot lead until its store is refilled"
         if not target and not self._is_heard(successor):
             return "no other voter answers"
-        if self._leader.progress[target or successor].pace.is_stalled:
+        if self._leader.progress[target or successor].lag.is_stalled:
             return f"{state.configuration.name_of(target or successor)} cannot lead until it stores entries again"
         self.attempt = _Attempt(target or successor, state.now + state.timing.election_max_s)
         self._leader.hurry(self.attempt.target)
@@ -94,7 +94,7 @@ class Transfer:
 
     def _fitness(self, peer: str) -> tuple[bool, int, str]:
         progress = self._leader.progress[peer]
-        is_fit = self._is_heard(peer) and not progress.is_in_quarantine and not progress.pace.is_stalled
+        is_fit = self._is_heard(peer) and not progress.is_in_quarantine and not progress.lag.is_stalled
         return is_fit, self._state.engine.match_index[peer], peer
 
     def _is_heard(self, peer: str) -> bool:

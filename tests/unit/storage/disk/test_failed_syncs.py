@@ -91,7 +91,7 @@ def test_pages_that_the_kernel_drops_do_not_cost_the_log(tmp_path: Path) -> None
         old = os.pread(file.fileno(), 4, 40)
         for generation in ((int.from_bytes(old) + 1).to_bytes(4), old):
             os.pwrite(file.fileno(), generation, 40)
-            db.look()
+            db.check_intact()
     disk.checkpoint_code = None
     db.close()
 
@@ -119,7 +119,7 @@ def test_no_commit_is_acknowledged_before_its_logs_name_is_on_the_disk(
             db.write(turn(hard_state=1))
             (tmp_path / "raft.db-wal").unlink()
         with directories_fail(code), pytest.raises(kind, match=os.strerror(code)):  # noqa: PT012
-            db.look()
+            db.check_intact()
             db.write(turn(hard_state=2))
 
 

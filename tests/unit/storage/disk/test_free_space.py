@@ -37,7 +37,7 @@ def fill(db: RaftDb, first: int = 2, *, mib: int = 40) -> int:
 
 def tidy(db: RaftDb | SerfDb) -> None:
     """The least that a server does in a second."""
-    db.look()
+    db.check_intact()
     if db.can_shrink:
         db.prepare_shrink()()
 

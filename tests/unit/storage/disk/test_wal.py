@@ -96,7 +96,7 @@ class TestWhileTheServerRuns:
     ) -> None:
         """SQLite still has it open: all of it comes into the file, and the next writes into a new log."""
         LOG_GONE[how](journal._path.parent, older)
-        journal.look()
+        journal.check_intact()
         for index in range(50, 50 + writes):
             journal.write(turn(append=entries(index, index)))
 
@@ -140,7 +140,7 @@ class TestWhileTheServerRuns:
 
             monkeypatch.setattr(os, "stat", refuse)
             with pytest.raises(error, match="Input/output error; check the disk") if error else nullcontext():
-                journal.look()
+                journal.check_intact()
         monkeypatch.undo()
         journal.write(turn(append=entries(50, 50)))
 
@@ -150,7 +150,7 @@ class TestWhileTheServerRuns:
         expected = content_of(journal)
         path.rename(path.with_name("elsewhere"))
         with pytest.raises(FileGone, match=r"raft\.db was removed or replaced while the server used it"):
-            journal.look()
+            journal.check_intact()
         journal.close()
 
         path.with_name("elsewhere").rename(path)

@@ -125,7 +125,7 @@ def test_an_expired_session_costs_only_what_is_in_doubt() -> None:
     doubtful, fresh = bench.put(b"a"), bench.put(b"b")
     assert isinstance(doubtful.promise, Promise)
     bench.flush(A)
-    doubtful.doubt = True
+    doubtful.may_be_applied = True
     bench.answer(None, code="session_expired")
     assert isinstance(error_of(doubtful), SessionExpired)
     assert bench.calls.wants_session

@@ -201,9 +201,12 @@ SECTIONS: Final = {
         Limit("the size of those rows", _size, "quorate.replicated.snapshot CACHED_BYTES_MAX", "fetched again"),
         Limit("a client's local copies", _count, "quorate.replicated.local_copy COPIES_MAX", "`stale` asks a server"),
         Limit("the size of all local copies", _size, "quorate.replicated.local_copy COPIES_BYTES_MAX", "fetched again"),
-        Limit("clients that wait for a turn at an instance", _count, "storage.kv.turns TURNS_MAX", "they try again"),
+        Limit("reservations at one instance", _count, "storage.kv.reservations RESERVATIONS_MAX", "they try again"),
         Limit(
-            "the turn of a call that has lost, in ms", _count, "storage.kv.turns HOLD_MAX_MS", "others may write again"
+            "a reservation after a conflict, in ms",
+            _count,
+            "storage.kv.reservations HOLD_MAX_MS",
+            "others may write again",
         ),
     ),
     "Locks, leases and sessions": (

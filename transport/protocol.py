@@ -263,11 +263,12 @@ def age_s(age_ms: int) -> float | None:
 # --- attested reads ---------------------------------------------------------------------------------------------------
 #
 # A leader may answer a lone linearizable read only after a round trip to a majority. In an attested read the client
-# asks the leader and enough followers at the same time, and that round trip is saved. Each of them gives its *attestation*.
-# Why that is as good (compare the thesis, section 6.4):
+# asks the leader and enough followers at the same time, and that round trip is saved. Each of them gives its
+# *attestation*. Why that is as good (compare the thesis, section 6.4):
 #
-# 1. The leader's attestation holds its term and the voters of its latest configuration, and comes with the answer from what it
-#    had committed, all at a moment after the read began. A follower's attestation holds its term, at such a moment too.
+# 1. The leader's attestation holds its term and the voters of its latest configuration, and comes with the answer from
+#    what it had committed, all at a moment after the read began. A follower's attestation holds its term, at such a
+#    moment too.
 # 2. Suppose that a majority of those voters is in the leader's term. Then no leader of a later term was elected before
 # the read began: a majority had to vote for it, and one of these servers among them. Its term would have been later
 # from then on, also after a crash. Configurations one change apart have majorities that meet, and there is never more

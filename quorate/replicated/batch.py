@@ -117,7 +117,7 @@ class Cache:
     """What one batch leaves to the next batch of the same instance."""
 
     def __init__(self, scope: str) -> None:
-        self.turns_key = scope + "~turns"
+        self.reservations_key = scope + "~turns"
         self.owner = secrets.randbits(53)
         self.snapshot = Snapshot()
         self.is_trusted = True
@@ -145,7 +145,7 @@ class Batch:
 
     def __init__(self, link: Link, cache: Cache, calls: list[Call]) -> None:
         self._link, self._cache, self._snapshot, self._calls = link, cache, cache.snapshot, calls
-        self._is_fresh = self._has_turn = self._must_refresh = False
+        self._is_fresh = self._has_reservation = self._must_refresh = False
         self._losses = 0
         self._fetch_error: ClientError | None = None
 
@@ -159,8 +159,8 @@ class Batch:
                 self._cache.end_batch()
         except (BadRequest, Refused, StoreFull, TooLarge) as error:
             await self._split(error)
-        if self._has_turn:
-            with suppress(ClientError):  # the turn also ends by itself
+        if self._has_reservation:
+            with suppress(ClientError):  # the reservation also ends by itself
                 await self._link.propose(ForStore(encode(Commit(ticket=self._ticket(0)))))
 
     def settle_long(self) -> None:
@@ -310,8 +310,8 @@ class Batch:
         sent = monotonic()
         result = _decoded(await self._link.propose(ForStore(command)), Changed | Retry)
         self._cache.note_commit(monotonic() - sent)
-        self._has_turn = isinstance(result, Retry)
-        if not self._has_turn:
+        self._has_reservation = isinstance(result, Retry)
+        if not self._has_reservation:
             snapshot.committed((key for run in runs for key in run.read_keys), runs[0].pending, result.revision)
             for call in calls:
                 call.end(result.revision)
@@ -327,7 +327,7 @@ class Batch:
             await self._link.sleep(wait_s)
 
     def _ticket(self, hold_ms: int) -> Ticket:
-        return Ticket(self._cache.turns_key, self._cache.owner, hold_ms, round(1_000 * self._cache.commit_s))
+        return Ticket(self._cache.reservations_key, self._cache.owner, hold_ms, round(1_000 * self._cache.commit_s))
 
     def _lose(self, error: ClientError) -> None:
         self._losses += 1

@@ -3,7 +3,7 @@
 - store.py, protocol.py: the state machine, and its commands, queries and results
 - etcd_protocol.py, etcd_rules.py, etcd_commands.py, etcd_txn.py: etcd's requests to the same store
 - watch_protocol.py: the requests of watches
-- commit_protocol.py, commits.py, turns.py: the transactions of replicated classes, and turns for those that lose
+- commit_protocol.py, commits.py, reservations.py: the transactions of replicated classes, and their conflicts
 - keyspace.py, sorted_map.py, keys.py: the state, the map that holds it, and keys as bytes and as text
 - records.py: the binary format of a key's value, revisions and lease
 - history.py, history_block.py: the latest changes

@@ -56,12 +56,12 @@ class Fetched(Struct, tag="fetched", array_like=True, frozen=True):
 
 
 class Ticket(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Makes a commit respect the turns in a key (turns.py)."""
+    """Makes a commit respect the reservations in a key (reservations.py)."""
 
     key: str
     owner: int
     hold_ms: int
-    """How long a turn to book if it loses; 0: none."""
+    """How long to reserve the contested keys if it loses; 0: none."""
     commit_ms: int = 0
     """How long this client's commits take."""
 
@@ -84,8 +84,8 @@ class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unkn
     @property
     def named_keys(self) -> list[str]:
         """The keys and prefixes that a client needs a right to."""
-        turns = [self.ticket.key] if self.ticket else []
-        return [*self.present, *self.absent, *self.writes, *(prefix for prefix, _ in self.appends), *turns]
+        reservations = [self.ticket.key] if self.ticket else []
+        return [*self.present, *self.absent, *self.writes, *(prefix for prefix, _ in self.appends), *reservations]
 
     @property
     def named_spans(self) -> list[Range]:
@@ -94,7 +94,7 @@ class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unkn
 
 
 class Retry(Struct, tag="retry", array_like=True, frozen=True):
-    """A commit has lost, and none of its writes was made. is_blocked: it came during another client's turn."""
+    """A commit has lost, and none of its writes was made. is_blocked: it came during another client's reservation."""
 
     wait_ms: int = 0
     is_blocked: bool = False

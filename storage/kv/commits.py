@@ -27,7 +27,7 @@ from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, p
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_fault, shown
 from storage.kv.records import revision_of, value_of
-from storage.kv.turns import Turns
+from storage.kv.reservations import Reservations
 
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}\n?")
 _ROW_BYTES: Final = 128
@@ -79,17 +79,17 @@ def apply_commit(keys: Keyspace, commit: Commit, *, appends_last: bool) -> Chang
         appended_key(stems.get(prefix, prefix), revision, at): value
         for at, (prefix, value) in enumerate(commit.appends)
     }
-    turns = Turns(keys, commit.ticket) if commit.ticket else None
+    reservations = Reservations(keys, commit.ticket) if commit.ticket else None
     lost = _outdated(keys, commit)
-    if turns and (blocker := turns.blocker(writes)):
+    if reservations and (blocker := reservations.blocker(writes)):
         lost += [one for one in _reads(commit) if blocker.overlaps(*one)]
-        return Retry(turns.book(lost, blocker), is_blocked=True)
+        return Retry(reservations.book(lost, blocker), is_blocked=True)
     if lost:
-        return Retry(turns.book(lost, None) if turns else 0)
+        return Retry(reservations.book(lost, None) if reservations else 0)
     if fault := _write(keys, writes, revision):
         return fault
-    if turns:
-        turns.leave(revision)
+    if reservations:
+        reservations.leave(revision)
     return Changed(keys.revision)
 
 

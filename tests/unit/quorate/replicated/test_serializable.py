@@ -141,7 +141,7 @@ async def test_an_answer_from_an_old_revision_is_found(monkeypatch: pytest.Monke
     fetch = batch.Batch._fetch
 
     async def fetch_old(self: batch.Batch) -> bool:
-        self._is_fresh |= self._snapshot.revision > 0 and not self._has_turn
+        self._is_fresh |= self._snapshot.revision > 0 and not self._has_reservation
         return await fetch(self)
 
     monkeypatch.setattr(batch.Batch, "_fetch", fetch_old)

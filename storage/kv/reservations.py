@@ -1,11 +1,11 @@
-"""Turns for commits that lose, so that slow clients do not starve and many clients do not thrash.
+"""Reservations for commits that lose a conflict, so that slow clients do not starve and many clients do not thrash.
 
-A loser books a turn for the range that it lost on, and is told when the turn begins. From then on, commits that would
-write into the range have to wait, unless they booked earlier. A turn ends with its owner's next successful commit, or
-by the log's time if the owner has died. Turns on the same keys begin a little apart, so each winner gets a short run
-of commits while the others sleep.
+A loser reserves the range that it lost on, and is told when the reservation begins. From then on, commits that would
+write into the range have to wait, unless they reserved earlier. A reservation ends with its owner's next successful
+commit, or by the log's time if the owner has died. Reservations of the same keys begin a little apart, so each winner
+gets a short run of commits while the others sleep.
 
-The turns are JSON in an ordinary key, which exists only while there are some. Correctness never depends on them.
+They are stored as JSON in an ordinary key, which exists only while there are some. Correctness never depends on them.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from storage.kv.protocol import VALUE_BYTES_MAX
 from storage.kv.records import value_of
 from transport.util.decoding import UNDECODABLE
 
-TURNS_MAX: Final = 128
+RESERVATIONS_MAX: Final = 128
 HOLD_MAX_MS: Final = 10_000
 
 _APART_MS: Final = 20
 _RUN_COMMITS: Final = 12
 _CYCLE_MS: Final = 500
-"""Many turns begin closer together, so that all of them come in about this time."""
+"""Many reservations begin closer together, so that all of them come in about this time."""
 _POLL_MS: Final = 5
 
 
-class Turn(Struct, forbid_unknown_fields=True):
+class Reservation(Struct, forbid_unknown_fields=True):
     """One client's claim to a range. An empty range only keeps its place in the queue."""
 
     owner: int
@@ -47,58 +47,58 @@ class Turn(Struct, forbid_unknown_fields=True):
         return max(start, self.start) < min(end, self.end)
 
 
-_decode = json.Decoder(Annotated[list[Turn], Meta(max_length=TURNS_MAX)]).decode
+_decode = json.Decoder(Annotated[list[Reservation], Meta(max_length=RESERVATIONS_MAX)]).decode
 
 
-class Turns:
-    """The queue of turns, as the holder of one ticket sees it."""
+class Reservations:
+    """The queue of reservations, as the holder of one ticket sees it."""
 
     def __init__(self, keys: Keyspace, ticket: Ticket) -> None:
         self._keys, self._ticket, self._key = keys, ticket, key_bytes(ticket.key)
-        self._turns: list[Turn] = []
+        self._queue: list[Reservation] = []
         self._stored = None
         if record := keys.record(self._key):
             self._stored = value_of(record)
-            # A turn far ahead is from another cluster's clock, and came with a restore.
+            # A reservation far ahead is from another cluster's clock, and came with a restore.
             now, horizon = keys.time_ms, keys.time_ms + 2 * HOLD_MAX_MS
             with suppress(*UNDECODABLE):
-                self._turns = [one for one in _decode(self._stored) if max(now, one.from_ms) < one.until_ms <= horizon]
+                self._queue = [one for one in _decode(self._stored) if max(now, one.from_ms) < one.until_ms <= horizon]
 
-    def blocker(self, written: Collection[str]) -> Turn | None:
-        """An earlier turn that has begun and claims one of these keys."""
-        for turn in self._turns:
-            if turn.owner == self._ticket.owner:
+    def blocker(self, written: Collection[str]) -> Reservation | None:
+        """An earlier reservation that has begun and claims one of these keys."""
+        for one in self._queue:
+            if one.owner == self._ticket.owner:
                 break
-            if turn.from_ms <= self._keys.time_ms and any(turn.start <= key < turn.end for key in written):
-                return turn
+            if one.from_ms <= self._keys.time_ms and any(one.start <= key < one.end for key in written):
+                return one
         return None
 
-    def book(self, lost: list[Range], blocker: Turn | None) -> int:
-        """Book a turn for these ranges, or widen and renew the one there is; returns how many ms to wait."""
+    def book(self, lost: list[Range], blocker: Reservation | None) -> int:
+        """Reserve these ranges, or widen and renew the ticket's reservation; returns how many ms to wait."""
         now, ticket = self._keys.time_ms, self._ticket
         wait_ms = _POLL_MS + min((now - blocker.from_ms) // 4, _CYCLE_MS) if blocker else 0
         if ticket.hold_ms <= 0:
             return wait_ms
-        own = next((turn for turn in self._turns if turn.owner == ticket.owner), None)
+        own = next((one for one in self._queue if one.owner == ticket.owner), None)
         if own and own.end:
             lost = [*lost, (own.start, own.end)]
         start, end = min((one[0] for one in lost), default=""), max((one[1] for one in lost), default="")
         if own is None:
-            if len(self._turns) >= TURNS_MAX:
+            if len(self._queue) >= RESERVATIONS_MAX:
                 return _CYCLE_MS
-            rivals = [turn.from_ms for turn in self._turns if turn.overlaps(start, end)]
+            rivals = [one.from_ms for one in self._queue if one.overlaps(start, end)]
             from_ms = min(max(rivals) + self._apart_ms(len(rivals)), now + HOLD_MAX_MS // 2) if rivals else now
-            own = Turn(ticket.owner, start, end, max(now, from_ms), 0)
-            self._turns.append(own)
+            own = Reservation(ticket.owner, start, end, max(now, from_ms), 0)
+            self._queue.append(own)
         wait_ms = max(wait_ms, own.from_ms - now)
         own.start, own.end, own.until_ms = start, end, now + wait_ms + min(ticket.hold_ms, HOLD_MAX_MS)
         self._save(self._keys.revision + 1)
         return wait_ms
 
     def leave(self, revision: int) -> None:
-        """End the ticket's turn, and drop those that have run out."""
+        """End the ticket's reservation, and drop those that have run out."""
         if self._stored is not None:
-            self._turns = [turn for turn in self._turns if turn.owner != self._ticket.owner]
+            self._queue = [one for one in self._queue if one.owner != self._ticket.owner]
             self._save(revision)
 
     def _apart_ms(self, rivals: int) -> int:
@@ -107,7 +107,7 @@ class Turns:
         return max(min(max(_APART_MS, _RUN_COMMITS * commit_ms), _CYCLE_MS // rivals), 4 * commit_ms)
 
     def _save(self, revision: int) -> None:
-        if not self._turns:
+        if not self._queue:
             self._keys.remove(revision, self._key)
-        elif (value := json.encode(self._turns)) != self._stored and len(value) <= VALUE_BYTES_MAX:
+        elif (value := json.encode(self._queue)) != self._stored and len(value) <= VALUE_BYTES_MAX:
             self._keys.put(revision, self._key, value)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from commands.root import root
-from tests.cluster.test_keys import generate
+from tests.cluster.harness import generate
 from tests.support.access import rows
 from tests.support.cluster import Cluster
 from tests.support.command import runner

@@ -4,22 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from tests.cluster.harness import equals
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
 from tests.support.patient import PATIENT
-from tests.support.server import Server
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.cluster
-
-
-def equals(cluster: Cluster, count: int) -> list[Server]:
-    """Servers with the same line: each names all, itself too; not started."""
-    peers = [option for index in range(count) for option in ("--peer", f"127.0.0.1:{cluster.port(index)}")]
-    servers = [cluster.add() for _ in range(count)]
-    for server in servers:
-        server.options = (*peers, "--bootstrap-expect", str(count))
-    return servers
 
 
 @pytest.mark.slow

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from http.client import HTTPConnection, HTTPResponse
 from pathlib import Path
 
 import pytest
 
+from tests.cluster.harness import asked, get
 from tests.support.cluster import Cluster
 from tests.support.command import run
 from tests.support.server import Server
@@ -19,7 +17,6 @@ from transport.client.errors import Diverged
 
 pytestmark = pytest.mark.cluster
 
-TIMEOUT_S = 120.0
 OLD, LOST, NEW = "before", "acknowledged, and lost by two", "after"
 
 
@@ -41,21 +38,6 @@ def put_back(server: Server, copies: Path) -> None:
         file.unlink()
     for file in (copies / server.name).glob("raft.db*"):
         shutil.copy(file, server.data_dir)
-
-
-@contextmanager
-def asked(server: Server, path: str) -> Iterator[HTTPResponse]:
-    """The beginning of an answer over HTTP."""
-    host, _, port = server.http.rpartition(":")
-    with closing(HTTPConnection(host, int(port), timeout=TIMEOUT_S)) as connection:
-        connection.request("GET", path)
-        yield connection.getresponse()
-
-
-def get(server: Server, path: str) -> tuple[int, str]:
-    """The status and the text of an answer over HTTP."""
-    with asked(server, path) as answer:
-        return answer.status, answer.read().decode()
 
 
 def says_so(server: Server) -> str:

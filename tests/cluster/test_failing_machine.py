@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import sys
-import threading
 from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 
@@ -13,48 +10,12 @@ import pytest
 
 from actors.runtime import stalls
 from quorate import Client, ClientError, Node, NodeConfig
+from tests.cluster.fakes import Fragile, Words
 from tests.ports import free_ports
 from tests.support.cluster import Cluster
 from tests.support.waiting import DEADLINE_S, wait_until
 from tests.unit.project.sources import ROOT
 from transport.errors import QuorateError
-
-
-class Words:
-    """Keeps its commands."""
-
-    def __init__(self) -> None:
-        self.words: list[bytes] = []
-
-    def apply(self, command: bytes) -> bytes:
-        self.words.append(command)
-        return b"kept"
-
-    def read(self, query: bytes) -> bytes:
-        return b" ".join(self.words)
-
-    def snapshot(self) -> Iterable[bytes]:
-        return [b" ".join(self.words)]
-
-    def restore(self, chunks: Iterable[bytes]) -> None:
-        self.words = b"".join(chunks).split(b" ")
-
-
-class Fragile(Words):
-    """Does what a command says, while the file that it names exists."""
-
-    def apply(self, command: bytes) -> bytes:
-        word, _, path = command.partition(b" ")
-        result = super().apply(word)
-        if path and Path(path.decode()).exists():
-            if word == b"exit":
-                sys.exit(2)
-            if word == b"crash":
-                os._exit(9)
-            if word == b"hang":
-                threading.Event().wait()
-            raise MemoryError
-        return result
 
 
 @pytest.fixture
@@ -165,7 +126,7 @@ def test_a_command_that_stops_the_process_is_named(
 ) -> None:
     """A mended class gets past it."""
     monkeypatch.chdir(ROOT)
-    server = cluster.add("--app", "tests.cluster.test_failing_machine:Fragile")
+    server = cluster.add("--app", "tests.cluster.fakes:Fragile")
     server.start()
     cluster.agree()
     with server.client() as client, pytest.raises(ClientError):
@@ -191,7 +152,7 @@ def test_a_command_for_which_no_server_has_memory_ends_none(
     """All go on by themselves once there is enough."""
     monkeypatch.chdir(ROOT)
     for _ in range(3):
-        cluster.add("--app", "tests.cluster.test_failing_machine:Fragile").start()
+        cluster.add("--app", "tests.cluster.fakes:Fragile").start()
     cluster.agree()
     with cluster.leader().client() as client, pytest.raises(ClientError):
         client.propose(b"large " + bytes(cause), timeout_s=3)

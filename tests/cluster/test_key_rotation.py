@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.test_keys import generate
+from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM, Outcome, environment, run
 from tests.support.load import Load

@@ -6,18 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
-from tests.support.command import run, typed
+from tests.support.command import run
 from tests.support.server import Server
 
 pytestmark = pytest.mark.cluster
-
-
-def generate(path: Path, *options: str) -> Path:
-    """A key file, made as a user makes it."""
-    assert typed("keys", "generate", str(path), *options).code == 0
-    assert path.stat().st_mode & 0o777 == 0o600
-    return path
 
 
 @pytest.mark.slow

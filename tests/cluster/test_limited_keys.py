@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from quorate import Client, Refused
-from tests.cluster.test_keys import generate
+from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.command import Outcome, run
 from tests.support.server import Server

@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from quorate import Client, ClusterReplaced, Compacted, LeaseLost, NoLeader, NotFound, SyncClient
-from tests.cluster.test_bootstrap import equals
+from tests.cluster.harness import equals
 from tests.support.cluster import Cluster
 from tests.support.command import run
 from tests.support.server import Server

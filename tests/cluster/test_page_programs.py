@@ -11,11 +11,10 @@ import pytest
 from quorate import Client, SyncClient
 from tests.ports import free_ports
 from tests.support.cluster import Cluster
-from tests.support.pages import blocks
+from tests.support.pages import blocks, one_with, programs
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S
 from tests.unit.project.running import said
-from tests.unit.project.test_docs import one_with, programs
 
 pytestmark = pytest.mark.cluster
 

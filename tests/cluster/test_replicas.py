@@ -9,7 +9,7 @@ import pytest
 
 from storage.disk.data_check import check_files
 from storage.disk.quarantine import begin_quarantine
-from tests.cluster.test_divergence import get
+from tests.cluster.harness import get
 from tests.support.bad_memory import BAD_MEMORY, FRAGILE, with_bad_memory_of
 from tests.support.cluster import Cluster
 from tests.support.command import run

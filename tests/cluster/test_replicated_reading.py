@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from quorate import Refused, SyncClient, singleton
-from tests.cluster.test_keys import generate
+from tests.cluster.harness import generate
 from tests.support.bank import Bank
 from tests.support.cluster import Cluster
 from tests.support.command import environment

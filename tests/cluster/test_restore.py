@@ -9,17 +9,12 @@ from quorate import NotFound, SyncClient
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.kv.etcd_protocol import RangeRequest
 from storage.kv.protocol import encode
-from storage.kv.store import KeyValueStore
 from tests.support.bank import Bank
 from tests.support.command import run
 from tests.support.releases import LEVEL_2, PREVIOUS
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.cluster
-
-
-class Shop(KeyValueStore):
-    """A program's own store."""
 
 
 def fields(server, key):
@@ -137,7 +132,7 @@ def test_a_tenants_restored_queue_keeps_its_order_from_level_4_on(cluster, earli
 @pytest.mark.long
 def test_a_subclass_of_the_store_begins_a_new_history_too(cluster, tmp_path):
     """Its keys arrive as ordinary writes, since its `apply` has to see them."""
-    server = cluster.add("--app", "tests.cluster.test_restore:Shop")
+    server = cluster.add("--app", "tests.cluster.fakes:Shop")
     server.start()
     cluster.agree()
     assert server.cli("restore", written(tmp_path / "b", 3)).code == 0

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from bench.harness.machine import look
 from bench.pages import with_figures
+from tests.operating.harness import ask, at, start
 from tests.operating.hosts import Hosts
-from tests.operating.test_network import ask, at, start
 from tests.support.command import ROOT
 from tests.support.waiting import pass_time, wait_until
 

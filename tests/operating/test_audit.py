@@ -1,7 +1,6 @@
 """Operators change real servers by every way in, and the logs say so, even at the level `error`."""
 
 import asyncio
-import json
 import os
 import ssl
 import subprocess
@@ -11,6 +10,7 @@ from http.client import HTTPSConnection
 import pytest
 import trustme
 
+from tests.operating.harness import audit, logged
 from tests.support.command import run, typed
 from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
@@ -21,17 +21,6 @@ pytestmark = pytest.mark.operating
 
 QUIET = "--log-level", "error", "--log-format", "json"
 HERE = {"from": "127.0.0.1"}
-
-
-def audit(server):
-    """The fields of each audit line so far."""
-    return [json.loads(line)["audit"] for line in server.log_text().split("\n")[:-1] if '"audit":' in line]
-
-
-def logged(server, action, outcome, **fields):
-    """Wait for a line with these fields."""
-    wanted = {"action": action, "outcome": outcome, **fields}
-    wait_until(f"the line {wanted}", lambda: any(wanted.items() <= line.items() for line in audit(server)))
 
 
 def test_commands(cluster, tmp_path, monkeypatch):

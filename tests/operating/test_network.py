@@ -6,12 +6,10 @@ import re
 
 import pytest
 
-from tests.support.command import PROGRAM
+from tests.operating.harness import ask, at, start
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.operating
-
-KEY = ("--key", "cluster.key")
 
 
 @pytest.fixture
@@ -20,22 +18,6 @@ def three(hosts):
     made = [hosts.add(f"h{number}") for number in (1, 2, 3)]
     assert made[0].cli("keys", "generate", "cluster.key").code == 0
     return made
-
-
-def at(host):
-    """The address of a host's server."""
-    return f"{host.address}:7946"
-
-
-def start(host, peers, *options):
-    """Start a server."""
-    named = [f"--peer={peer}" for peer in peers]
-    return host.spawn(*PROGRAM, "start", "--bind", at(host), "--data-dir", host.name, *KEY, *named, *options)
-
-
-def ask(host, *command):
-    """Run a command on a host, for its own server."""
-    return host.cli(*command, "--address", at(host), "--timeout=20", *KEY)
 
 
 def firewall(host, incoming=7946, outgoing=7946):

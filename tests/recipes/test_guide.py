@@ -13,8 +13,8 @@ from tests.bookings.guests import request
 from tests.ports import free_ports
 from tests.recipes.recipe import Shell
 from tests.support.command import ROOT
+from tests.support.pages import programs, section
 from tests.support.waiting import DEADLINE_S, wait_until
-from tests.unit.project.test_docs import programs, section
 
 pytestmark = pytest.mark.recipes
 GUIDE = "docs/guide.md"

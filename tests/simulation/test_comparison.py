@@ -28,8 +28,7 @@ from tests.simulation.bad_memory import FLIPPED, GOOD, balance_of, flip, write_b
 from tests.simulation.comparing import Comparing
 from tests.simulation.guarded import NOBODY, GuardedProcess
 from tests.simulation.simulation import Simulation
-from tests.simulation.test_slow_links import CALM
-from tests.simulation.weather import Weather
+from tests.simulation.weather import CALM, Weather
 from transport.protocol import LINEARIZABLE, STALE, Request, encode_payload
 
 DAMAGE: dict[str, Callable[[Any], object]] = {

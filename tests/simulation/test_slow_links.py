@@ -2,32 +2,18 @@
 
 from __future__ import annotations
 
-import random
 from collections import Counter
 from collections.abc import Iterator
 from unittest import mock
-
-from attrs import evolve
 
 from actors.raft.core.entries import decode_commands
 from storage.envelope import SESSION
 from tests.simulation.clients import SimClient
 from tests.simulation.clock import START_S
 from tests.simulation.simulation import Simulation
-from tests.simulation.weather import Weather
+from tests.simulation.weather import CALM, Weather
 from transport.protocol import SESSION_PROPOSE, Request, numbers_of
 
-CALM = evolve(
-    Weather.of(random.Random(0)),
-    voters=3,
-    spares=0,
-    is_founded=False,
-    is_reconciled=False,
-    clients=3,
-    snapshot_every=10_000,
-    attempt_s=0.3,
-    is_eager=False,
-)
 BYTES_PER_S = 700.0
 """An entry with one command takes a third of a second to both followers, which is longer than the first attempt."""
 

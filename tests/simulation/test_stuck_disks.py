@@ -11,8 +11,7 @@ from attrs import evolve
 
 from actors.config import RaftTiming
 from tests.simulation.simulation import Simulation
-from tests.simulation.test_slow_links import CALM
-from tests.simulation.weather import Weather
+from tests.simulation.weather import CALM, Weather
 
 WEATHER = evolve(CALM, timing=RaftTiming(), disk_s=0.002, turn_s=0.002, think_s=0.1, attempt_s=1.0)
 

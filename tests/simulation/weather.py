@@ -113,3 +113,16 @@ def network_of(rng: random.Random, faults: Counter[str]) -> Network:
         delay_s=rng.choice((0.001, 0.005, 0.03)),
         late=rng.choice((0.0, 0.01, 0.05)),
     )
+
+
+CALM = evolve(
+    Weather.of(random.Random(0)),
+    voters=3,
+    spares=0,
+    is_founded=False,
+    is_reconciled=False,
+    clients=3,
+    snapshot_every=10_000,
+    attempt_s=0.3,
+    is_eager=False,
+)

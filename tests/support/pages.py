@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 
 from attrs import frozen
 
 from tests.support.command import ROOT
 
 _HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)$|^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
+
+README = ROOT / "README.md"
+PAGES = {path: path.read_text("utf-8") for path in (README, *sorted((ROOT / "docs").glob("*.md")))}
 
 
 @frozen
@@ -40,3 +44,19 @@ def blocks(page: str, heading: str | None = None) -> list[Block]:
 def commands(page: str, heading: str | None = None) -> list[str]:
     """The `$` lines of a page, or those under one of its headings."""
     return [line for block in blocks(page, heading) for line in block.commands]
+
+
+def programs(page: str) -> list[str]:
+    """The Python of a page."""
+    return re.findall(r"^```python\n(.*?)^```", PAGES[ROOT / page], re.MULTILINE | re.DOTALL)
+
+
+def one_with(page: str, text: str) -> str:
+    """The program of a page that has this text."""
+    (found,) = (program for program in programs(page) if text in program)
+    return found
+
+
+def section(page: Path, heading: str) -> str:
+    """What stands under a heading."""
+    return PAGES[page].partition(f"\n## {heading}\n")[2].partition("\n## ")[0]

@@ -18,8 +18,8 @@ from storage.disk.raft_messages import (
     SnapshotStage,
 )
 from storage.disk.serf_db import SerfLoad, SerfWrite, SerfWritten
+from tests.unit.actors.harness import House, house, members
 from tests.unit.actors.runtime.virtual_time import story
-from tests.unit.actors.test_persistence import House, house, members
 from tests.unit.storage.disk.fakes import FULL, SYNC_FAILED
 from tests.unit.storage.disk.journals import entries
 

@@ -14,11 +14,10 @@ import pytest
 from actors.http.openapi import DOCUMENT
 from commands.root import root
 from tests.ports import free_ports
+from tests.support.pages import PAGES, README, one_with, programs
 from tests.unit.project.running import said
 from tests.unit.project.sources import ROOT, name
 
-README = ROOT / "README.md"
-PAGES = {path: path.read_text("utf-8") for path in (README, *sorted((ROOT / "docs").glob("*.md")))}
 REFERENCES = {path for path, text in PAGES.items() if "<!-- made by make reference -->" in text}
 WRITTEN = [path for path in PAGES if path not in REFERENCES]
 COMMANDS = [
@@ -42,22 +41,6 @@ OPTIONS_OF_OTHERS = {
     "--user",
 }
 OPTIONS_OF_OTHERS |= {"--config-file", "--bump-revision", "--mark-compacted", "--now"}  # etcd, etcdutl, systemctl
-
-
-def programs(page: str) -> list[str]:
-    """The Python of a page."""
-    return re.findall(r"^```python\n(.*?)^```", PAGES[ROOT / page], re.MULTILINE | re.DOTALL)
-
-
-def one_with(page: str, text: str) -> str:
-    """The program of a page that has this text."""
-    (found,) = (program for program in programs(page) if text in program)
-    return found
-
-
-def section(page: Path, heading: str) -> str:
-    """What stands under a heading."""
-    return PAGES[page].partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
 
 
 def test_the_readme_is_short() -> None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import ast
+import re
 from pathlib import Path
 
 import pytest
 
-from tests.unit.project.sources import PACKAGES, ROOT, imports, mentioning, name, sources, tree
+from tests.unit.project.sources import PACKAGES, ROOT, imports, mentioning, name, sources, text, tree
 
 # Which packages a package may import, besides itself. The arrows point one way.
 ARROWS = {
@@ -72,12 +73,20 @@ def test_no_module_path_hides_in_a_string() -> None:
     assert hidden == []
 
 
-def is_module(text: str) -> bool:
-    """Whether a text is the dotted path of a module in this checkout."""
-    parts = text.split(".")
+def is_module(string: str) -> bool:
+    """Whether a string is the dotted path of a module in this checkout."""
+    parts = string.split(".")
     if parts[0] not in PACKAGES or len(parts) < 2 or not all(part.isidentifier() for part in parts):
         return False
     return ROOT.joinpath(*parts).with_suffix(".py").is_file() or ROOT.joinpath(*parts).is_dir()
+
+
+def test_nothing_imports_a_test_file() -> None:
+    """A test file can be renamed or split without harm to another. Strings count: `-m` and `--app` import too."""
+    test_module = re.compile(r"(?<![\w.])tests[\w.]*(?:\.| import (?:\([\w\s,]*|[\w ,]*)\b)test_\w+")
+    imported = [f"{name(path)}: {found}" for path in sources() for found in test_module.findall(text(path))]
+
+    assert imported == [], "move what is shared to the folder's harness.py or fakes.py, or to tests/support/"
 
 
 def test_loggers_are_named_by_area() -> None:

@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 
 from quorate import BadRequest, Client, ClientError, Get, Put, SyncClient, TooLarge, Unreachable
-from tests.unit.transport.client.fakes import FakeServer, ok
-from tests.unit.transport.client.test_client import WRITES, Script
+from tests.unit.transport.client.fakes import WRITES, FakeServer, Script, ok
 from transport.limits import PAYLOAD_BYTES_MAX
 from transport.protocol import SESSION_OPEN
 

@@ -33,7 +33,7 @@ from storage.kv.protocol import (
     txn,
 )
 from storage.kv.store import KeyValueStore
-from tests.unit.transport.client.test_client import until
+from tests.unit.transport.client.harness import until
 from transport.client.errors import ClusterReplaced, TurnedAway
 from transport.protocol import Stale
 

@@ -21,8 +21,7 @@ from quorate import (
     SyncKeyValue,
     TooLarge,
 )
-from tests.unit.transport.client.fakes import FakeServer, ok
-from tests.unit.transport.client.test_client import WRITES, Script
+from tests.unit.transport.client.fakes import WRITES, FakeServer, Script, ok
 from transport.protocol import SESSION_OPEN
 
 

@@ -20,8 +20,7 @@ from storage.kv.protocol import put
 from tests.ports import free_ports
 from tests.support.command import environment
 from tests.support.waiting import wait_until
-from tests.unit.transport.client.fakes import HANG_UP, FakeServer
-from tests.unit.transport.client.test_client import Script, Served, count, row
+from tests.unit.transport.client.fakes import HANG_UP, FakeServer, Script, Served, count, row
 from transport.protocol import Request
 
 

@@ -13,8 +13,7 @@ from storage.kv.protocol import Change, Changes, decode_query
 from storage.kv.protocol import Watch as Query
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
-from tests.unit.transport.client.fakes import FakeServer, ok
-from tests.unit.transport.client.test_client import Script, Served
+from tests.unit.transport.client.fakes import FakeServer, Script, Served, ok
 from transport.protocol import STALE, Request, Response, decode_payload
 
 

@@ -8,8 +8,7 @@ import pytest
 
 from quorate import Client, SyncClient
 from tests.support.resolver import REFUSING, SILENT, Resolver, dead_hosts
-from tests.unit.transport.client.fakes import FakeServer
-from tests.unit.transport.client.test_client import Script, row
+from tests.unit.transport.client.fakes import FakeServer, Script, row
 from tests.unit.transport.links.harness import Server, free_port, port_of, until
 from transport.address import Address
 from transport.client.one_server import OneServerClient

@@ -13,8 +13,8 @@ from quorate import Client
 from storage.envelope import wrap_queries
 from storage.kv.protocol import Changes, decode_result
 from tests.support.slow_way import PART_BYTES, SlowWay, slow_way
-from tests.unit.transport.client.fakes import FakeServer, ok
-from tests.unit.transport.client.test_client import Script, Served, row, until
+from tests.unit.transport.client.fakes import FakeServer, Script, Served, ok, row
+from tests.unit.transport.client.harness import until
 from transport.client import connection as link
 from transport.client import requests as calls
 from transport.liveness import Progress

@@ -3,36 +3,18 @@
 import pytest
 
 from actors.app import STORE
-from actors.etcd.store_client import EtcdStore, result_of
+from actors.etcd.store_client import result_of
 from actors.gateway.admission.permissions import why_refused
 from actors.runtime.actor import Sender
 from storage.kv import etcd_protocol as etcd
 from storage.kv import protocol as kv
 from storage.kv.etcd_protocol import DeleteRangeRequest, EtcdError, KeyValue, PutRequest, RangeRequest, TxnRequest
-from storage.kv.store import KeyValueStore
-from tests.unit.actors.gateway.data.test_watches import Desk
+from tests.unit.actors.etcd.fakes import Server
+from tests.unit.actors.gateway.data.harness import Desk
 from tests.unit.storage.kv.harness import apply, read
 from transport.protocol import Request, decode_payload, encode_payload
 
 ALL = b"\0", b"\0"
-
-
-class Server:
-    """A store with `call` before it.  meanwhile: runs after each command and query."""
-
-    def __init__(self, level=2, keys=0):
-        self.store = KeyValueStore()
-        self.store.at_cluster_level(level)
-        self.meanwhile = lambda: None
-        self.call = EtcdStore(self._propose, self._read, None).call
-        for number in range(keys):
-            self.store.apply(kv.put(f"k{number:04}", b"v"))
-
-    async def _propose(self, command):
-        return (self.store.apply(command), self.meanwhile())[0]
-
-    async def _read(self, query, _):
-        return (self.store.read(query), self.meanwhile())[0]
 
 
 def ops(*requests):

@@ -11,8 +11,7 @@ from storage.envelope import RAW
 from storage.kv import etcd_protocol as etcd
 from storage.kv import protocol as kv
 from storage.sessions import SessionMachine
-from tests.unit.actors.etcd.test_store_client import Server
-from tests.unit.actors.gateway.data.test_watches_unrelated_writes import restarted
+from tests.unit.actors.etcd.fakes import Server, restarted
 from tests.unit.storage.kv.harness import apply, read
 
 DELETE = etcd.DeleteRangeRequest(b"k", b"l")

@@ -17,7 +17,7 @@ from actors.gateway.admission.admission import Admission
 from actors.runtime.actor import Sender
 from storage.kv import etcd_protocol as etcd
 from storage.kv.protocol import encode
-from tests.unit.actors.gateway.data.test_watches import Desk
+from tests.unit.actors.gateway.data.harness import Desk
 from transport.protocol import Request, decode_payload, encode_payload
 
 TURNS_MAX = 20_000

@@ -6,13 +6,9 @@ from actors.events.coalescing import LONGEST_S, NAMES_MAX, QUIET_S, MemberCoales
 from actors.events.member_events import MemberEvent
 from actors.gossip.member import Member
 from actors.gossip.messages import UserEvent
+from tests.unit.actors.events.harness import member
 
 JOIN, LEAVE, FAILED, UPDATE, REAP = MemberEvent
-
-
-def member(name: str, status: str = "alive", **tags: str) -> Member:
-    """A member as gossip shows it."""
-    return Member(f"id-{name}", name, f"{name}:1", status, tags, 1, 1)
 
 
 def gathered(*moments: list[tuple[MemberEvent, Member]]) -> list[list[tuple[MemberEvent, str]]]:

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from actors.events.member_events import MemberEvent, MemberHistory
-from tests.unit.actors.events.test_coalescing import member
+from tests.unit.actors.events.harness import member
 
 JOIN, LEAVE, FAILED, UPDATE, REAP = MemberEvent
 

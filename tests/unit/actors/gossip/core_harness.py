@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from typing import TypeVar
 
+from hypothesis import strategies as st
+
 from actors.gossip.config import LAN, GossipConfig
 from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
@@ -19,6 +21,23 @@ DEAD = Liveness.DEAD
 SUSPECT = Liveness.SUSPECT
 LEAVING = Intent.LEAVING
 LEFT = Intent.LEFT
+
+INTEGERS = st.one_of(st.integers(-2, 60), st.integers(-(2**63), 2**64 - 1))
+TEXTS = st.one_of(st.sampled_from(["id-me", "id-a", "id-b", "a", "me:1", "a:1", "c0", "c1", ""]), st.text(max_size=300))
+CLAIMS = st.builds(
+    Claim,
+    id=TEXTS,
+    name=TEXTS,
+    address=TEXTS,
+    tags=st.dictionaries(st.text(max_size=9), st.text(max_size=300), max_size=3),
+    incarnation=INTEGERS,
+    lamport=INTEGERS,
+    liveness=st.sampled_from(Liveness),
+    intent=st.sampled_from(Intent),
+    accusers=st.lists(st.builds(Accusation, by=TEXTS, evidence=TEXTS), max_size=12).map(tuple),
+    age_s=INTEGERS,
+)
+MANY = st.lists(CLAIMS, max_size=4)
 
 
 def claim(

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from actors.gossip.failure_detector import RELAYS_MAX
-from actors.gossip.member import ACCUSERS_MAX, COUNTER_MAX, Accusation, Claim, Intent, Liveness
+from actors.gossip.member import ACCUSERS_MAX, COUNTER_MAX, Liveness
 from actors.gossip.messages import (
     BETWEEN_SERVERS,
     PING,
@@ -36,26 +36,10 @@ from actors.gossip.messages import (
     UserEvent,
 )
 from actors.gossip.state import MEMBERS_MAX
-from tests.unit.actors.gossip.core_harness import ME, Lone, claim, notes
+from tests.unit.actors.gossip.core_harness import CLAIMS, INTEGERS, MANY, ME, TEXTS, Lone, claim, notes
 from transport.wire import encode_body
 
-INTEGERS = st.one_of(st.integers(-2, 60), st.integers(-(2**63), 2**64 - 1))
-TEXTS = st.one_of(st.sampled_from(["id-me", "id-a", "id-b", "a", "me:1", "a:1", "c0", "c1", ""]), st.text(max_size=300))
 FLOATS = st.floats()
-CLAIMS = st.builds(
-    Claim,
-    id=TEXTS,
-    name=TEXTS,
-    address=TEXTS,
-    tags=st.dictionaries(st.text(max_size=9), st.text(max_size=300), max_size=3),
-    incarnation=INTEGERS,
-    lamport=INTEGERS,
-    liveness=st.sampled_from(Liveness),
-    intent=st.sampled_from(Intent),
-    accusers=st.lists(st.builds(Accusation, by=TEXTS, evidence=TEXTS), max_size=12).map(tuple),
-    age_s=INTEGERS,
-)
-MANY = st.lists(CLAIMS, max_size=4)
 EVENTS = st.lists(st.builds(UserEvent, INTEGERS, TEXTS, st.binary(max_size=600), st.booleans()), max_size=4)
 QUERIES = st.lists(
     st.builds(

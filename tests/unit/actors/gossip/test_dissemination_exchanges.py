@@ -9,8 +9,7 @@ from hypothesis import strategies as st
 from actors.gossip.config import LAN
 from actors.gossip.member import DIGEST_MODULUS, Claim, Intent
 from actors.gossip.messages import Compare, Sync
-from tests.unit.actors.gossip.core_harness import DEAD, LEFT, ME, SUSPECT, Lone, claim, sent
-from tests.unit.actors.gossip.test_core_hostile import MANY
+from tests.unit.actors.gossip.core_harness import DEAD, LEFT, MANY, ME, SUSPECT, Lone, claim, sent
 
 KNOWN = [claim("me", 10), claim("a"), claim("b")]
 

@@ -11,8 +11,7 @@ import pytest
 from tests.histories.__main__ import main
 from tests.linearizability.history import History
 from tests.linearizability.operation import Operation
-from tests.unit.checkers.histories.test_watch_stories import BROKEN, KEPT
-from tests.unit.checkers.histories.watching import bookmark, compacted, read, tell, update, watch, write
+from tests.unit.checkers.histories.watching import BROKEN, KEPT, bookmark, compacted, read, tell, update, watch, write
 from tests.unit.checkers.linearizability.stories import ok
 from tests.unit.project.sources import ROOT
 

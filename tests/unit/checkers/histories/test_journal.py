@@ -11,8 +11,8 @@ from attrs import evolve
 from tests.histories.journal import line_of, merged, read_journal
 from tests.linearizability.operation import Operation, Outcome
 from tests.linearizability.recorder import Recorder
+from tests.unit.checkers.fakes import Clock
 from tests.unit.checkers.linearizability.stories import ok
-from tests.unit.checkers.linearizability.test_recorder import Clock
 
 
 @pytest.fixture

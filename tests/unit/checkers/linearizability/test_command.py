@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.linearizability.__main__ import main
-from tests.unit.checkers.linearizability.stories import ok, tell
-from tests.unit.checkers.linearizability.test_stories import IMPOSSIBLE, POSSIBLE
+from tests.unit.checkers.linearizability.stories import IMPOSSIBLE, POSSIBLE, ok, tell
 from tests.unit.project.sources import ROOT
 
 RUN_TIMEOUT_S = 150

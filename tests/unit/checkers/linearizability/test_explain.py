@@ -16,8 +16,7 @@ from tests.linearizability.timeline import render
 from tests.unit.checkers.linearizability.brute_force import has_order
 from tests.unit.checkers.linearizability.registers import Mix, lived, stale_reads
 from tests.unit.checkers.linearizability.small import small_histories
-from tests.unit.checkers.linearizability.stories import altered, failed, ok, tell, unknown
-from tests.unit.checkers.linearizability.test_stories import IMPOSSIBLE
+from tests.unit.checkers.linearizability.stories import IMPOSSIBLE, altered, failed, ok, tell, unknown
 
 BUDGET_STEPS = 1_000_000
 

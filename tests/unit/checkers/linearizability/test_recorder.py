@@ -10,18 +10,8 @@ import pytest
 
 from tests.linearizability.operation import Operation, Outcome
 from tests.linearizability.recorder import Recorder
+from tests.unit.checkers.fakes import Clock
 from transport.client.errors import NoLeader, OutcomeUnknown
-
-
-class Clock:
-    """One second later each time it is asked."""
-
-    def __init__(self) -> None:
-        self.now_s = 0.0
-
-    def __call__(self) -> float:
-        self.now_s += 1.0
-        return self.now_s
 
 
 def raise_within(recorder: Recorder, error: BaseException) -> None:

@@ -16,8 +16,8 @@ from storage.disk.raft_messages import HardState
 from storage.disk.serf_db import KnownMember, SerfDb, SerfWrite
 from storage.disk.sqlite_file import PERIOD_LOOKS, can_give_back
 from tests.support.releases import unpack
+from tests.unit.actors.harness import house
 from tests.unit.actors.runtime.virtual_time import story
-from tests.unit.actors.test_persistence import house
 from tests.unit.storage.disk.journals import content_of, entries, new_journal, snapshot, stored, turn
 
 MIB = 1 << 20

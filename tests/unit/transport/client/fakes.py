@@ -11,9 +11,12 @@ from typing import Any, Self
 
 import zmq
 
+from storage.envelope import EXPIRED, OPEN, RAW, SESSION, wrap_queries
+from storage.kv.store import KeyValueStore
+from storage.sessions import SessionMachine
 from tests.ports import free_ports
 from transport.keys import ClusterKey
-from transport.protocol import Request, Response, encode_payload
+from transport.protocol import SESSION_OPEN, SESSION_PROPOSE, Request, Response, decode_payload, encode_payload
 from transport.wire import PROTOCOL_VERSION, ErrorReply, Header, decode_body, encode_body, kind_of, pack, unpack
 
 HTTP = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n"
@@ -24,6 +27,9 @@ HANG_UP = b""
 """Instead of an answer: close every connection and the port, as a killed process does."""
 
 Answer = Callable[[Request], Response | ErrorReply | bytes | None]
+
+Served = Response | bytes | None
+WRITES = ("propose", SESSION_PROPOSE)
 
 
 def ok(request: Request, value: Any) -> Response:
@@ -123,3 +129,48 @@ class OtherProgram:
                     visitor.shutdown(socket.SHUT_WR)
                     while visitor.recv(1024):  # closed with bytes unread, the answer might never be seen
                         pass
+
+
+class Script:
+    """One server's part: the members it names, and how it answers commands.  Servers of one cluster share a machine."""
+
+    def __init__(
+        self, propose: Callable[[Request], Served] | None = None, machine: SessionMachine | None = None
+    ) -> None:
+        self.rows: list[dict[str, Any]] = []
+        self.machine = machine or SessionMachine(KeyValueStore())
+        self.propose = propose or self.apply
+
+    def __call__(self, request: Request) -> Served:
+        """Answer one request."""
+        payload = decode_payload(request.payload)
+        if request.op == "members":
+            return ok(request, self.rows)
+        if request.op in WRITES:
+            return self.propose(request)
+        if request.op == SESSION_OPEN:
+            return ok(request, self.machine.apply(OPEN + payload)[1:])
+        if request.op == "read":
+            answers = decode_payload(self.machine.read(wrap_queries(payload[0])))
+            return ok(request, [answers, 1, 0])
+        return ok(request, {"op": request.op})
+
+    def apply(self, request: Request) -> Response:
+        """As a gateway answers, with the state machine at hand."""
+        if request.op == "propose":
+            commands = decode_payload(request.payload)
+            return ok(request, [self.machine.apply(RAW + command)[1:] for command in commands])
+        result = self.machine.apply(SESSION + request.payload)
+        if result == EXPIRED:
+            return Response(request.id, "session_expired", b"", "expired")
+        return Response(request.id, "ok", result[1:])
+
+
+def row(server: FakeServer, role: str) -> dict[str, Any]:
+    """A member as servers name it."""
+    return {"name": server.address, "address": server.address, "status": "alive", "role": role}
+
+
+def count(server: FakeServer, op: str) -> int:
+    """How many requests of a kind a server got; "write": commands, in a session or not."""
+    return sum(request.op in (WRITES if op == "write" else (op,)) for request in server.requests)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Callable
 from typing import Any
 
 from transport.client.frames import decode_answer
@@ -103,3 +105,9 @@ def result_of(call: Call) -> Any:
     """What a call was answered with."""
     assert isinstance(call.promise, Promise)
     return call.promise.result
+
+
+async def until(condition: Callable[[], bool]) -> None:
+    """Wait for what is about to happen; the test's time limit ends a wait for what does not."""
+    while not condition():  # noqa: ASYNC110 - what happens happens in another thread
+        await asyncio.sleep(0.005)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 
@@ -18,68 +16,12 @@ from quorate import (
     TooLarge,
     Unreachable,
 )
-from storage.envelope import EXPIRED, OPEN, RAW, SESSION, wrap_queries
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionLimits, SessionMachine
 from tests.ports import free_ports
-from tests.unit.transport.client.fakes import HANG_UP, FakeServer, ok
-from transport.protocol import SESSION_OPEN, SESSION_PROPOSE, Request, Response, decode_payload
-
-Served = Response | bytes | None
-
-
-WRITES = ("propose", SESSION_PROPOSE)
-
-
-class Script:
-    """One server's part: the members it names, and how it answers commands.  Servers of one cluster share a machine."""
-
-    def __init__(
-        self, propose: Callable[[Request], Served] | None = None, machine: SessionMachine | None = None
-    ) -> None:
-        self.rows: list[dict[str, Any]] = []
-        self.machine = machine or SessionMachine(KeyValueStore())
-        self.propose = propose or self.apply
-
-    def __call__(self, request: Request) -> Served:
-        """Answer one request."""
-        payload = decode_payload(request.payload)
-        if request.op == "members":
-            return ok(request, self.rows)
-        if request.op in WRITES:
-            return self.propose(request)
-        if request.op == SESSION_OPEN:
-            return ok(request, self.machine.apply(OPEN + payload)[1:])
-        if request.op == "read":
-            answers = decode_payload(self.machine.read(wrap_queries(payload[0])))
-            return ok(request, [answers, 1, 0])
-        return ok(request, {"op": request.op})
-
-    def apply(self, request: Request) -> Response:
-        """As a gateway answers, with the state machine at hand."""
-        if request.op == "propose":
-            commands = decode_payload(request.payload)
-            return ok(request, [self.machine.apply(RAW + command)[1:] for command in commands])
-        result = self.machine.apply(SESSION + request.payload)
-        if result == EXPIRED:
-            return Response(request.id, "session_expired", b"", "expired")
-        return Response(request.id, "ok", result[1:])
-
-
-def row(server: FakeServer, role: str) -> dict[str, Any]:
-    """A member as servers name it."""
-    return {"name": server.address, "address": server.address, "status": "alive", "role": role}
-
-
-def count(server: FakeServer, op: str) -> int:
-    """How many requests of a kind a server got; "write": commands, in a session or not."""
-    return sum(request.op in (WRITES if op == "write" else (op,)) for request in server.requests)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait for what is about to happen; the test's time limit ends a wait for what does not."""
-    while not condition():  # noqa: ASYNC110 - what happens happens in another thread
-        await asyncio.sleep(0.005)
+from tests.unit.transport.client.fakes import HANG_UP, FakeServer, Script, Served, count, row
+from tests.unit.transport.client.harness import until
+from transport.protocol import SESSION_OPEN, Request, Response
 
 
 async def test_the_key_value_store() -> None:

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from quorate import Client
-from tests.unit.transport.client.fakes import FakeServer
-from tests.unit.transport.client.test_client import Script, count, row, until
+from tests.unit.transport.client.fakes import FakeServer, Script, count, row
+from tests.unit.transport.client.harness import until
 from transport.client.requests import CallLimits
 
 

@@ -13,8 +13,8 @@ import pytest
 from quorate import Client, Update
 from tests.ports import free_ports
 from tests.support.waiting import wait_until
-from tests.unit.transport.client.fakes import HTTP, NO_KEY, FakeServer, OtherProgram, ok
-from tests.unit.transport.client.test_client import Script, until
+from tests.unit.transport.client.fakes import HTTP, NO_KEY, FakeServer, OtherProgram, Script, ok
+from tests.unit.transport.client.harness import until
 from transport import keys
 from transport.client.dealer import FAILED_HANDSHAKES_MAX
 from transport.client.errors import TurnedAway, Unreachable

@@ -7,9 +7,8 @@ import pytest
 from storage.kv import etcd_protocol as etcd
 from storage.kv import history, read_views, tombstones
 from storage.kv import protocol as kv
-from storage.kv.store import KeyValueStore
-from tests.unit.actors.etcd.test_store_client import Server
-from tests.unit.actors.gateway.data.test_watches import Desk
+from tests.unit.actors.etcd.fakes import Server, restarted
+from tests.unit.actors.gateway.data.harness import Desk
 from tests.unit.storage.kv.harness import read
 
 
@@ -27,13 +26,6 @@ def flood(apply):
         key = f"{'az'[number % 2]}/{number}"
         apply(kv.put(key, b""))
         apply(kv.delete(key))
-
-
-def restarted(store):
-    """The store as its snapshot has it."""
-    other = KeyValueStore()
-    other.restore(store.snapshot())
-    return other
 
 
 @pytest.mark.parametrize("is_prefix", [False, True])

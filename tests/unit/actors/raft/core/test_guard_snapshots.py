@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from typing import Any
 
 import pytest
@@ -12,50 +11,14 @@ from pysyncobj.node import Node
 from actors.raft.core.engine import Engine
 from actors.raft.core.messages import Append, AppendReply, SnapshotChunk, SnapshotReply
 from actors.raft.core.snapshots import RESEND_AFTER_S, TransferProgress
-from tests.unit.actors.raft.core_harness import Letter, Stage
-
-
-def stage_with_a_tail(tail: int) -> Stage:
-    """s2 was away while s0 wrote 30 commands and made a snapshot with that many of them behind it."""
-    stage = Stage()
-    stage.elect("s0")
-    stage.cut_off.add("s2")
-    stage.propose("s0", 30)
-    stage.settle()
-    stage["s0"].snapshot(stage.now, tail=tail)
-    stage.step("s0")
-    stage.cut_off.clear()
-    return stage
-
-
-def lagging_stage() -> Stage:
-    """s0 has cut its whole log: only a snapshot of several chunks helps s2."""
-    stage = stage_with_a_tail(0)
-    stage.lose()
-    assert stage.state("s0").journal.anchor_index == 32
-    return stage
-
-
-def chunks_for(stage: Stage) -> list[SnapshotChunk]:
-    """Every chunk of s0's snapshot, in order."""
-    snapshot = stage.state("s0").snapshot
-    assert snapshot is not None
-    chunks = stage["s0"].disk.chunks(snapshot.index)
-    return [
-        SnapshotChunk(
-            1, snapshot.index, snapshot.term, snapshot.configuration, offset, len(chunks), zlib.crc32(data), data
-        )
-        for offset, data in enumerate(chunks)
-    ]
-
-
-def first_chunks(stage: Stage) -> None:
-    """Have the leader find out that s2 needs a snapshot: its first window of chunks is on its way."""
-    while not stage.letters(SnapshotChunk):
-        stage.beat("s0")
-        stage.deliver()
-        stage.deliver()
-
+from tests.unit.actors.raft.core_harness import (
+    Letter,
+    Stage,
+    chunks_for,
+    first_chunks,
+    lagging_stage,
+    stage_with_a_tail,
+)
 
 # --- row 16 ----------------------------------------------------------------------------------------------------------
 

@@ -7,8 +7,7 @@ from msgspec.structs import replace
 from actors.raft.core.messages import SnapshotChunk, SnapshotReply
 from actors.raft.core.snapshots import ABANDON_AFTER_S, AHEAD_CHUNKS_MAX, WINDOW_CHUNKS
 from storage.disk.raft_messages import RaftWrite
-from tests.unit.actors.raft.core.test_guard_snapshots import chunks_for, first_chunks, lagging_stage
-from tests.unit.actors.raft.core_harness import Letter, Stage
+from tests.unit.actors.raft.core_harness import Letter, Stage, chunks_for, first_chunks, lagging_stage
 
 
 def stage_with_a_window_sent() -> Stage:

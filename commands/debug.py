@@ -23,9 +23,9 @@ from commands.common.groups import Group
 from commands.common.option_types import OUTPUT_PATH, STDIO
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
-from quorate.version import __version__
 from transport.errors import QuorateError, UnreachableError
 from transport.util.text import counted
+from transport.version import __version__
 
 OPERATIONS: Final = (
     "status",

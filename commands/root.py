@@ -135,7 +135,7 @@ def _say(line: str) -> None:
 
 def _print_version(ctx: click.Context, _parameter: click.Parameter, is_asked: bool) -> None:
     if is_asked:
-        from quorate.version import __version__
+        from transport.version import __version__
 
         say_lines(f"quorate {__version__}")
         ctx.exit()

@@ -11,10 +11,9 @@ machine of your own.  The names in `__all__` are stable; anything else in this p
 
 from __future__ import annotations
 
+from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
-
-from quorate.version import __version__
 
 if TYPE_CHECKING:
     from actors.config import ConfigError, NodeConfig
@@ -54,6 +53,7 @@ if TYPE_CHECKING:
     from transport.errors import AddressError, KeyFileError, QuorateError
     from transport.keys import ClusterKey
     from transport.protocol import Stale
+    from transport.version import __version__
 
 __all__ = [
     "AddressError",
@@ -125,6 +125,8 @@ __all__ = [
 
 def __getattr__(name: str) -> Any:
     """Import a public name on its first use: the command line imports this package, and has to start quickly."""
+    if name == "version":  # programs read `quorate.version` without importing it
+        return _home("__version__")
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     value = globals()[name] = getattr(_home(name), name)
@@ -138,6 +140,8 @@ def __dir__() -> list[str]:
 
 def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports so that the wheel can rewrite them
     """The module that a public name is in."""
+    if name == "__version__":
+        return import_module("quorate.version")
     if name in ("Member", "Node", "Status"):
         from actors.server import node
 

@@ -1,3 +1,5 @@
-"""The version of this package, defined only here."""
+"""The version, where programs import it.  transport/version.py defines it, below all packages that report it."""
 
-__version__ = "0.4.0.dev0"
+from transport.version import __version__
+
+__all__ = ["__version__"]

@@ -24,13 +24,13 @@ from actors.app import STORE
 from commands.common.printing import is_terminal, overwrite, say
 from commands.common.remote import Remote
 from commands.kv import answer_of
-from quorate.version import __version__
 from storage.backup.file_format import BackupError, BackupPage, BackupWriter, Head, Staleness, StatePage
 from storage.kv.protocol import Page, decode_result, list_keys
 from transport.address import parse_addresses
 from transport.client.errors import BadRequest, ClientError, NoLeader, NotFound, Refused, TurnedAway
 from transport.protocol import STALE, age_s
 from transport.util.text import amount, counted
+from transport.version import __version__
 
 if TYPE_CHECKING:
     from transport.client.one_server import OneServerClient

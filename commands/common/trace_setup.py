@@ -15,8 +15,8 @@ from urllib.parse import unquote
 
 import click
 
-from quorate.version import __version__
 from transport.telemetry.logs import describe_error, logger
+from transport.version import __version__
 
 FLUSH_S: Final = 0.5
 """How long the end of the process waits for the collector.  The SDK would wait for half a minute."""

@@ -1,6 +1,6 @@
 """Sphinx's settings for `make docs`.  It reads the checkout as it is, so that relative links mean the same in both."""
 
-from quorate.version import __version__
+from transport.version import __version__
 
 project = "Quorate"
 release = __version__

@@ -16,9 +16,9 @@ from actors.gateway.data.histogram import BOUNDS_S
 from actors.gateway.data.leaderless import why_no_quorum, why_unjoined
 from actors.gossip.member import Status
 from actors.reconciler.zones import TAG, UNTAGGED, vital_zones, zone_of
-from quorate.version import __version__
 from storage.levels import LEVEL, NEW_AT
 from transport.util.memory import resident_bytes
+from transport.version import __version__
 
 if TYPE_CHECKING:
     from actors.gateway.data.requests import GatewayCore

@@ -1,7 +1,7 @@
 """The command line.  Each command is a click command, and most ask a running server.
 
 - root.py: the command tree, exit codes and error lines
-- common/: options, printing and logging
+- common/: asking a server, and printing; the types of options and --config are in quorate/settings/
 
 Servers on this machine:
 

@@ -6,8 +6,8 @@ import click
 
 from actors.console.views import actors_view, dead_letters_view, list_view, tree_view
 from commands.common.groups import Group
-from commands.common.option_types import Text
 from commands.common.remote import Remote, remote_command
+from quorate.settings.option_types import Text
 from transport.util.text import shortened
 
 

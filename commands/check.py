@@ -10,8 +10,8 @@ from pathlib import Path
 import click
 from msgspec import to_builtins
 
-from commands.common.option_types import EXISTING_PATH, STDIO, Choice
 from commands.common.printing import say, say_json, say_lines
+from quorate.settings.option_types import EXISTING_PATH, STDIO, Choice
 from storage.backup.file_format import BackupReader, NoBackupError
 from storage.disk.data_check import DataCheck, check_data_dir
 from storage.errors import StorageError

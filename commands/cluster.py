@@ -16,14 +16,14 @@ import msgspec
 
 from actors.config import DEFAULT_PORT, VOTERS_MAX_DEFAULT
 from actors.console.views import columns
-from commands.common.environment import environment
 from commands.common.groups import Group
-from commands.common.log_setup import LEVELS
-from commands.common.option_types import FILE, FOLDER, NON_EMPTY, TIMEOUT, Choice
 from commands.common.printing import draw, is_terminal, overwrite, say
 from commands.common.remote import format_option
 from commands.common.remote import show as show_in
 from commands.local_cluster import SERVERS_MAX, LocalCluster, LocalClusterError, LocalServer, last_lines
+from quorate.settings.environment import environment
+from quorate.settings.log_setup import LEVELS
+from quorate.settings.option_types import FILE, FOLDER, NON_EMPTY, TIMEOUT, Choice
 from transport.client.errors import ClientError, TurnedAway
 from transport.client.one_server import OneServerClient
 from transport.keys import ClusterKey, load

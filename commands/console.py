@@ -8,8 +8,8 @@ from typing import Final
 
 import click
 
-from commands.common.environment import Setting, environment
 from commands.common.remote import Remote, remote_command
+from quorate.settings.environment import Setting, environment
 from transport.errors import QuorateError, UnreachableError
 
 CONSOLE_HOST: Final = "127.0.0.1"

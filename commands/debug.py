@@ -20,9 +20,9 @@ from msgspec.structs import replace
 from actors.events.handlers import listed_handlers
 from commands.common.atomic_file import whole_file
 from commands.common.groups import Group
-from commands.common.option_types import OUTPUT_PATH, STDIO
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
+from quorate.settings.option_types import OUTPUT_PATH, STDIO
 from transport.errors import QuorateError, UnreachableError
 from transport.util.text import counted
 from transport.version import __version__

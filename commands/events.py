@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from actors.events.event_json import RESTART
 from commands.common.groups import Group
-from commands.common.option_types import NON_EMPTY, TAGS, TEXT, joined
 from commands.common.printing import say, say_json, say_lines
 from commands.common.remote import DEFAULT_TIMEOUT_S, Remote, remote_command
 from commands.monitor import follow
+from quorate.settings.option_types import NON_EMPTY, TAGS, TEXT, joined
 from transport.errors import QuorateError
 from transport.util.text import counted, escaped
 

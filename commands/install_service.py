@@ -15,8 +15,8 @@ import click
 
 from actors.config import ConfigError, NodeConfig
 from commands.common.atomic_file import whole_file
-from commands.common.option_types import FILE, HOST_PORT
 from commands.common.printing import say
+from quorate.settings.option_types import FILE, HOST_PORT
 from transport.errors import QuorateError
 from transport.keys import load_cluster, to_text
 from transport.util.program_name import IS_INSTALLED

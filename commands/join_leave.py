@@ -6,9 +6,9 @@ from typing import Any
 
 import click
 
-from commands.common.option_types import HOST_PORT, NON_EMPTY
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
+from quorate.settings.option_types import HOST_PORT, NON_EMPTY
 from transport.errors import QuorateError
 
 

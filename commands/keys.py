@@ -18,9 +18,9 @@ from actors.keyring.keyring import proof_of
 from actors.keyring.rotation import Done, Look, Rotation, Tell
 from commands.common.atomic_file import sync_name
 from commands.common.groups import Group
-from commands.common.option_types import FILE, NON_EMPTY, Choice
 from commands.common.printing import say, say_lines
 from commands.common.remote import Remote, remote_command
+from quorate.settings.option_types import FILE, NON_EMPTY, Choice
 from transport import keys as key_files
 from transport.client.errors import ClientError, OutcomeUnknown, Overloaded, RequestFailed, Unreachable
 from transport.errors import KeyFileError, QuorateError

@@ -13,10 +13,10 @@ import click
 
 from actors.console.views import table
 from commands.common.groups import Group
-from commands.common.option_types import OPEN_INPUT, STDIO, TEXT, Choice, Text
 from commands.common.printing import is_terminal, say, say_lines
 from commands.common.remote import Remote, remote_command
 from quorate.errors import StoreFull
+from quorate.settings.option_types import OPEN_INPUT, STDIO, TEXT, Choice, Text
 from storage.kv import protocol as store
 from storage.kv.json_codec import (
     TooManyOperationsError,

@@ -20,7 +20,7 @@ from pathlib import Path
 import msgspec
 
 from actors.config import CONSOLE_PORTS, DEFAULT_PORT, VOTERS_MAX_DEFAULT
-from commands.common.environment import PREFIX
+from quorate.settings.environment import PREFIX
 from transport.address import PORT_MAX, Address
 from transport.errors import QuorateError
 from transport.links.port import why_not_free

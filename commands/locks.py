@@ -19,11 +19,11 @@ import click
 
 from commands import lock_guardian
 from commands.common.groups import Group
-from commands.common.option_types import NON_EMPTY, SECONDS_MAX, TEXT, Seconds
 from commands.common.printing import is_terminal, say
 from commands.common.remote import Remote, remote_command
 from commands.kv import LEASE, answer_of, propose
 from quorate.errors import LeaseLost, LockBusy
+from quorate.settings.option_types import NON_EMPTY, SECONDS_MAX, TEXT, Seconds
 from storage.kv.json_codec import lease_report
 from storage.kv.leases import TTL_MAX_MS, TTL_MIN_MS
 from storage.kv.protocol import Changed, Leased, grant, lease_of, renew, revoke

@@ -17,10 +17,10 @@ from warnings import catch_warnings
 import click
 
 from actors.console.views import Row, members_detailed_view, members_view, why_view
-from commands.common.option_types import NON_EMPTY, Tags, Text
 from commands.common.printing import draw, is_terminal, plain
 from commands.common.remote import Remote, remote_command
 from commands.monitor import Follower
+from quorate.settings.option_types import NON_EMPTY, Tags, Text
 from transport.client.errors import Overloaded, RequestFailed
 from transport.util.text import escaped
 

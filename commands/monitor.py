@@ -14,9 +14,9 @@ from typing import Any, Final, Self
 
 import click
 
-from commands.common.option_types import Choice
 from commands.common.printing import is_terminal, say, say_json, say_lines
 from commands.common.remote import Remote, remote_command
+from quorate.settings.option_types import Choice
 from transport.client.errors import TurnedAway, Unreachable
 from transport.util.text import escaped_lines
 

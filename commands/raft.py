@@ -8,8 +8,8 @@ import click
 
 from actors.console.views import peers_view
 from commands.common.groups import Group
-from commands.common.option_types import NON_EMPTY
 from commands.common.remote import Remote, remote_command
+from quorate.settings.option_types import NON_EMPTY
 
 
 @click.group(cls=Group, no_args_is_help=True)

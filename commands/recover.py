@@ -22,11 +22,11 @@ from actors.gossip.member import Status
 from actors.raft.core.configuration import HISTORIES_FROM_LEVEL
 from actors.raft.core.witnesses import describe
 from actors.raft.recovery import Peer, Recovery, RecoveryError, Standing, names, plan_recovery
-from commands.common.environment import environment
-from commands.common.option_types import FILE, FOLDER, TEXT, TIMEOUT
 from commands.common.printing import plain, say_lines
 from commands.common.remote import Remote
 from commands.start import DEFAULTS
+from quorate.settings.environment import environment
+from quorate.settings.option_types import FILE, FOLDER, TEXT, TIMEOUT
 from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from storage.disk.raft_messages import RaftLoaded
 from storage.disk.recovery import (

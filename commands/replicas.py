@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from actors.console.views import table
 from actors.gateway.admission.permissions import EVERY_KEY, missing_right
 from commands.common.groups import Group
-from commands.common.option_types import NON_EMPTY
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
 from commands.kv import PREFIX, answer_of, for_format, value_view
 from commands.status import UnhealthyError
+from quorate.settings.option_types import NON_EMPTY
 from storage.kv import protocol as store
 from storage.kv.json_codec import pair_report
 from storage.kv.keys import key_bytes

@@ -16,9 +16,9 @@ from typing import Any, Final
 
 import click
 
-from commands.common.config_file import name_origin
 from commands.common.groups import Group
 from commands.common.printing import escape_unencodable, is_output_lost, is_terminal, output_lost, say_lines
+from quorate.settings.config_file import name_origin
 from transport.errors import QuorateError
 from transport.util.program_name import PROGRAM, complete_variable
 from transport.util.text import escaped_lines

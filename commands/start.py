@@ -23,10 +23,11 @@ from actors.config import (
     RaftTiming,
 )
 from actors.gateway.operations.log_tap import NUMBERS, ROOT, level_override
-from commands.common.config_file import Command, config_option, name_origin
-from commands.common.environment import Setting, environment, unknown_variables
-from commands.common.log_setup import ARGUMENTS, FORMATS, LEVELS, LoggedCommand, configure_logs
-from commands.common.option_types import (
+from commands.common.remote import CLIENT_OPTIONS
+from quorate.settings.config_file import Command, config_option, name_origin
+from quorate.settings.environment import Setting, environment, unknown_variables
+from quorate.settings.log_setup import ARGUMENTS, FORMATS, LEVELS, LoggedCommand, configure_logs
+from quorate.settings.option_types import (
     FILE,
     FOLDER,
     NON_EMPTY,
@@ -39,8 +40,7 @@ from commands.common.option_types import (
     joined,
     non_empty,
 )
-from commands.common.remote import CLIENT_OPTIONS
-from commands.common.trace_setup import configure_traces
+from quorate.settings.trace_setup import configure_traces
 from transport.errors import QuorateError
 from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
 from transport.telemetry.logs import logger

@@ -5,8 +5,8 @@ from __future__ import annotations
 import click
 
 from actors.console.views import health_view, info_view, rtt_view, status_view
-from commands.common.option_types import NON_EMPTY
 from commands.common.remote import Remote, remote_command
+from quorate.settings.option_types import NON_EMPTY
 from transport.errors import QuorateError
 
 

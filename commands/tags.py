@@ -6,8 +6,8 @@ import click
 
 from actors.console.views import tags_view
 from commands.common.groups import Group
-from commands.common.option_types import TAGS, TEXT, joined
 from commands.common.remote import Remote, remote_command
+from quorate.settings.option_types import TAGS, TEXT, joined
 
 
 @click.group(cls=Group, no_args_is_help=True)

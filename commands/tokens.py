@@ -12,8 +12,8 @@ from pathlib import Path
 import click
 
 from commands.common.groups import Group
-from commands.common.option_types import FILE, NON_EMPTY, Choice
 from commands.common.printing import say
+from quorate.settings.option_types import FILE, NON_EMPTY, Choice
 from storage.disk.sqlite_file import sync
 from transport.errors import QuorateError
 from transport.util.text import FILE_BYTES_MAX, encoding_of

@@ -6,9 +6,9 @@ import click
 from click.shell_completion import get_completion_class
 
 from actors.console.views import fields
-from commands.common.option_types import Choice
 from commands.common.printing import say_json, say_lines
 from commands.common.remote import FORMATS
+from quorate.settings.option_types import Choice
 from transport.util.program_name import complete_variable
 
 

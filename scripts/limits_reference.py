@@ -261,7 +261,7 @@ SECTIONS: Final = {
             "actors.gateway.admission.request_limits TIMEOUT_MAX_S",
             "the answer is a timeout",
         ),
-        Limit("`--timeout` of a command", _time, "commands.common.option_types SECONDS_MAX", "refused"),
+        Limit("`--timeout` of a command", _time, "quorate.settings.option_types SECONDS_MAX", "refused"),
         Limit(
             "commands and queries in progress at a server",
             _count,

@@ -16,11 +16,11 @@ from typing import Final
 import click
 
 from actors.gateway.operations.metrics import reference as metrics_reference
-from commands.common.config_file import CLIENT_TABLE
-from commands.common.environment import environment
 from commands.common.remote import remote_command
 from commands.root import root
 from commands.start import start
+from quorate.settings.config_file import CLIENT_TABLE
+from quorate.settings.environment import environment
 from scripts.dashboard import dashboard
 from scripts.etcd_reference import etcd_reference
 from scripts.http_reference import http_reference

@@ -12,7 +12,7 @@ from pathlib import Path
 from actors.config import NodeConfig
 from actors.server.process import run
 from bench.harness.stalls import StallProbe
-from commands.common.log_setup import configure_logs
+from quorate.settings.log_setup import configure_logs
 
 
 async def _run(config: NodeConfig, stalls: Path) -> int:

@@ -23,9 +23,9 @@ from msgspec import to_builtins
 
 from commands.backups.backup_source import Source
 from commands.common.atomic_file import sync_name, whole_file
-from commands.common.option_types import STDIO, Choice, OutputPath, Seconds
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
+from quorate.settings.option_types import STDIO, Choice, OutputPath, Seconds
 from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head, Staleness
 from storage.disk.sqlite_file import sync
 from transport.client.errors import ClientError

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from commands.common.option_types import STDIO
+from quorate.settings.option_types import STDIO
 from storage.disk.sqlite_file import sync
 from transport.errors import QuorateError
 

@@ -17,10 +17,10 @@ import click
 from msgspec import Struct
 from msgspec.structs import replace
 
-from commands.common.config_file import CLIENT_TABLE, Command, config_option
-from commands.common.environment import environment, unknown_variables
-from commands.common.option_types import FILE, TIMEOUT, Choice
 from commands.common.printing import plain, say, say_json, say_lines
+from quorate.settings.config_file import CLIENT_TABLE, Command, config_option
+from quorate.settings.environment import environment, unknown_variables
+from quorate.settings.option_types import FILE, TIMEOUT, Choice
 
 if TYPE_CHECKING:
     from quorate.client import Client

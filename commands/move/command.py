@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 
 import click
 
-from commands.common.environment import environment
-from commands.common.option_types import FILE, NON_EMPTY, TIMEOUT, Choice, Text
 from commands.common.printing import say, say_json
+from quorate.settings.environment import environment
+from quorate.settings.option_types import FILE, NON_EMPTY, TIMEOUT, Choice, Text
 from transport.util.text import counted, shortened
 
 if TYPE_CHECKING:

@@ -15,9 +15,9 @@ from typing import Final
 
 from actors.config import NodeConfig
 from actors.server.node import Node
-from commands.common.log_setup import configure_logs
-from commands.common.trace_setup import configure_traces
 from quorate.hosting.folder import ERROR, LEFT, RECOVERED, Flag, Folder, Locks
+from quorate.settings.log_setup import configure_logs
+from quorate.settings.trace_setup import configure_traces
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.open_files import raise_open_files

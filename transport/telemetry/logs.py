@@ -5,7 +5,7 @@
 2. Lines with one format are one kind, unless they name a `kind`. Each kind may have some at once, and then one in
    PERIOD_S, which says how many were left out. Debug lines are never left out: only those who ask for them get them.
 
-Where the lines go is decided in commands/common/log_setup.py and actors/gateway/operations/log_tap.py.
+Where the lines go is decided in quorate/settings/log_setup.py and actors/gateway/operations/log_tap.py.
 """
 
 from __future__ import annotations

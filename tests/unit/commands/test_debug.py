@@ -11,8 +11,8 @@ from pathlib import Path
 import click
 import pytest
 
-from commands.common.option_types import OUTPUT_PATH
 from commands.debug import OPERATIONS, REDACTED
+from quorate.settings.option_types import OUTPUT_PATH
 from tests.support.archives import extract
 from tests.unit.commands.fakes import Play
 

@@ -13,9 +13,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from actors.config import PROFILES, NodeConfig
-from commands.common.environment import environment
-from commands.common.log_setup import LEVELS
 from commands.start import start
+from quorate.settings.environment import environment
+from quorate.settings.log_setup import LEVELS
 from transport.errors import QuorateError
 
 WORDS = st.from_regex(r"[A-Za-zäß0-9_/\\'\"#$%{}\[\],.:-]{1,9}", fullmatch=True)

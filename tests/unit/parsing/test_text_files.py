@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from actors.gateway.admission.tokens import TokenFileError, read_grants
-from commands.common.config_file import ConfigFileError, defaults
 from commands.start import start
+from quorate.settings.config_file import ConfigFileError, defaults
 from storage.kv.json_codec import TransactionError, parse_txn
 from tests.unit.parsing.anything import damaged
 from transport import keys

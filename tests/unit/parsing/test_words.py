@@ -15,10 +15,10 @@ from actors.config import ConfigError, NodeConfig
 from actors.events.handlers import Filter, HandlerError, listed_handlers, parse_handler
 from actors.gossip.pattern import Pattern, PatternError
 from commands.actors import incarnation
-from commands.common.option_types import HOST_PORT, TAGS, Seconds, Text, joined
 from commands.kv import KEY
 from commands.members import TagPatterns, regex
 from commands.recover import read_survivors
+from quorate.settings.option_types import HOST_PORT, TAGS, Seconds, Text, joined
 from transport.address import Address, parse_address
 from transport.errors import AddressError
 

@@ -10,9 +10,9 @@ import pytest
 
 import quorate
 from actors.gateway.operations.metrics import reference as metrics_reference
-from commands.common.config_file import CLIENT_TABLE, defaults
 from commands.start import start
 from commands.status import status
+from quorate.settings.config_file import CLIENT_TABLE, defaults
 from scripts.etcd_reference import etcd_reference
 from scripts.http_reference import http_reference
 from scripts.limits_reference import LIMITS, limits_reference

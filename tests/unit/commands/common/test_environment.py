@@ -6,7 +6,7 @@ from unittest import mock
 import click
 import pytest
 
-from commands.common.environment import Setting, unknown_variables
+from quorate.settings.environment import Setting, unknown_variables
 
 
 def test_only_a_typo_is_unknown():

@@ -16,7 +16,7 @@ import pytest
 from actors.config import NodeConfig
 from actors.server import process
 from commands import start as start_module
-from commands.common.log_setup import JsonFormatter, TextFormatter, configure_logs
+from quorate.settings.log_setup import JsonFormatter, TextFormatter, configure_logs
 from tests.unit.commands.fakes import Play
 from transport.errors import LinkError
 

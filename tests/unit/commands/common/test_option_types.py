@@ -14,8 +14,8 @@ import pytest
 from actors.config import NodeConfig
 from actors.server import process
 from commands import start as start_module
-from commands.common.option_types import Size
 from commands.root import root
+from quorate.settings.option_types import Size
 from quorate.version import __version__
 from tests.support.command import run as run_command
 from tests.unit.commands.fakes import Play

@@ -10,7 +10,7 @@ from io import StringIO
 
 import pytest
 
-from commands.common.log_setup import TextFormatter
+from quorate.settings.log_setup import TextFormatter
 from tests.unit.actors.runtime.virtual_time import story
 from transport.errors import QuorateError
 from transport.telemetry.logs import BURST, PERIOD_S, ForeignRules, Rate, describe_error, logger, trace_of

@@ -14,7 +14,7 @@ import click
 from click.core import ParameterSource
 from click.types import BoolParamType, FloatParamType, IntParamType
 
-from commands.common.option_types import FILE, Seconds, Size, Tags
+from quorate.settings.option_types import FILE, Seconds, Size, Tags
 from transport.errors import QuorateError
 from transport.util.text import content_of, escaped, shortened, toml_of
 

@@ -18,8 +18,8 @@ import click
 from click.core import ParameterSource
 
 from actors.gateway.operations.log_tap import NUMBERS, ROOT, json_line
-from commands.common.config_file import name_origin
 from commands.common.printing import is_terminal, say_lines
+from quorate.settings.config_file import name_origin
 from transport.errors import QuorateError
 from transport.telemetry.logs import ForeignRules, logger
 from transport.util.paths import expand_home

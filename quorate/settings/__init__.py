@@ -1,0 +1,7 @@
+"""How a process is set up.  The command line and `hosted` both use it, so they read the same settings in the same way.
+
+- config_file.py: options from a TOML file
+- environment.py: the environment variables of options
+- option_types.py: texts, words, tags, times and paths, as people write them
+- log_setup.py, trace_setup.py: the logging and tracing of a server's process
+"""

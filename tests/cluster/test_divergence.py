@@ -46,7 +46,8 @@ def says_so(server: Server) -> str:
     assert "asks to replace committed entry" in line
     assert line in server.cli("status").out
     health = server.cli("health")
-    assert (health.code, health.error) == (5, f"error: {server.name} is unhealthy: history")
+    # After some seconds without the leader's entries it is also behind.
+    assert (health.code, health.error.removesuffix(", applied")) == (5, f"error: {server.name} is unhealthy: history")
     status, ready = get(server, "/ready")
     assert (status, f"[-]history: {line}\n" in ready) == (503, True)
     return line

@@ -36,7 +36,7 @@ def write_until_refused(server: CrampedServer) -> dict[str, bytes]:
     return acknowledged
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_failed_checkpoint_is_said_everywhere_and_made_up_for(cluster: Cluster) -> None:
     """The log stops growing, and the server goes on by itself."""
     (server,) = cramped(cluster, 1, "sync")
@@ -58,7 +58,7 @@ def test_a_failed_checkpoint_is_said_everywhere_and_made_up_for(cluster: Cluster
     assert {key: server.get(key) for key in acknowledged} == acknowledged
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True], ids=["stopped", "killed"])
 def test_a_server_that_ends_after_a_failed_checkpoint_loses_nothing(cluster: Cluster, is_killed: bool) -> None:
     """It refuses to start while the disk fails, and has all that it acknowledged afterwards."""

@@ -25,7 +25,7 @@ from tests.support.server import HOST, Server
 from tests.support.terminal import Terminal
 from tests.support.waiting import DEADLINE_S, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 @pytest.fixture

@@ -80,7 +80,7 @@ def test_two_servers_that_differ_tell_and_serve_on(cluster: Cluster) -> None:
     assert (bad.get_stale("k").answer, cluster.servers[1].get_stale("k").answer) == (b"broken", FRAGILE)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_replacement_outvotes_nobody_and_an_operator_decides(cluster: Cluster, tmp_path: Path) -> None:
     """It came from the damaged leader's snapshot. The doubt is in backups, and outlasts a restart of all."""
     bad = with_bad_memory(cluster, 2)

@@ -63,7 +63,7 @@ def test_a_command_leaves_what_plain_python_would_or_is_refused(client: SyncClie
     assert counts["accepted"] > 4 * counts["refused"], counts
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_the_stories_find_the_faults_of_0_3_0(previous: tuple[str, str], address: str) -> None:
     """It changes what a method has left, and gives one record's unknown fields to another."""
     faults = {result["fault"] for result in played_by(previous, address, range(60), "faults").values()}

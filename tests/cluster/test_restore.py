@@ -98,7 +98,7 @@ def test_a_key_file_restores_what_it_may_write(cluster, tmp_path):
     assert server.put("next", "") > 1 << 50
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("earlier", [PREVIOUS], indirect=True)
 def test_a_tenants_restored_queue_keeps_its_order_from_level_4_on(cluster, earlier, tmp_path):
     """Its items are numbered above the store's revision. Below that level the restore warns."""

@@ -12,7 +12,7 @@ from tests.support.command import PROGRAM
 from tests.support.server import Server
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
 
 def wipe_the_named(cluster: Cluster) -> tuple[list[Server], list[Server]]:
@@ -68,7 +68,9 @@ def test_two_clusters_that_meet_say_so_until_the_wrong_one_is_emptied(cluster: C
         assert health.code == 5
         assert "[-]cluster: " in health.out
         assert f"belongs to cluster {other.status()['cluster_id']}" in health.out
-        assert server.cli("health", "--ready").code == 0
+        # The pause counts against a server's event loop for a moment.
+        wait_until("its probe passes", lambda server=server: server.cli("health", "--ready").code == 0)
+        assert "[-]cluster: " in server.cli("health").out
         with urlopen(f"http://{server.http}/metrics") as page:
             assert b"\nquorate_gossip_other_clusters 1" in page.read()
 

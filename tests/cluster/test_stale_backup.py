@@ -28,7 +28,7 @@ def lose(lost: Server, survivor: Server) -> None:
     survivor.wait_status("it has no quorum", lambda status: not status["quorum"])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_survivor_is_saved_and_its_empty_replacement_is_not(cluster: Cluster, tmp_path: Path) -> None:
     """`check` and `restore` repeat the warning, and a new cluster gets the keys."""
     survivor, lost = cluster.form(2).servers
@@ -57,7 +57,7 @@ def test_a_survivor_is_saved_and_its_empty_replacement_is_not(cluster: Cluster, 
     assert new.get("seat") == b"ann"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_programs_own_state_is_saved_without_its_unapplied_entries(cluster: Cluster, tmp_path: Path) -> None:
     """The leader has stored one more command, and the mark counts it."""
     for _ in range(2):
@@ -76,7 +76,7 @@ def test_a_programs_own_state_is_saved_without_its_unapplied_entries(cluster: Cl
         assert [*BackupReader(opened, "it").chunks()] == [[b"ann"]]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_stale_backup_takes_the_right_to_read_all_keys(tmp_path: Path) -> None:
     """A key file for some prefixes gets no file at all."""
     key, reader, narrow, file = (str(tmp_path / name) for name in ("key", "reader", "narrow", "backup"))

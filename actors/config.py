@@ -18,7 +18,7 @@ from attrs.converters import optional
 from actors.events.handlers import HANDLERS_MAX, Handler, parse_handler
 from actors.exposure import refusals
 from actors.gossip.member import NAME_CHARS_MAX
-from actors.gossip.tags import fault_of_tags
+from actors.gossip.tags import tags_error
 from transport.address import PORT_MAX, Address, parse_address
 from transport.errors import QuorateError
 from transport.util.memory import memory_limit
@@ -279,32 +279,32 @@ class NodeConfig:
 
     def check(self) -> None:
         """Raise ConfigError with one clear line for the first setting that cannot work."""
-        if fault := next(self._faults(), ""):
-            raise ConfigError(fault)
+        if error := next(self._errors(), ""):
+            raise ConfigError(error)
 
-    def _faults(self) -> Iterator[str]:
+    def _errors(self) -> Iterator[str]:
         """The errors in the settings.  Each check can rely on those before it."""
-        yield from self._faults_of_types()
-        yield from self._faults_of_names()
-        yield from self._faults_of_addresses()
+        yield from self._errors_of_types()
+        yield from self._errors_of_names()
+        yield from self._errors_of_addresses()
         if self.profile and self.profile not in PROFILES:
             yield f"unknown profile {self.profile!r}: use one of {', '.join(PROFILES)}"
-        yield from self._faults_of_etcd()
-        yield from self._faults_of_ports()
+        yield from self._errors_of_etcd()
+        yield from self._errors_of_ports()
         if (self.tls_cert or self.tls_key or self.tls_client_ca) and not (self.tls_cert and self.tls_key):
             yield "TLS needs both --tls-cert FILE and --tls-key FILE; one file may hold both"
         if self.tls_client_names and not (self.tls_client_ca and self.http_tokens):
             yield "--tls-client-names needs --tls-client-ca FILE for the names, and --http-tokens FILE for their rights"
         yield from refusals(self)
-        yield from self._faults_of_bootstrap()
+        yield from self._errors_of_bootstrap()
         if len(self.handlers) > HANDLERS_MAX:
             yield f"{len(self.handlers)} event handlers are given: at most {HANDLERS_MAX} are allowed"
-        yield from self._faults_of_voters()
-        yield from self._faults_of_limits()
+        yield from self._errors_of_voters()
+        yield from self._errors_of_limits()
         if not self.dead_server_timeout >= 0:
             yield f"--dead-server-timeout must be 0 (never) or more, not {self.dead_server_timeout:g}"
 
-    def _faults_of_types(self) -> Iterator[str]:
+    def _errors_of_types(self) -> Iterator[str]:
         for setting in fields(NodeConfig):
             what, types = _SETTING_TYPES[setting.type]
             value = getattr(self, setting.name)
@@ -316,21 +316,21 @@ class NodeConfig:
                 if not isinstance(part, types) or (isinstance(part, bool) and bool not in types):
                     yield f"NodeConfig: {setting.name} takes {what}, not {type(part).__name__}"
 
-    def _faults_of_names(self) -> Iterator[str]:
+    def _errors_of_names(self) -> Iterator[str]:
         """Names and tags that other servers would refuse, since they print and log them."""
         name = shortened(self.name)
         if len(self.name) > NAME_CHARS_MAX:
             yield f"--name {name} has {len(self.name)} characters: at most {NAME_CHARS_MAX} are allowed"
         if not self.name.isprintable():
             yield f"--name {name} has characters that cannot be printed: leave them out"
-        if fault := fault_of_tags(self.tags):
-            yield f"--tag: {fault}"
+        if error := tags_error(self.tags):
+            yield f"--tag: {error}"
         if not is_utf8(str(self.data_dir)):
             yield f"--data-dir {shortened(str(self.data_dir))} is not UTF-8 text: choose another name"
         if lacks_home(str(self.data_dir)):
             yield f"--data-dir {self.data_dir}: this user has no home folder, so name the folder without ~"
 
-    def _faults_of_addresses(self) -> Iterator[str]:
+    def _errors_of_addresses(self) -> Iterator[str]:
         given = [("--bind", self.bind), ("--advertise", self.advertised), *(("--peer", peer) for peer in self.peers)]
         if self.http not in ("", "off"):
             given.append(("--http", self.http))
@@ -357,16 +357,16 @@ class NodeConfig:
                     "https:// and path, as in kv.example.org"
                 )
 
-    def _faults_of_etcd(self) -> Iterator[str]:
+    def _errors_of_etcd(self) -> Iterator[str]:
         scheme, _, site = self.etcd_advertised.partition("://")
         if self.etcd_url and not self.etcd:
             yield "--etcd-url says where --etcd is reached: give --etcd HOST:PORT too"
         if self.etcd_url and not (scheme in ("http", "https") and _is_site(site)):
             yield f"--etcd-url {shortened(self.etcd_url)} is not the URL of a server: write http://HOST:PORT"
-        if fault := fault_of_tags(self.all_tags):
-            yield f"--etcd adds the tag {ETCD_TAG}, and then {fault}"
+        if error := tags_error(self.all_tags):
+            yield f"--etcd adds the tag {ETCD_TAG}, and then {error}"
 
-    def _faults_of_ports(self) -> Iterator[str]:
+    def _errors_of_ports(self) -> Iterator[str]:
         """Two uses of one port by this server."""
         if self.monitor_port and not 0 < self.monitor_port <= PORT_MAX - CONSOLE_PORTS + 1:
             yield f"--monitor-port {self.monitor_port}: the console needs three ports from there on, up to {PORT_MAX}"
@@ -383,7 +383,7 @@ class NodeConfig:
             if first.plain == second.plain or (first.port == second.port and is_any_host):
                 yield f"port {first.port} is for {one} and for {other} as well: choose another for one of them"
 
-    def _faults_of_bootstrap(self) -> Iterator[str]:
+    def _errors_of_bootstrap(self) -> Iterator[str]:
         """A number of servers that could never start a cluster: each of them has to be named."""
         expect = self.bootstrap_expect
         if not 0 <= expect <= BOOTSTRAP_EXPECT_MAX:
@@ -397,7 +397,7 @@ class NodeConfig:
                 f"{len(others)}: they start one cluster only when all of them have answered each other"
             )
 
-    def _faults_of_limits(self) -> Iterator[str]:
+    def _errors_of_limits(self) -> Iterator[str]:
         for name in ("quota", "rate_limit", "compact_after", "history_age", "snapshot_count"):
             value = getattr(self, name)
             if value != 0 and not 1 <= value < 1 << 63:
@@ -405,7 +405,7 @@ class NodeConfig:
         if self.history_size is not None and self.history_size < HISTORY_SIZE_MIN:
             yield f"--history-size must be at least {HISTORY_SIZE_MIN >> 20}MiB, or watches could not keep up"
 
-    def _faults_of_voters(self) -> Iterator[str]:
+    def _errors_of_voters(self) -> Iterator[str]:
         if self.max_voters < 1:
             yield f"--max-voters must be at least 1, not {self.max_voters}"
         if self.min_voters < 1:

@@ -43,7 +43,7 @@ from storage.disk.disk_thread import STALL_S, CommitLatency
 from storage.disk.keyring_file import KeyringWrite, KeyringWritten, write_keyring
 from storage.disk.quarantine import begin_quarantine, end_quarantine, keep_evidence
 from storage.disk.raft_messages import (
-    DiskFault,
+    DiskErrorReport,
     QuarantineStore,
     RaftLoad,
     RaftWrite,
@@ -154,7 +154,7 @@ class PersistenceActor(Actor):
         self._reported_call: float | None = None
         """When the call began that was last logged as stuck."""
         self._errors = 0
-        self._serf_error = self._shrink_error = self._told_fault = ""
+        self._serf_error = self._shrink_error = self._told_error = ""
         self._commits: defaultdict[str, CommitTimes] = defaultdict(CommitTimes)
 
     async def on_start(self) -> None:
@@ -390,10 +390,10 @@ class PersistenceActor(Actor):
             self._look()
             yield from self._try_again()
         self._is_check_due = False
-        fault = str(self._full or "") or self._raft.fold_error or self._serf.fold_error or self._serf_error
+        error = str(self._full or "") or self._raft.fold_error or self._serf.fold_error or self._serf_error
         # Each time while there is one: the raft actor may have begun anew.
-        if (fault or self._told_fault) and self._tell_raft(DiskFault(fault)):
-            self._told_fault = fault
+        if (error or self._told_error) and self._tell_raft(DiskErrorReport(error)):
+            self._told_error = error
 
     def _look(self) -> None:
         try:

@@ -32,7 +32,7 @@ class CannotCheckError(QuorateError):
 def check(path: str, form: str) -> None:
     """Check a stopped server's data directory, or a backup, for damage.
 
-    It checks all checksums, the order of the log, and whether the files belong together, and prints one line per fault.
+    It checks all checksums, the order of the log, and whether the files belong together, and prints one line per error.
     The exit code is 0 if there is none, 1 if there are some, and 2 if DIR cannot be checked, because it is not a data
     directory or a running server uses it.
 

@@ -22,7 +22,7 @@ from storage.kv.json_codec import (
     TooManyOperationsError,
     TransactionError,
     answer_report,
-    fault_of,
+    command_error,
     pair_report,
     parse_txn,
     update_report,
@@ -219,9 +219,9 @@ def transact(remote: Remote, file: BinaryIO) -> None:
         raise QuorateError(str(error)) from None
     except TransactionError as error:
         raise click.UsageError(f"{file.name} is not a transaction: {error}") from None
-    fault = fault_of(command)
-    if fault is not None:
-        raise QuorateError(fault.message)
+    reason = command_error(command)
+    if reason is not None:
+        raise QuorateError(reason.message)
     report = answer_report(propose(remote, command, store.Answered))
     remote.show(for_format(remote, report), _txn_view)
     if not report["succeeded"]:

@@ -26,7 +26,7 @@ HEARD: Final = frozenset({signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.
 """The signals that the guardian waits for.  `lock` blocks them before it starts the guardian, or an early Ctrl-C would
 end the guardian alone."""
 
-FAULT_BYTES_MAX: Final = 16
+ERRNO_BYTES_MAX: Final = 16
 """The size limit of the errno, as text, that says why the command cannot be run."""
 
 _PR_SET_PDEATHSIG: Final = 1
@@ -55,7 +55,7 @@ class Guardian:
         # nohup, and shells for background jobs, have signals ignored, and that stays so.
         self._heard = {number for number in HEARD if signal.getsignal(number) is not signal.SIG_IGN} | {signal.SIGCHLD}
 
-    def run(self, command: list[str], faults: int) -> int:
+    def run(self, command: list[str], errno_fd: int) -> int:
         """Run the command; returns its exit code, or 128 + N if signal N has killed it.
 
         When it ends by itself, the processes that it leaves go on: its purpose may be to start a service.  When a
@@ -69,7 +69,7 @@ class Guardian:
             return 1
         self._command = os.fork()
         if self._command == 0:
-            _exec_command(command, faults)
+            _exec_command(command, errno_fd)
         told = None
         while self._reap() and self._code is None and told is None:
             number = signal.sigwait(self._heard)
@@ -117,18 +117,18 @@ class Guardian:
         return True
 
 
-def _exec_command(command: list[str], faults: int) -> NoReturn:
+def _exec_command(command: list[str], errno_fd: int) -> NoReturn:
     """Run the command in this forked process, with the signal handling from before Python changed it."""
     try:
         # In case the guardian itself is killed.
         _control(_PR_SET_PDEATHSIG, signal.SIGKILL)
         for number in (signal.SIGPIPE, signal.SIGXFSZ):
             signal.signal(number, signal.SIG_DFL)
-        os.set_inheritable(faults, False)
+        os.set_inheritable(errno_fd, False)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
         os.execvp(command[0], command)
     except OSError as error:
-        os.write(faults, str(error.errno).encode())
+        os.write(errno_fd, str(error.errno).encode())
     finally:
         os._exit(127)
 
@@ -175,5 +175,5 @@ def _control(option: int, value: int) -> None:
 
 
 if __name__ == "__main__":
-    lock, faults, end_s, orphan_s, *command = sys.argv[1:]
-    sys.exit(Guardian(int(lock), float(end_s), float(orphan_s)).run(command, int(faults)))
+    lock, errno_fd, end_s, orphan_s, *command = sys.argv[1:]
+    sys.exit(Guardian(int(lock), float(end_s), float(orphan_s)).run(command, int(errno_fd)))

@@ -226,35 +226,35 @@ async def _held_by(client: Client, name: str) -> str:
 async def _run_command(name: str, held: Lock, command: Sequence[str], ttl_s: float) -> int:
     """Run the command under its guardian; returns its exit code."""
     variables = {"QUORATE_LOCK_NAME": name, "QUORATE_LOCK_KEY": held.key, "QUORATE_LOCK_TOKEN": str(held.token)}
-    faults_out, faults_in = os.pipe()
+    errno_out, errno_in = os.pipe()
     try:
         try:
-            process = _start_guardian(command, variables, ttl_s, faults_in)
+            process = _start_guardian(command, variables, ttl_s, errno_in)
         finally:
-            os.close(faults_in)
+            os.close(errno_in)
         try:
             code = await asyncio.to_thread(process.wait)
         except asyncio.CancelledError:
             await _end(process)
             raise
-        if fault := os.read(faults_out, lock_guardian.FAULT_BYTES_MAX):
-            raise CommandError(f"cannot run {command[0]}: {os.strerror(int(fault))}")
+        if error := os.read(errno_out, lock_guardian.ERRNO_BYTES_MAX):
+            raise CommandError(f"cannot run {command[0]}: {os.strerror(int(error))}")
     finally:
-        os.close(faults_out)
+        os.close(errno_out)
     return code if code >= 0 else 128 - code
 
 
 def _start_guardian(
-    command: Sequence[str], variables: Mapping[str, str], ttl_s: float, faults: int
+    command: Sequence[str], variables: Mapping[str, str], ttl_s: float, errno_fd: int
 ) -> subprocess.Popen[bytes]:
     # If this process is killed, the lease lasts at least two thirds of its time: it is renewed after each third.
     orphan_s = min(END_WAIT_S, ttl_s / 2)
-    settings = (os.getpid(), faults, END_WAIT_S, orphan_s)
+    settings = (os.getpid(), errno_fd, END_WAIT_S, orphan_s)
     guard = [sys.executable, "-I", "-S", lock_guardian.__file__, *map(str, settings)]
     before = signal.pthread_sigmask(signal.SIG_BLOCK, lock_guardian.HEARD)
     try:
         # Not asyncio's subprocess: it warns when Ctrl-C has ended the process before `terminate` is called.
-        return subprocess.Popen([*guard, *command], env=os.environ | variables, pass_fds=[faults])
+        return subprocess.Popen([*guard, *command], env=os.environ | variables, pass_fds=[errno_fd])
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 

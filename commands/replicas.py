@@ -117,7 +117,7 @@ def _prepare(remote: Remote, name: str) -> None:
 def _connect(remote: Remote, prefix: str, stack: ExitStack) -> tuple[dict[str, OneServerClient], dict[str, str]]:
     """A client of each server that can be read, and why the others cannot, by name."""
     clients: dict[str, OneServerClient] = {}
-    faults: dict[str, QuorateError] = {}
+    errors: dict[str, QuorateError] = {}
     peers = [peer for peer in remote.ask("raft.peers") if peer["role"] != "none"]
     if not peers:
         raise QuorateError(
@@ -132,12 +132,12 @@ def _connect(remote: Remote, prefix: str, stack: ExitStack) -> tuple[dict[str, O
                 _page(client, prefix, "", limit=1)
                 clients[peer["name"]] = client
             else:
-                faults[peer["name"]] = QuorateError(f"another server has taken its address, {peer['address']}")
+                errors[peer["name"]] = QuorateError(f"another server has taken its address, {peer['address']}")
         except ClientError as error:
-            faults[peer["name"]] = error
-    if faults and not clients:
-        raise next(iter(faults.values()))
-    return clients, {name: str(error) for name, error in faults.items()}
+            errors[peer["name"]] = error
+    if errors and not clients:
+        raise next(iter(errors.values()))
+    return clients, {name: str(error) for name, error in errors.items()}
 
 
 def _differing(

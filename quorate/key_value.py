@@ -36,17 +36,17 @@ from storage.kv.protocol import (
     get,
     grant,
     lease_of,
-    length_fault,
+    length_error,
     list_down,
     list_keys,
     put,
-    put_fault,
+    put_error,
     put_if,
     put_many,
-    puts_fault,
+    puts_error,
     renew,
     revoke,
-    txn_fault,
+    txn_error,
 )
 from transport.client.errors import BadRequest, ClientError, NotFound, Refused, RequestFailed, TooLarge
 from transport.limits import COMMAND_BYTES_MAX
@@ -125,7 +125,7 @@ class KeyValue:
             raise TypeError(f"put_many takes a mapping of keys to values, not {type(pairs).__name__}")
         _check_keys(pairs.keys())
         raw = dict(zip(pairs, _all_bytes(pairs.values()), strict=True))
-        _refuse(puts_fault(raw.keys(), raw.values()))
+        _refuse(puts_error(raw.keys(), raw.values()))
         command = put_many(raw)
         if len(command) > COMMAND_BYTES_MAX:
             raise TooLarge(
@@ -155,7 +155,7 @@ class KeyValue:
         command = Txn(list(when), list(then), list(otherwise))
         with suppress(TypeError, AttributeError):
             # For arguments of a wrong type the store has a better message.
-            _refuse(txn_fault(command))
+            _refuse(txn_error(command))
         return _result(await self._machine.propose(ForStore(encode(command)), timeout_s=timeout_s), Answered)
 
     async def get(self, key: str, *, revision: int = 0, timeout_s: float | None = None) -> Found | None:
@@ -379,7 +379,7 @@ def _found(encoded: bytes) -> Found | None:
 def check_key(key: str) -> None:
     """Check a key or a prefix.  Raises TypeError, BadRequest or TooLarge."""
     _check_utf8(key)
-    _refuse(length_fault(key))
+    _refuse(length_error(key))
 
 
 def check_ttl(ttl_s: float) -> None:
@@ -388,9 +388,9 @@ def check_ttl(ttl_s: float) -> None:
         raise ValueError(f"ttl_s must be {TTL_MIN_MS // 1000} to {TTL_MAX_MS // 1000} seconds, not {ttl_s!r}")
 
 
-def _refuse(fault: Failed | None) -> None:
-    if fault is not None:
-        raise _error(fault)
+def _refuse(error: Failed | None) -> None:
+    if error is not None:
+        raise _error(error)
 
 
 def _checked_put(key: str, value: bytes | str) -> bytes:
@@ -398,9 +398,9 @@ def _checked_put(key: str, value: bytes | str) -> bytes:
     if type(key) is not str or not key.isascii():
         _check_utf8(key)
     raw = value if type(value) is bytes else value_bytes(value)
-    fault = put_fault(key, raw)
-    if fault is not None:
-        raise _error(fault)
+    error = put_error(key, raw)
+    if error is not None:
+        raise _error(error)
     return raw
 
 

@@ -38,8 +38,8 @@ from storage.state_machine import (
     Timed,
     Weighing,
     depends_on_machine,
-    fault_of,
     frozen_view,
+    machine_error_text,
     snapshot_of,
 )
 from transport.limits import PAYLOAD_BYTES_MAX
@@ -328,7 +328,7 @@ class SessionMachine(StateMachine):
                 outcome: bytes | Failure = _sound(self._inner.read(queries[position]))
             except Exception as error:
                 _log.exception("a query failed")
-                outcome = Failure(fault_of(error))
+                outcome = Failure(machine_error_text(error))
             cost = _cost(outcome)
             if size + cost <= PAYLOAD_BYTES_MAX:
                 outcomes[position] = outcome
@@ -438,7 +438,7 @@ class SessionMachine(StateMachine):
             except Exception as error:
                 if not self._is_outcome(error):
                     raise
-                raise CommandError(fault_of(error)) from error
+                raise CommandError(machine_error_text(error)) from error
         nonce, mark = command[1 : 1 + NONCE_BYTES], command[1 + NONCE_BYTES :]
         if kind == OPEN and len(nonce) == NONCE_BYTES and (not mark or (len(mark) == MARK_BYTES and self._level >= 3)):
             return OPEN + self._open(nonce, mark)
@@ -485,7 +485,7 @@ class SessionMachine(StateMachine):
                     _log.exception("a command of a session failed")
                     # The text may differ between servers, and the state must not: only the first answer has the text.
                     kept[sequence] = Failure(f"the state machine raised {type(error).__name__}")
-                    outcome = Failure(fault_of(error))
+                    outcome = Failure(machine_error_text(error))
                     session.size += _RESULT_OVERHEAD_BYTES
             outcomes.append(outcome)
         return outcomes

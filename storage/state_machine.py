@@ -11,7 +11,7 @@ from transport.util.public import public
 from transport.util.text import text_of
 
 SNAPSHOT_CHUNK_BYTES_MAX = 256 << 10
-_FAULT_CHARS_MAX = 500
+_ERROR_CHARS_MAX = 500
 _FROZEN_VIEW: Final = "quorate_frozen_view"
 _SHORTAGES: Final = frozenset(
     {errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN, errno.EMFILE, errno.ENFILE}
@@ -82,9 +82,9 @@ def snapshot_of(machine: StateMachine) -> Iterable[bytes]:
     return chunks if is_frozen_view(snapshot) else tuple(chunks)
 
 
-def fault_of(error: Exception) -> str:
+def machine_error_text(error: Exception) -> str:
     """The answer if a method has raised all the same: one line, with the exception's type and text."""
-    return f"the state machine raised {text_of(error)[:_FAULT_CHARS_MAX]}"
+    return f"the state machine raised {text_of(error)[:_ERROR_CHARS_MAX]}"
 
 
 def depends_on_machine(error: BaseException) -> bool:

@@ -60,7 +60,7 @@ class Cluster:
                 header.revision = (await self._backend.revisions()).revision
         status = await self._backend.ask("status", {})
         size = int(sum(size for _, size in (await self._backend.ask("metrics", {})).get("storage_bytes", ())))
-        faults = [status[name] for name in _ALARMS if status[name]]
+        problems = [status[name] for name in _ALARMS if status[name]]
         return m.StatusResponse(
             header,
             version=API_VERSION,
@@ -70,7 +70,7 @@ class Cluster:
             raftIndex=status["commit_index"],
             raftTerm=status["term"],
             raftAppliedIndex=status["applied_index"],
-            errors=faults if status["leader_id"] else [errors.NO_LEADER[1], *faults],
+            errors=problems if status["leader_id"] else [errors.NO_LEADER[1], *problems],
             isLearner=status["node"] in status["standbys"],
         )
 

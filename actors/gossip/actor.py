@@ -17,9 +17,9 @@ from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.events import DispatchError
 from actors.gossip.leave import ForceLeaveError
-from actors.gossip.member import Claim, Intent, Liveness, Status, fault_of
+from actors.gossip.member import Claim, Intent, Liveness, Status, claim_error
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
-from actors.gossip.tags import TagsError, changed, fault_of_tags, tags_at_start
+from actors.gossip.tags import TagsError, changed, tags_at_start, tags_error
 from actors.identity import Identity
 from actors.runtime.actor import Actor, AskError, Context, Sender, Timer, handles
 from storage.disk.serf_db import KnownMember, SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
@@ -178,8 +178,8 @@ class GossipActor(Actor):
 
     @handles(messages.JoinPeers)
     async def _on_join_peers(self, msg: messages.JoinPeers, sender: Sender) -> Json:
-        outcomes = {address: _fault_of(address) for address in msg.peers[:ADDRESSES_MAX]}
-        sound = [address for address, fault in outcomes.items() if not fault]
+        outcomes = {address: _address_error(address) for address in msg.peers[:ADDRESSES_MAX]}
+        sound = [address for address, error in outcomes.items() if not error]
         answers = [self._joins.setdefault(address, asyncio.Future()) for address in sound]
         self._carry_out(self._swim.join(self.context.now(), sound))
         self._arm()
@@ -224,9 +224,9 @@ class GossipActor(Actor):
 
     @handles(messages.AnswerQuery)
     def _on_answer_query(self, msg: messages.AnswerQuery, sender: Sender) -> None:
-        fault, effects = self._swim.answer_query(self.context.now(), msg.query, msg.payload, msg.error)
-        if fault and fault != msg.error:
-            _log.info("an answer to a query was not sent: %s", fault)
+        error, effects = self._swim.answer_query(self.context.now(), msg.query, msg.payload, msg.error)
+        if error and error != msg.error:
+            _log.info("an answer to a query was not sent: %s", error)
         self._carry_out(effects)
 
     # --- effects ---
@@ -315,7 +315,7 @@ def _refused(why: object) -> Json:
     return Json({"ok": False, "reason": str(why)})
 
 
-def _fault_of(address: str) -> str:
+def _address_error(address: str) -> str:
     try:
         parse_address(address)
     except ValueError as error:
@@ -358,13 +358,13 @@ class SerfWriter:
         loaded: SerfLoaded = await self._persistence.ask(SerfLoad(), timeout_s=DISK_TIMEOUT_S)
         state = loaded.state
         tags = tags_at_start(state.tags, state.given_tags, identity.tags)
-        fault = fault_of_tags(tags)
-        if fault:
-            raise TagsError(f"{fault} (--tag, and what was set while the server ran)")
+        error = tags_error(tags)
+        if error:
+            raise TagsError(f"{error} (--tag, and what was set while the server ran)")
         own = Claim(identity.id, identity.name, identity.address, tags, state.incarnation + 1, lamport=0)
-        fault = fault_of(own)
-        if fault:
-            raise IdentityError(f"cannot join a cluster as {identity.name}: {fault}")
+        error = claim_error(own)
+        if error:
+            raise IdentityError(f"cannot join a cluster as {identity.name}: {error}")
         identity.adopt_cluster(state.cluster_id)
         reserved = state.incarnation + RESERVE
         await self.written(

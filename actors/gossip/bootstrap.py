@@ -26,7 +26,7 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from actors.gossip.context import INFO, WARNING
-from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Claim, fault_of
+from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Claim, claim_error
 from actors.gossip.messages import BootstrapStatus, FoundCluster
 from transport.util.text import escaped, shortened
 
@@ -63,7 +63,7 @@ class Bootstrap:
         """The cluster that this server is ready to found, or has founded."""
         self._next_at = inf
         self._warns_at = inf
-        """From when on it is a fault that too many servers are named."""
+        """From when on it is an error that too many servers are named."""
 
     def begin(self, now: float, peers: Iterable[str]) -> None:
         if self._expect:
@@ -103,7 +103,7 @@ class Bootstrap:
     def on_status(self, now: float, source: Source, status: BootstrapStatus) -> None:
         claim, own = status.claim, self._shared.roster.own
         is_sound = len(status.ready) in (0, _READY_CHARS) and len(status.asked) <= ADDRESS_CHARS_MAX
-        if not is_sound or fault_of(claim) or claim.id != source.id:
+        if not is_sound or claim_error(claim) or claim.id != source.id:
             self._shared.counts["ignored messages"] += 1
             return
         if claim.id == own.id:
@@ -134,7 +134,7 @@ class Bootstrap:
         know another one of the founders too, unless its release cannot tell.
         """
         claim = join.claim
-        if fault_of(claim) or claim.id != source.id or join.app != self._shared.config.app:
+        if claim_error(claim) or claim.id != source.id or join.app != self._shared.config.app:
             return False
         return self._has_key or join.founders is None or any(peer in join.founders for peer in self._peers)
 

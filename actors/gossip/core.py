@@ -223,8 +223,8 @@ class Swim:
     def answer_query(self, now: float, query_id: int, payload: bytes, error: str) -> tuple[str, list[Effect]]:
         """Answer a query that was heard; why that was not possible, or ""."""
         now = self._wake(now)
-        fault = self._user_messages.queries.answer(now, query_id, payload, error)
-        return fault, self._finish(now)
+        reason = self._user_messages.queries.answer(now, query_id, payload, error)
+        return reason, self._finish(now)
 
     def evidence(self, now: float, address: str, reason: str) -> list[Effect]:
         """The links saw that the process at this address is gone. One accuser alone brings no member down."""

@@ -29,9 +29,9 @@ from actors.gossip.messages import (
     SendQuery,
     StoreEventClocks,
     UserEvent,
-    event_fault,
-    query_fault,
-    reply_fault,
+    event_error,
+    query_error,
+    reply_error,
 )
 from actors.gossip.pattern import compiled
 
@@ -112,9 +112,9 @@ class UserEvents:
     def send(self, name: str, payload: bytes, *, coalesce: bool) -> UserEvent:
         """Broadcast an event to all members, this one included.  Raises DispatchError."""
         event = UserEvent(self.clock + 1, name, payload, coalesce)
-        fault = event_fault(event)
-        if fault:
-            raise DispatchError(f"event {name[:40]!r}: {fault}")
+        error = event_error(event)
+        if error:
+            raise DispatchError(f"event {name[:40]!r}: {error}")
         if name.startswith(INTERNAL):
             raise DispatchError(f"event {name[:40]!r}: names that begin with {INTERNAL} are Quorate's own")
         self._take(event)
@@ -122,11 +122,11 @@ class UserEvents:
 
     def learn(self, events: list[UserEvent], teller: str) -> None:
         for event in events[:KEPT_MAX]:
-            fault = event_fault(event)
-            if fault:
+            error = event_error(event)
+            if error:
                 self._shared.counts["unsound events"] += 1
                 name = self._shared.roster.name_of(teller)
-                self._shared.note_once(WARNING, f"dropped a user event of {name}: {fault}")
+                self._shared.note_once(WARNING, f"dropped a user event of {name}: {error}")
             else:
                 self._take(event)
 
@@ -214,13 +214,13 @@ class Queries:
         query = Query(self.clock + 1, self._shared.sequence(), self._roster.own_id, *astuple(wanted))
         if not query.timeout_s:
             query = replace(query, timeout_s=self._shared.config.query_s(self._roster.live_count))
-        fault = query_fault(query)
-        if not fault and query.name.startswith(INTERNAL) and query.name != PING:
-            fault = f"names that begin with {INTERNAL} are Quorate's own"
-        if not fault and len(self._asked) >= ASKED_MAX:
-            fault = f"{ASKED_MAX} queries of this server wait for answers already; try again later"
-        if fault:
-            raise DispatchError(f"query {query.name[:40]!r}: {fault}")
+        error = query_error(query)
+        if not error and query.name.startswith(INTERNAL) and query.name != PING:
+            error = f"names that begin with {INTERNAL} are Quorate's own"
+        if not error and len(self._asked) >= ASKED_MAX:
+            error = f"{ASKED_MAX} queries of this server wait for answers already; try again later"
+        if error:
+            raise DispatchError(f"query {query.name[:40]!r}: {error}")
         for node in query.nodes:
             if not self._roster.named(node):
                 raise DispatchError(f"no member is called {node!r}; 'members' lists them")
@@ -248,7 +248,7 @@ class Queries:
 
     def _hear(self, reply: QueryReply) -> None:
         asked = self._asked.get(reply.query)
-        if asked is None or reply_fault(reply) or self._roster.get(reply.responder) is None:
+        if asked is None or reply_error(reply) or self._roster.get(reply.responder) is None:
             self._shared.counts["ignored query replies"] += 1
             return
         seen = asked.acked if reply.is_ack else asked.answered
@@ -265,10 +265,10 @@ class Queries:
 
     def learn(self, now: float, queries: list[Query], teller: str) -> None:
         for query in queries[:QUERIES_PER_MESSAGE]:
-            fault = query_fault(query)
-            if fault:
+            error = query_error(query)
+            if error:
                 self._shared.counts["unsound queries"] += 1
-                self._shared.note_once(WARNING, f"dropped a query of {self._roster.name_of(teller)}: {fault}")
+                self._shared.note_once(WARNING, f"dropped a query of {self._roster.name_of(teller)}: {error}")
             else:
                 self._take(now, query)
 
@@ -286,7 +286,7 @@ class Queries:
     def on_relay(self, now: float, source: Source, relay: QueryRelay) -> None:
         """Carry a copy of another member's reply."""
         target = self._roster.get(relay.target)
-        if target is None or not target.is_live or reply_fault(relay.reply):
+        if target is None or not target.is_live or reply_error(relay.reply):
             self._shared.counts["ignored query relays"] += 1
         elif target.id == self._roster.own_id:
             self._hear(relay.reply)

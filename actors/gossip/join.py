@@ -13,7 +13,7 @@ from attrs import frozen
 from msgspec import Struct
 
 from actors.gossip.context import INFO, WARNING, Deadlines
-from actors.gossip.member import REFUSED, Intent, Status, fault_of
+from actors.gossip.member import REFUSED, Intent, Status, claim_error
 from actors.gossip.messages import (
     ID_TAKEN,
     MYSELF,
@@ -432,9 +432,9 @@ class JoinHandshake:
     def _refusal(self, now: float, source: Source, join: Join) -> tuple[str, str]:
         """The code and the line of a refusal, or two empty strings."""
         claim, own, cluster_id = join.claim, self._roster.own, self._shared.cluster_id
-        fault = fault_of(claim) or ("" if claim.id == source.id else "the claim is about another server")
-        if fault:
-            return UNSOUND, fault
+        error = claim_error(claim) or ("" if claim.id == source.id else "the claim is about another server")
+        if error:
+            return UNSOUND, error
         if claim.id == own.id and claim.address == own.address:
             return MYSELF, "that is this server itself"
         if claim.id == own.id:

@@ -146,7 +146,7 @@ class Member(Struct, frozen=True):
     """For how long it has been failed, left or suspect here; 0 for an alive member."""
 
 
-def fault_of(claim: Claim) -> str:
+def claim_error(claim: Claim) -> str:
     """Which limit a claim breaks, or "".  Such a claim is dropped, since no correct member sends one."""
     if not (0 < len(claim.id) <= ID_CHARS_MAX and 0 < len(claim.name) <= NAME_CHARS_MAX):
         return "id or name has a wrong length"

@@ -104,15 +104,15 @@ class QueryRelay(Struct, frozen=True):
     reply: QueryReply
 
 
-def event_fault(event: UserEvent) -> str:
+def event_error(event: UserEvent) -> str:
     """Which limit an event breaks, or ""."""
     size = len(event.name.encode(errors="replace")) + len(event.payload)
     if size > EVENT_BYTES_MAX:
         return f"its name and payload have {size} bytes: at most {EVENT_BYTES_MAX} are allowed"
-    return _name_fault(event.name) or _time_fault(event.ltime)
+    return _name_error(event.name) or _time_error(event.ltime)
 
 
-def query_fault(query: Query) -> str:
+def query_error(query: Query) -> str:
     """Which limit a query breaks, or ""."""
     if not 0 < query.timeout_s <= QUERY_TIMEOUT_S_MAX:
         return f"its timeout is {query.timeout_s:g} s: it has to lie between 0 and {QUERY_TIMEOUT_S_MAX:g}"
@@ -126,27 +126,27 @@ def query_fault(query: Query) -> str:
         return f"its name, payload and filters have {size} bytes: at most {QUERY_BYTES_MAX} are allowed"
     if not (0 < len(query.origin) <= ID_CHARS_MAX and 0 <= query.id <= COUNTER_MAX):
         return "its origin or id is out of range"
-    return _name_fault(query.name) or _time_fault(query.ltime) or _pattern_fault(query)
+    return _name_error(query.name) or _time_error(query.ltime) or _pattern_error(query)
 
 
-def reply_fault(reply: QueryReply) -> str:
+def reply_error(reply: QueryReply) -> str:
     """Which limit a reply breaks, or ""."""
     is_short = len(reply.payload) <= ANSWER_BYTES_MAX and len(reply.error) <= ANSWER_BYTES_MAX
     return "" if is_short and len(reply.responder) <= ID_CHARS_MAX else "it is too long"
 
 
-def _name_fault(name: str) -> str:
+def _name_error(name: str) -> str:
     if not 0 < len(name) <= NAME_CHARS_MAX:
         return f"its name has {len(name)} characters: 1 to {NAME_CHARS_MAX} are allowed"
     # It is shown on terminals and handed to commands as an environment variable.
     return "" if name.isprintable() else "its name has characters that cannot be printed"
 
 
-def _time_fault(ltime: int) -> str:
+def _time_error(ltime: int) -> str:
     return "" if 0 <= ltime <= COUNTER_MAX else "its Lamport time is out of range"
 
 
-def _pattern_fault(query: Query) -> str:
+def _pattern_error(query: Query) -> str:
     try:
         for pattern in query.tags.values():
             compiled(pattern)

@@ -16,7 +16,7 @@ from actors.gossip.member import (
     Liveness,
     Status,
     add_accusers,
-    fault_of,
+    claim_error,
     merge,
 )
 from actors.gossip.messages import DropMember, Gossip, ReserveIncarnations, StoreClock, StoreMember
@@ -67,10 +67,10 @@ class MemberStates:
         if claim == known:
             # Most of what a state exchange brings.
             return
-        fault = fault_of(claim)
-        if fault:
+        error = claim_error(claim)
+        if error:
             self._shared.counts["unsound claims"] += 1
-            self._shared.note_once(WARNING, f"dropped a claim of {self._roster.name_of(teller)}: {fault}")
+            self._shared.note_once(WARNING, f"dropped a claim of {self._roster.name_of(teller)}: {error}")
             return
         self._local.advance_clock(claim.lamport)
         if claim.id == self._roster.own_id:
@@ -110,7 +110,7 @@ class MemberStates:
         """
         self._reap_at = now + _REAP_PERIOD_S
         me = Accusation(self._roster.own_id, REMEMBERED)
-        sound = [claim for claim in claims if not fault_of(claim) and claim.id != self._roster.own_id]
+        sound = [claim for claim in claims if not claim_error(claim) and claim.id != self._roster.own_id]
         for claim in sound:
             liveness = max(claim.liveness, Liveness.SUSPECT)
             known = replace(claim, incarnation=max(0, claim.incarnation - 1), liveness=liveness, accusers=(me,))

@@ -18,7 +18,7 @@ class TagsError(QuorateError):
     exit_code = 2
 
 
-def fault_of_tags(tags: Mapping[Any, Any]) -> str:
+def tags_error(tags: Mapping[Any, Any]) -> str:
     """Why these cannot be a server's tags, or "": a program may have given anything."""
     for key, value in tags.items():
         tag = shortened(f"{key}={value}")
@@ -40,9 +40,9 @@ def changed(tags: Mapping[str, str], put: Mapping[str, str], remove: Iterable[st
             known = f"it has {', '.join(sorted(tags))}" if tags else "it has none"
             raise TagsError(f"there is no tag {shortened(key)} ({known}); nothing was changed")
         del after[key]
-    fault = fault_of_tags(after)
-    if fault:
-        raise TagsError(f"{fault}; nothing was changed")
+    error = tags_error(after)
+    if error:
+        raise TagsError(f"{error}; nothing was changed")
     return dict(sorted(after.items()))
 
 

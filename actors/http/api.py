@@ -36,7 +36,7 @@ from storage.kv.json_codec import (
     TooManyOperationsError,
     TransactionError,
     answer_report,
-    fault_of,
+    command_error,
     keys_of,
     lease_report,
     pair_report,
@@ -140,9 +140,9 @@ class HttpApi:
             raise ApiError(400, Code.BAD_REQUEST, f"no transaction: {error}") from None
         if request[CALLER].grant() is not None:
             request[CALLER].require("write", keys_of(command))
-        fault = fault_of(command)
-        if fault is not None:
-            raise _failure(fault)
+        reason = command_error(command)
+        if reason is not None:
+            raise _failure(reason)
         caller = request[CALLER]
         await reserve(caller.result, min(reads_of(command) * store.VALUE_BYTES_MAX, store.TXN_ANSWER_BYTES_MAX))
         answer = await self._ask(request, "propose", [command])
@@ -434,17 +434,17 @@ def _key(request: web.Request) -> str:
 
 def _prefix(request: web.Request) -> str:
     prefix = request.query.get("prefix", "")
-    fault = store.length_fault(prefix)
-    if fault is not None:
-        raise _failure(fault)
+    error = store.length_error(prefix)
+    if error is not None:
+        raise _failure(error)
     return prefix
 
 
 def _valid_key(key: str) -> str:
     """The key, if the store accepts it; else raises ApiError with the store's reason."""
-    fault = store.put_fault(key, b"")
-    if fault is not None:
-        raise _failure(fault)
+    error = store.put_error(key, b"")
+    if error is not None:
+        raise _failure(error)
     return key
 
 

@@ -39,7 +39,7 @@ class Validity(NamedTuple):
     expires: datetime
 
     @property
-    def fault(self) -> str:
+    def error(self) -> str:
         """Why it is not valid now; "" if it is."""
         now = datetime.now(UTC)
         if now < self.begins:
@@ -74,9 +74,9 @@ class Certificates:
         return self.earliest.expires
 
     @property
-    def fault(self) -> str:
+    def error(self) -> str:
         """Why the present files are not used, or handshakes will fail; "" if all is well."""
-        return self._refusal or next((one.fault for one in self._validities if one.fault), "")
+        return self._refusal or next((one.error for one in self._validities if one.error), "")
 
     def admit(self, tls: ssl.SSLObject) -> Certificate | None:
         """The client's certificate after a handshake, with the earliest end of its chain.  Raises ValueError."""
@@ -88,17 +88,17 @@ class Certificates:
             ends = min(one.expires for one in issuers)
             self._issuer_expires[client.issuer] = max(ends, self._issuer_expires.get(client.issuer, ends))
         client = client._replace(expires=min(client.expires, self._issuer_expires.get(client.issuer, client.expires)))
-        fault = self.fault_of(client, tls.context)
+        error = self.client_error(client, tls.context)
         # OpenSSL verifies nothing when it resumes a session.
         if tls.session_reused and (crl := self._crls.get(client.issuer)) and datetime.now(UTC) > crl.expires:
-            fault = "CRL has expired"
-        if not fault:
+            error = "CRL has expired"
+        if not error:
             return client
         if self._is_present(tls.context) and not self._refusal:
             self._read = []  # A new context knows no sessions, so the client gets to show a renewed certificate.
-        raise ValueError(fault)
+        raise ValueError(error)
 
-    def fault_of(self, client: Certificate, verified_by: ssl.SSLContext) -> str:
+    def client_error(self, client: Certificate, verified_by: ssl.SSLContext) -> str:
         """Why an admitted certificate is no longer valid; "" if it is."""
         if (
             not self._is_present(verified_by)
@@ -124,7 +124,7 @@ class Certificates:
             if self._read or not self._refusal:  # a certificate that waits for its time is read at each look
                 Change("tls.reload", ANONYMOUS, "file").log(REFUSED if refusal else OK)
             self._refusal = refusal and f"{refusal}; the certificates from before stay in force"
-        logged, self._logged = self._logged, self.fault
+        logged, self._logged = self._logged, self.error
         if self._logged not in ("", logged):
             log.error("%s", self._logged)
         for check in [*self.checks]:
@@ -137,10 +137,10 @@ class Certificates:
         except ConfigError as error:
             return str(error)
         own = validities[0]
-        if (fault := own.fault) and not self._validities[0].fault:
+        if (reason := own.error) and not self._validities[0].error:
             if own.expires > datetime.now(UTC):
                 self._read = []  # each look tries again, until it is valid
-            return fault
+            return reason
         self.context, self.http2_context, self._validities, self._crls = context, http2_context, validities, crls
         log.info("the certificates were read anew: %s expires at %s", self.earliest.what, self.expires)
         return ""

@@ -104,7 +104,7 @@ def _is_of_another_site(request: Head, names: Collection[str]) -> bool:
 
 
 def as_one_line(record: logging.LogRecord) -> bool:
-    """A log filter: a malformed request is no fault of this server, and gets one line without a traceback.
+    """A log filter: a malformed request is the client's error, and gets one line without a traceback.
 
     The line has the kind of the error alone: aiohttp's reason quotes the request, which may have a token or a value in
     it.  Connections that end in the middle of a request or an answer are not logged.

@@ -162,8 +162,8 @@ class TlsConnection(asyncio.BufferedProtocol, asyncio.Transport):
 
     def _check(self) -> None:
         """End the connection if the client's certificate is no longer valid.  `close` would wait for a slow reader."""
-        if self._client and (fault := self._certificates.fault_of(self._client, self._context)):
-            request_log.warning("the TLS connection of %s is closed: %s", self._host(), fault)
+        if self._client and (error := self._certificates.client_error(self._client, self._context)):
+            request_log.warning("the TLS connection of %s is closed: %s", self._host(), error)
             self.abort()
 
     def _host(self) -> str:

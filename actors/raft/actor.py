@@ -69,7 +69,7 @@ from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import (
-    DiskFault,
+    DiskErrorReport,
     QuarantineStore,
     RaftLoad,
     RaftLoaded,
@@ -329,9 +329,9 @@ class RaftActor(Actor):
             if self._snapshots.waits_for is not None and sequence >= self._snapshots.waits_for:
                 self._snapshots.written()
 
-    @handles(DiskFault)
-    def _on_disk_fault(self, msg: DiskFault, sender: Sender) -> None:
-        self._disk.fault = msg.error
+    @handles(DiskErrorReport)
+    def _on_disk_error_report(self, msg: DiskErrorReport, sender: Sender) -> None:
+        self._disk.other_error = msg.error
 
     @handles(RetryDisk)
     def _on_retry_disk(self, msg: RetryDisk, sender: Sender) -> None:
@@ -399,7 +399,7 @@ class RaftActor(Actor):
         status |= self._comparison.status() | {"evidence": evidence}
         status["warnings"] += [f"a store that differed is kept in {one}: remove it once examined" for one in evidence]
         status["warnings"] += [] if self._comparison.needs_operator else self._comparison.lines()
-        status["apply_error"] = self._replays.fault(self._applier.applied)
+        status["apply_error"] = self._replays.error(self._applier.applied)
         return Json(status | {"app": self._identity.app, "has_keys": keys is not None})
 
     @handles(BackupRequest)

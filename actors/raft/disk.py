@@ -29,8 +29,8 @@ class Disk:
         """While there is an error: the first write that was refused, or did not reach the persistence actor."""
         self.error = ""
         """Why the disk takes nothing at present; "" when it does."""
-        self.fault = ""
-        """What else it refuses (`DiskFault`). That is reported, and does not halt this server."""
+        self.other_error = ""
+        """What else it refuses (`DiskErrorReport`). That is reported, and does not halt this server."""
 
     def write(self, write: RaftWrite) -> None:
         """Send a write on its way."""

@@ -28,7 +28,7 @@ from storage.disk.raft_messages import (
     SnapshotStaged,
 )
 from storage.kv.keyspace import Keyspace
-from storage.state_machine import StateMachine, fault_of, snapshot_of
+from storage.state_machine import StateMachine, machine_error_text, snapshot_of
 from transport.telemetry.logs import logger
 from transport.wire import Json
 
@@ -295,8 +295,8 @@ class SnapshotMaker:
             return
         try:
             view = iter(snapshot_of(self._applier.machine))
-        except Exception as fault:
-            self.give_up(self._applier.applied, _fault_of_machine(fault))
+        except Exception as error:
+            self.give_up(self._applier.applied, _log_machine_error(error))
             return
         self._is_under_way = True
         self._old_at = self._context.now() + DAY_S
@@ -367,14 +367,14 @@ def _next_chunk(view: Iterator[bytes]) -> tuple[bytes | None, str]:
     """The next chunk, or None at the end or after an error; and that error, if any."""
     try:
         return next(view, None), ""
-    except Exception as fault:
-        return None, _fault_of_machine(fault)
+    except Exception as error:
+        return None, _log_machine_error(error)
 
 
-def _fault_of_machine(fault: Exception) -> str:
+def _log_machine_error(error: Exception) -> str:
     """Log a mistake in a program's own state machine. The server lives on, and its log grows until that is mended."""
-    _log.error("the state machine cannot make a snapshot", exc_info=fault)
-    return fault_of(fault)
+    _log.error("the state machine cannot make a snapshot", exc_info=error)
+    return machine_error_text(error)
 
 
 class ChunkSender:

@@ -46,7 +46,7 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> dict[str, Any]:
         "standbys": [s.name for s in configuration.servers if not s.voter],
         "level": configuration.level,
         "quorum": _has_quorum(core),
-        "storage_error": disk.error or disk.fault,
+        "storage_error": disk.error or disk.other_error,
         "disk_stuck_s": round(core.stuck_disk.waited_s, 1) if core.stuck_disk.is_stuck and not disk.error else 0.0,
         "divergence": state.divergence.why,
         "peers": [_peer(core, server) for server in configuration.servers],

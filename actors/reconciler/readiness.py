@@ -45,8 +45,8 @@ class Readiness:
         within_s = min(self.policy.heard_s, now - self._first_look)
         for voter in voters:
             if voter.id != view.local and not has_answered(voter, within_s):
-                fault = "does not store entries" if voter.is_stalled else "does not answer"
-                return f"this server may have to take the vote of {voter.name}, which {fault}"
+                error = "does not store entries" if voter.is_stalled else "does not answer"
+                return f"this server may have to take the vote of {voter.name}, which {error}"
             # A disk that has just begun to hang is not known to be stalled, but lacks the entry that added this server.
             if voter.id != view.local and (voter.match_index or 0) < self._first_commit:
                 return f"this server may have to take the vote of {voter.name}, which is behind"

@@ -100,7 +100,7 @@ class HandlerWatch:
         log.warning("%s has been handling %s for %.0f ms, it is at\n%s", actor, kind, elapsed_s * 1000, stack)
 
     def look_at_loop(self) -> None:
-        """Log a blocked loop with its stack, once. The code at fault may be the program's, outside of any handler."""
+        """Log a blocked loop with its stack, once. The blocking code may be the program's, outside of any handler."""
         # Looks are counted instead of seconds: in a process that was suspended, this thread has stood still too.
         self._late_looks = self._late_looks + 1 if self.overdue_s() >= self._period_s else 0
         blocked_s = self._late_looks * self._period_s

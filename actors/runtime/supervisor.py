@@ -4,8 +4,8 @@
    are stopped and the caller gets the error: restarts do not cure a taken port.
 2. `one_for_one` restarts the crashed child, `rest_for_one` also every child that is started after it.
 3. The delay before a restart grows with a child's crashes in a row, and starts small again after `calm_s` without one.
-4. More than `intensity` crashes within `period_s`, of all children together, are a fault that restarts do not cure: the
-   supervisor gives up.  It does so at the first crash when the error is final, since the error would come again.
+4. More than `intensity` crashes within `period_s`, of all children together, are a failure that restarts do not cure:
+   the supervisor gives up.  It does so at the first crash when the error is final, since the error would come again.
 5. A kill by an operator and a `StartAnew` are restarted at once, and do not count as crashes.
 """
 
@@ -115,7 +115,7 @@ class RestartPolicy:
         return Restart(self.affected(child), self._delay_s(self._histories[child], now), len(self._crashes))
 
     def killed(self, child: str) -> Restart:
-        """Decide after the end of an incarnation that had no fault."""
+        """Decide after the end of an incarnation that did not crash."""
         return Restart(self.affected(child), 0.0, len(self._crashes))
 
     def _delay_s(self, history: _CrashHistory, now: float) -> float:
@@ -273,7 +273,7 @@ class Supervisor:
             log.info("start of %s broken off: %s", cell.label, reason)
         except Exception as error:
             if cell.incarnation == 1 and not self._crashes:
-                # Its own fault: no other child has crashed.
+                # It failed by itself: no other child has crashed.
                 raise
             self._crashes.append((cell, error))
         finally:

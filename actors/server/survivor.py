@@ -68,7 +68,7 @@ class Survivor:
         self._host = host
         self._tasks: set[asyncio.Task[None]] = set()
         self.is_recovering = False
-        self.fault = ""
+        self.error = ""
         """Why the latest recovery has failed after it had begun."""
         self.copy = ""
         """The folder in which the latest recovery has kept the old data."""
@@ -103,7 +103,7 @@ class Survivor:
         if self.is_recovering:
             raise RecoveryError(f"{self._host.identity.name} is being recovered already")
         # Before the others are asked: of two survivors that begin at once, at least one sees the other's mark.
-        self.is_recovering, self.fault = True, ""
+        self.is_recovering, self.error = True, ""
         try:
             own = (await self._gather()).own
             if (own.cluster_id, own.last_index) != (cluster_id, last_index):
@@ -139,7 +139,7 @@ class Survivor:
             outcome = OK
         except QuorateError as error:
             _log.error("the recovery has failed: %s", error)
-            self.fault = str(error)
+            self.error = str(error)
             outcome = REFUSED if self._host.identity.cluster_id == own.cluster_id else UNKNOWN
         finally:
             self.is_recovering = False

@@ -60,11 +60,11 @@ class Systemd:
         while self.address:
             with suppress(ClientError):  # The gateway is being restarted.
                 checks = (await health())["checks"]
-                faults = "; ".join(escaped(check["detail"]) for check in checks if not check["ok"])
-                message = f"STATUS=not ready: {faults}" if faults else "READY=1\nSTATUS=serving"
+                errors = "; ".join(escaped(check["detail"]) for check in checks if not check["ok"])
+                message = f"STATUS=not ready: {errors}" if errors else "READY=1\nSTATUS=serving"
                 if message != told and self.notify(message):
                     told = message
-                    self._is_ready |= not faults
+                    self._is_ready |= not errors
             await asyncio.sleep(_SERVING_S if self._is_ready else _STARTING_S)
 
     @contextmanager

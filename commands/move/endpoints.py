@@ -224,9 +224,9 @@ class Endpoints:
             answer = _decode(body)
         except ValueError:
             answer = Answer()
-        fault = answer.error if isinstance(answer.error, Answer) else answer
-        if code := fault.code or fault.grpc_code:
-            raise RefusedError(side, NO_SUCH_METHOD if fault.message == "Not Found" else code, fault.message)
+        error = answer.error if isinstance(answer.error, Answer) else answer
+        if code := error.code or error.grpc_code:
+            raise RefusedError(side, NO_SUCH_METHOD if error.message == "Not Found" else code, error.message)
         answer = answer.result or answer
         if not answer.header.cluster_id:
             if status >= 500 or (status == 200 and self.cluster_id):

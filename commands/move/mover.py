@@ -133,8 +133,8 @@ class Mover:
         await for_each(list(target.leases), self._verify_lease)
         if await source.endpoints.revision() != revision:
             return None
-        if faults := listed(differences(keys, copy, may_fall=target.renumbers)):
-            raise QuorateError(f"the target differs: {faults}. Stop the programs that write to it, and {AGAIN}")
+        if errors := listed(differences(keys, copy, may_fall=target.renumbers)):
+            raise QuorateError(f"the target differs: {errors}. Stop the programs that write to it, and {AGAIN}")
         await target.finish()
         return {
             "keys": len(keys),

@@ -111,7 +111,7 @@ def shown(key: bytes) -> str:
     return shortened(key.decode(errors="backslashreplace"))
 
 
-def listed(faults: Iterable[str], count_max: int = 10) -> str:
-    """The first faults in one line, and how many others there are."""
-    found = list(faults)
+def listed(errors: Iterable[str], count_max: int = 10) -> str:
+    """The first errors in one line, and how many others there are."""
+    found = list(errors)
     return "; ".join(found[:count_max]) + (f"; and {len(found) - count_max:,} more" if len(found) > count_max else "")

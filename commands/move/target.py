@@ -142,8 +142,8 @@ class _Quorate(Target):
         if any(len(one.value) > self._value_bytes_max for one in keys) and await self._takes_large_values():
             self._value_bytes_max = VALUE_BYTES_MAX
         too_many = [f"there are {lease_count:,} leases, over {LEASES_MAX:,}"] if lease_count > LEASES_MAX else []
-        if faults := listed([*too_many, *misfits(keys, self._value_bytes_max)]):
-            raise QuorateError(f"the source does not fit into Quorate: {faults}. Change that at the source")
+        if errors := listed([*too_many, *misfits(keys, self._value_bytes_max)]):
+            raise QuorateError(f"the source does not fit into Quorate: {errors}. Change that at the source")
 
     async def _takes_large_values(self) -> bool:
         """Whether the cluster is at level 3 or above, by a large load that no store carries out."""

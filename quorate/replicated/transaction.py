@@ -14,7 +14,7 @@ from typing import Final, Protocol, TypeAlias
 
 from quorate.key_value import _checked_put, _error, _refuse, check_key
 from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, Write
-from storage.kv.commits import added, commit_fault
+from storage.kv.commits import added, commit_error
 from storage.kv.keys import KEY_BYTES_MAX
 from storage.kv.protocol import LIST_LIMIT_MAX, Failed, encode
 from transport.client.errors import TooLarge
@@ -267,7 +267,7 @@ def encode_commit(runs: Sequence[Transaction], source: Source, revision: int, ti
     for key, prefix in pending.appended.items():
         if isinstance(value := commit.writes.pop(key, None), bytes):
             commit.appends.append((prefix, value))
-    _refuse(commit_fault(commit))
+    _refuse(commit_error(commit))
     command = encode(commit)
     if len(command) > COMMAND_BYTES_MAX:
         raise TooLarge(

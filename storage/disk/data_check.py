@@ -1,6 +1,6 @@
 """Checks the data directory of a stopped server, and finds everything that is wrong with it.
 
-A server at its start stops at the first fault (data_dir.py). The files are opened as a server opens them: what a crash
+A server at its start stops at the first error (data_dir.py). The files are opened as a server opens them: what a crash
 left in a sound write-ahead log is folded into its file. A file with a damaged log is left as it is.
 """
 
@@ -64,7 +64,7 @@ def check_files(path: Path) -> DataCheck:
         raft = _checked(path / RAFT_DB, RaftDb, _check_raft, result, opened)
         serf = _checked(path / SERF_DB, SerfDb, _check_serf, result, opened)
         if raft is not None and serf is not None:
-            result.findings.extend(Finding(RAFT_DB, fault) for fault in why_not_together(raft, serf))
+            result.findings.extend(Finding(RAFT_DB, reason) for reason in why_not_together(raft, serf))
     return result
 
 
@@ -84,10 +84,10 @@ def _checked(
 
 
 def _check_raft(result: DataCheck, raft: RaftDb) -> None:
-    faults = list(raft.faults())
-    result.findings.extend(Finding(RAFT_DB, fault) for fault in faults)
+    errors = list(raft.errors())
+    result.findings.extend(Finding(RAFT_DB, error) for error in errors)
     result.server.update(id=raft.server_id, cluster_id=raft.cluster_id)
-    if faults:
+    if errors:
         return
     loaded = raft.load()
     result.server.update(

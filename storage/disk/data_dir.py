@@ -263,8 +263,8 @@ class DataDir:
         """Read all of raft.db while it is in use, as a start would. Blocks. Raises StorageError."""
         self.thread.wait()
         self.check_intact()
-        for fault in (self._raft or self.open_raft()).faults():
-            raise CorruptFile(self.path / RAFT_DB, fault)
+        for error in (self._raft or self.open_raft()).errors():
+            raise CorruptFile(self.path / RAFT_DB, error)
 
     def begin_change(self, change: Callable[[Path], None]) -> Future[None]:
         """Close the files, and call `change` with the directory in the disk's thread, for which `close` waits."""
@@ -308,11 +308,11 @@ class DataDir:
             RaftDb.create(raft, me.id)
 
     def _check_content(self) -> None:
-        for fault in self.open_raft().faults():
-            raise CorruptFile(self.path / RAFT_DB, fault)
+        for error in self.open_raft().errors():
+            raise CorruptFile(self.path / RAFT_DB, error)
         self.open_serf().load()
-        for fault in why_not_together(self._raft or self.open_raft(), self._serf or self.open_serf()):
-            raise CorruptFile(self.path / RAFT_DB, fault)
+        for error in why_not_together(self._raft or self.open_raft(), self._serf or self.open_serf()):
+            raise CorruptFile(self.path / RAFT_DB, error)
 
     def _renew_files(self) -> None:
         """Rewrite the files of an earlier release, which could not shrink."""
@@ -332,7 +332,7 @@ def close_db(db: RaftDb | SerfDb | None) -> None:
 
 
 def why_not_together(raft: RaftDb, serf: SerfDb) -> Iterator[str]:
-    """Why the two files cannot be one server's, as faults of raft.db."""
+    """Why the two files cannot be one server's, as errors of raft.db."""
     me = serf.me
     if raft.server_id != me.id:
         yield f"it belongs to server {raft.server_id} and serf.db to server {me.id}"

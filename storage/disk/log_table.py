@@ -74,7 +74,7 @@ class LogTable:
         return end
 
     def load(self, anchor: tuple[int, int], last: tuple[int, int]) -> list[Entry]:
-        """The entries between the anchor and the last one (both as index, term). Raises CorruptFile at a fault."""
+        """The entries between the anchor and the last one (both as index, term). Raises CorruptFile at an error."""
         entries: list[Entry] = []
         # This is quick on purpose: a server that starts may have hundreds of thousands of entries to read.
         add = entries.append
@@ -89,7 +89,7 @@ class LogTable:
                     or new_term < term
                     or data_checksum(number, new_term, data) != crc
                 ):
-                    raise CorruptFile(self._path, _fault(row, index, term))
+                    raise CorruptFile(self._path, _row_error(row, index, term))
                 index, term = number, new_term
                 add((data, number, new_term))
         if (index, term) != last:
@@ -97,14 +97,14 @@ class LogTable:
         return entries
 
     def scan(self, anchor: tuple[int, int], last: tuple[int, int]) -> Iterator[tuple[Entry | None, str]]:
-        """Every row after the anchor with its fault ("" for none); then None with a fault, if the log ends early."""
+        """Every row after the anchor with its error ("" for none); then None with an error, if the log ends early."""
         index, term = anchor
         with closing(self._rows_after(index)) as rows:
             for row in rows:
-                fault = _fault(row, index, term)
+                error = _row_error(row, index, term)
                 index = row[1]
-                term = term if fault else row[2]
-                yield row[:3], fault
+                term = term if error else row[2]
+                yield row[:3], error
         if (index, term) != last:
             yield None, _early_end(index, term, last)
 
@@ -117,7 +117,7 @@ def _early_end(index: int, term: int, last: tuple[int, int]) -> str:
     return f"the log ends at entry {index} (term {term}) instead of {last[0]}"
 
 
-def _fault(row: tuple[object, int, object, int], before: int, term_before: int) -> str:
+def _row_error(row: tuple[object, int, object, int], before: int, term_before: int) -> str:
     """What is wrong with a row that follows this index and term."""
     data, index, term, crc = row
     if index != before + 1:

@@ -214,7 +214,7 @@ class RaftDb:
             arriving=self._snapshots.present.received,
         )
 
-    def faults(self) -> Iterator[str]:
+    def errors(self) -> Iterator[str]:
         """All damage in the file; reads everything, the snapshot's chunks too."""
         state = self._state
         anchor, last = (state.anchor_index, state.anchor_term), (state.last_index, state.last_term)
@@ -223,7 +223,7 @@ class RaftDb:
             try:
                 self._check_log(self._log.load(anchor, last))
             except CorruptFile as error:
-                yield from [fault for _, fault in self._log.scan(anchor, last) if fault] or [error.what]
+                yield from [reason for _, reason in self._log.scan(anchor, last) if reason] or [error.what]
             yield from filter(None, self._snapshots.scan())
 
     def chunk(self, index: int, number: int) -> bytes | None:

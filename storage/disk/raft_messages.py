@@ -143,7 +143,7 @@ class RaftWritten(Struct, frozen=True, array_like=True):
 
 
 @message("raft.disk_fault")
-class DiskFault(Struct, frozen=True):
+class DiskErrorReport(Struct, frozen=True):
     """What the disk refuses apart from writes of the log, such as a checkpoint; "" once that is over."""
 
     error: str

@@ -53,7 +53,7 @@ class SnapshotStore:
     # --- reading ------------------------------------------------------------------------------------------------------
 
     def scan(self) -> Iterator[str]:
-        """The fault of each chunk of the snapshot in force and of an arriving one, "" for none."""
+        """The error of each chunk of the snapshot in force and of an arriving one, "" for none."""
         if self.present.in_force is not None:
             yield from self._table.scan(self.present.in_force)
         series, chunks, size, source = astuple(self.present.received)

@@ -170,18 +170,18 @@ class SnapshotTable:
             place = (series + 1) << _SERIES_SHIFT
 
     def read(self, row: SnapshotRow, number: int) -> bytes:
-        """One chunk of a snapshot. Raises CorruptFile at a fault."""
+        """One chunk of a snapshot. Raises CorruptFile at an error."""
         place = (row.series << _SERIES_SHIFT) + number
         found = self._connection.execute("SELECT id, crc, data FROM chunks WHERE id = ?", (place,)).fetchone()
         if found is None:
             raise CorruptFile(self._path, f"chunk {number} of the snapshot at {row.index} is missing")
-        chunk, fault = _checked(row, number, found)
-        if fault:
-            raise CorruptFile(self._path, fault)
+        chunk, error = _checked(row, number, found)
+        if error:
+            raise CorruptFile(self._path, error)
         return chunk
 
     def scan(self, row: SnapshotRow) -> Iterator[str]:
-        """The fault of each chunk of a snapshot ("" for none), then one of all of them, if there is one."""
+        """The error of each chunk of a snapshot ("" for none), then one of all of them, if there is one."""
         low = row.series << _SERIES_SHIFT
         span = (low, low + CHUNKS_MAX)
         count = size = 0
@@ -189,18 +189,18 @@ class SnapshotTable:
             self._connection.execute("SELECT id, crc, data FROM chunks WHERE id >= ? AND id < ? ORDER BY id", span)
         ) as rows:
             for found in rows:
-                chunk, fault = _checked(row, found[0] - low, found)
-                if not fault and found[0] != low + count:
-                    fault = f"chunk {count} of the snapshot at {row.index} is missing"
+                chunk, error = _checked(row, found[0] - low, found)
+                if not error and found[0] != low + count:
+                    error = f"chunk {count} of the snapshot at {row.index} is missing"
                 count += 1
                 size += len(chunk)
-                yield fault
+                yield error
         if (count, size) != (row.chunks, row.size):
             yield f"the snapshot at {row.index} has {count} of {row.chunks} chunks, {size} of {row.size} bytes"
 
 
 def _checked(row: SnapshotRow, number: int, found: tuple[int, int, object]) -> tuple[bytes, str]:
-    """The bytes of a chunk, and its fault ("" for none)."""
+    """The bytes of a chunk, and its error ("" for none)."""
     place, crc, data = found
     if not isinstance(data, bytes) or data_checksum(place, 0, data) != crc:
         return b"", f"chunk {number} of the snapshot at {row.index} does not match its checksum"

@@ -25,7 +25,7 @@ from storage.kv.commit_protocol import (
 )
 from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
-from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_fault, shown
+from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.records import revision_of, value_of
 from storage.kv.reservations import Reservations
 
@@ -69,8 +69,8 @@ def fetch(keys: Keyspace, query: Fetch) -> Fetched | Failed:
 
 def apply_commit(keys: Keyspace, commit: Commit, *, appends_last: bool) -> Changed | Retry | Failed:
     """Make all writes of a commit, or none. appends_last: whether the cluster is at level 4 or above."""
-    if fault := commit_fault(commit):
-        return fault
+    if error := commit_error(commit):
+        return error
     revision = keys.revision + 1
     stems = _stems(keys, commit, revision) if appends_last and commit.appends else {}
     if isinstance(stems, Failed):
@@ -86,8 +86,8 @@ def apply_commit(keys: Keyspace, commit: Commit, *, appends_last: bool) -> Chang
         return Retry(reservations.book(lost, blocker), is_blocked=True)
     if lost:
         return Retry(reservations.book(lost, None) if reservations else 0)
-    if fault := _write(keys, writes, revision):
-        return fault
+    if error := _write(keys, writes, revision):
+        return error
     if reservations:
         reservations.leave(revision)
     return Changed(keys.revision)
@@ -145,8 +145,8 @@ def _write(keys: Keyspace, writes: dict[str, Write], revision: int) -> Failed | 
                 return value
         else:
             value = write
-        if fault := put_fault(key, value):
-            return fault
+        if error := put_error(key, value):
+            return error
         values[raw] = value
     if values:
         keys.put_all([revision] * len(values), [*values], [*values.values()])
@@ -166,7 +166,7 @@ def added(key: str, value: bytes | None, amount: int) -> bytes | Failed:
     return b"%d" % total
 
 
-def commit_fault(commit: Commit) -> Failed | None:
+def commit_error(commit: Commit) -> Failed | None:
     """Why the store refuses a commit, whatever its state; None if it does not."""
     if len(commit.writes) + len(commit.appends) > ROWS_WRITTEN_MAX:
         return _over_limit(f"write at most {ROWS_WRITTEN_MAX} rows")
@@ -176,7 +176,7 @@ def commit_fault(commit: Commit) -> Failed | None:
         return _over_limit(f"read at most {RANGES_MAX} ranges")
     if commit.ticket and commit.ticket.key in commit.writes:
         return Failed("bad_request", "a commit must not write the key of its turns")
-    return put_fault(commit.ticket.key, b"") if commit.ticket else None
+    return put_error(commit.ticket.key, b"") if commit.ticket else None
 
 
 def _over_limit(limit: str) -> Failed:

@@ -1,6 +1,6 @@
 """The rules of etcd's requests that need no state: what is refused at once, and how a range is filtered and sorted.
 
-Of several faults, the one is named that etcd names.
+A request with several errors gets the one that etcd would report.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 from storage.kv import etcd_protocol as etcd
 from storage.kv.etcd_protocol import EtcdError, KeyValue, RangeRequest, SortOrder
 from storage.kv.keys import KEY_BYTES_MAX, Span, key_text
-from storage.kv.protocol import TXN_OPS_MAX, VALUE_BYTES_MAX, put_fault
+from storage.kv.protocol import TXN_OPS_MAX, VALUE_BYTES_MAX, put_error
 from storage.kv.records import REVISION_MAX
 
 # In the order of SortTarget, CompareTarget and CompareResult.
@@ -30,7 +30,7 @@ def check_put(put: etcd.PutRequest, bytes_max: int) -> None:
         raise EtcdError(*etcd.VALUE_PROVIDED)
     if put.ignore_lease and put.lease:
         raise EtcdError(*etcd.LEASE_PROVIDED)
-    if len(put.key) > KEY_BYTES_MAX or put_fault(key_text(put.key), put.value, bytes_max):
+    if len(put.key) > KEY_BYTES_MAX or put_error(key_text(put.key), put.value, bytes_max):
         raise EtcdError(*etcd.TOO_LARGE)
 
 
@@ -54,7 +54,7 @@ def check_key(key: bytes) -> None:
 
 
 def check_txn(txn: etcd.TxnRequest, bytes_max: int = VALUE_BYTES_MAX) -> None:
-    """Raise EtcdError if every store refuses this transaction, for a fault in any branch."""
+    """Raise EtcdError if every store refuses this transaction, for an error in any branch."""
     if [*islice(etcd.parts_of(txn), etcd.NESTED_OPS_MAX, etcd.NESTED_OPS_MAX + 1)]:
         raise EtcdError(*etcd.TOO_MANY_OPS)
     _check_parts(txn, TXN_OPS_MAX, bytes_max)

@@ -32,7 +32,7 @@ from storage.kv.protocol import (
     Txn,
     decode_command,
     txn,
-    txn_fault,
+    txn_error,
 )
 from transport.util.text import decoded_text, escaped, odd_character, shortened
 
@@ -108,7 +108,7 @@ class _Txn(msgspec.Struct, forbid_unknown_fields=True):
     otherwise: list[_Put | _Delete | _Get] = []
 
 
-_FAULT_CHARS_MAX = 1_000
+_ERROR_CHARS_MAX = 1_000
 """The decoder quotes an unknown field, however long it is."""
 _decode = msgspec.json.Decoder(_Txn).decode
 
@@ -124,7 +124,7 @@ def parse_txn(text: bytes) -> bytes:
     try:
         parsed = _decode(content)
     except (ValueError, RecursionError) as error:
-        raise TransactionError(_explained(escaped(str(error)[:_FAULT_CHARS_MAX]), content)) from None
+        raise TransactionError(_explained(escaped(str(error)[:_ERROR_CHARS_MAX]), content)) from None
     for part in (parsed.when, parsed.then, parsed.otherwise):
         if len(part) > TXN_OPS_MAX:
             raise TooManyOperationsError(f"{len(part)} keys at once; the limit is 1 to {TXN_OPS_MAX}")
@@ -135,18 +135,18 @@ def parse_txn(text: bytes) -> bytes:
         raise TransactionError("a revision or a lease in it has more than 64 bits") from None
 
 
-def _explained(fault: str, text: str) -> str:
-    """A decoder's fault with the line for a number of bytes, and with the words that stand at its place."""
-    if found := re.search(r"\(byte (\d+)\)", fault):
+def _explained(error: str, text: str) -> str:
+    """A decoder's error with the line for a number of bytes, and with the words that stand at its place."""
+    if found := re.search(r"\(byte (\d+)\)", error):
         before = text.encode()[: int(found[1])].decode(errors="ignore")
         line, column = before.count("\n") + 1, len(before) - before.rfind("\n")
         odd = odd_character(text[len(before) :])
-        return f"{fault[: found.start()]}(line {line}, column {column}){odd and f': {odd}'}"
-    if fault.endswith(".op`") or "field `op`" in fault:
-        return f"{fault}: the operations are put, delete and get"
-    if fault.endswith(".test`"):
-        return f"{fault}: the tests are {', '.join(get_args(Test))}"
-    return fault
+        return f"{error[: found.start()]}(line {line}, column {column}){odd and f': {odd}'}"
+    if error.endswith(".op`") or "field `op`" in error:
+        return f"{error}: the operations are put, delete and get"
+    if error.endswith(".test`"):
+        return f"{error}: the tests are {', '.join(get_args(Test))}"
+    return error
 
 
 def keys_of(command: bytes) -> set[str]:
@@ -161,9 +161,9 @@ def reads_of(command: bytes) -> int:
     return max(sum(isinstance(one, Get) for one in branch) for branch in (decoded.then, decoded.otherwise))
 
 
-def fault_of(command: bytes) -> Failed | None:
+def command_error(command: bytes) -> Failed | None:
     """Why every server refuses a transaction, whatever its state; None if they take it."""
-    return txn_fault(_decoded(command))
+    return txn_error(_decoded(command))
 
 
 def _decoded(command: bytes) -> Txn:

@@ -459,7 +459,7 @@ def watch(key: str, after: int, *, is_prefix: bool = False) -> bytes:
     return encode(Watch(key, is_prefix, after))
 
 
-# --- faults -----------------------------------------------------------------------------------------------------------
+# --- errors -----------------------------------------------------------------------------------------------------------
 #
 # What is wrong with a command: found by the store, and by a client before it sends the command.
 # bytes_max is the size limit of a value, which depends on the cluster's level.
@@ -468,75 +468,75 @@ _SURELY_SHORT_CHARS: Final = KEY_BYTES_MAX // 4
 """A character takes up to four bytes, so only longer keys have to be measured in bytes."""
 
 
-def puts_fault(keys: Collection[str], values: Collection[bytes], bytes_max: int = VALUE_BYTES_MAX) -> Failed | None:
+def puts_error(keys: Collection[str], values: Collection[bytes], bytes_max: int = VALUE_BYTES_MAX) -> Failed | None:
     """Why the store refuses these keys, with the values at their places; None if it takes them."""
-    fault = _count_fault(len(keys))
-    if fault:
-        return fault
+    error = _count_error(len(keys))
+    if error:
+        return error
     if len(values) != len(keys):
         return Failed("bad_request", f"{len(keys)} keys and {len(values)} values; each key takes one")
     if not surely_fit(keys, values, bytes_max):
-        fault = next(filter(None, map(put_fault, keys, values, repeat(bytes_max))), None)
-    return fault or _repeat_fault(keys)
+        error = next(filter(None, map(put_error, keys, values, repeat(bytes_max))), None)
+    return error or _repeat_error(keys)
 
 
 def surely_fit(keys: Collection[str], values: Collection[bytes], bytes_max: int) -> bool:
-    """Whether the longest key and value show that none has a `put_fault`, which is quicker than a look at each."""
+    """Whether the longest key and value show that none has a `put_error`, which is quicker than a look at each."""
     return all(keys) and max(map(len, keys)) <= _SURELY_SHORT_CHARS and max(map(len, values)) <= bytes_max
 
 
-def put_fault(key: str, value: bytes, bytes_max: int = VALUE_BYTES_MAX) -> Failed | None:
+def put_error(key: str, value: bytes, bytes_max: int = VALUE_BYTES_MAX) -> Failed | None:
     """Why the store refuses this key and value; None if it takes them."""
     if not key:
         return Failed("bad_request", "a key must not be empty")
-    if len(key) > _SURELY_SHORT_CHARS and (fault := length_fault(key)):
-        return fault
+    if len(key) > _SURELY_SHORT_CHARS and (error := length_error(key)):
+        return error
     if len(value) > bytes_max:
         return Failed("too_large", f"a value of {len(value)} bytes; the limit is {bytes_max}")
     return None
 
 
-def length_fault(key: str) -> Failed | None:
+def length_error(key: str) -> Failed | None:
     """Why a key, or a prefix of keys, is too long; None if it is not."""
     if len(key) > _SURELY_SHORT_CHARS and len(key.encode()) > KEY_BYTES_MAX:
         return Failed("too_large", f"a key of {len(key.encode())} bytes; the limit is {KEY_BYTES_MAX}")
     return None
 
 
-def txn_fault(command: Txn, bytes_max: int = VALUE_BYTES_MAX) -> Failed | None:
+def txn_error(command: Txn, bytes_max: int = VALUE_BYTES_MAX) -> Failed | None:
     """Why the store refuses this transaction, whatever its state; None if it takes it."""
     if not command.then and not command.otherwise:
         return Failed("bad_request", "0 operations at once; there is nothing to do")
     for part in (command.when, command.then, command.otherwise):
         if len(part) > TXN_OPS_MAX:
-            return _count_fault(len(part))
+            return _count_error(len(part))
     for compare in command.when:
         if (compare.of == "value") is not isinstance(compare.operand, bytes):
             return Failed("bad_request", f"the {compare.of} of a key cannot be compared with {compare.operand!r}")
-    return _ops_fault(command.then, bytes_max) or _ops_fault(command.otherwise, bytes_max)
+    return _ops_error(command.then, bytes_max) or _ops_error(command.otherwise, bytes_max)
 
 
-def _ops_fault(ops: Sequence[Op], bytes_max: int) -> Failed | None:
+def _ops_error(ops: Sequence[Op], bytes_max: int) -> Failed | None:
     written: list[str] = []
     for one in ops:
         if type(one) is Get:
             if one.revision:
                 return Failed("bad_request", "a transaction reads what is, not an earlier revision")
             continue
-        fault = put_fault(one.key, one.value, bytes_max) if type(one) is Put else None
-        if fault:
-            return fault
+        error = put_error(one.key, one.value, bytes_max) if type(one) is Put else None
+        if error:
+            return error
         written.append(one.key)
-    return _repeat_fault(written)
+    return _repeat_error(written)
 
 
-def _repeat_fault(keys: Collection[str]) -> Failed | None:
+def _repeat_error(keys: Collection[str]) -> Failed | None:
     if len(set(keys)) == len(keys):
         return None
     return Failed("bad_request", "a key is there twice; one command changes a key once")
 
 
-def _count_fault(count: int) -> Failed | None:
+def _count_error(count: int) -> Failed | None:
     if 1 <= count <= TXN_OPS_MAX:
         return None
     return Failed("too_large" if count else "bad_request", f"{count} keys at once; the limit is 1 to {TXN_OPS_MAX}")

@@ -67,11 +67,11 @@ from storage.kv.protocol import (
     encode,
     no_lease,
     not_found,
-    put_fault,
-    puts_fault,
+    put_error,
+    puts_error,
     shown,
     surely_fit,
-    txn_fault,
+    txn_error,
 )
 from storage.kv.read_views import LIST_VIEWS_MAX
 from storage.kv.records import found, revision_of, value_of
@@ -245,16 +245,16 @@ class KeyValueStore(StateMachine):
 
     def _put(self, command: Put) -> KvResult:
         key, lease, keys = command.key, command.lease, self._keys
-        fault = put_fault(key, command.value, keys.value_bytes_max) or (self._lease_fault(command) if lease else None)
-        if fault:
-            return fault
+        error = put_error(key, command.value, keys.value_bytes_max) or (self._lease_error(command) if lease else None)
+        if error:
+            return error
         keys.put(keys.revision + 1, key.encode() if key.isascii() else key_bytes(key), command.value, lease)
         return Changed(keys.revision)
 
     def _put_many(self, command: PutMany) -> KvResult:
-        fault = puts_fault(command.keys, command.values, self._keys.value_bytes_max)
-        if fault:
-            return fault
+        error = puts_error(command.keys, command.values, self._keys.value_bytes_max)
+        if error:
+            return error
         self._keys.put_all([self._keys.revision + 1] * len(command.keys), all_key_bytes(command.keys), command.values)
         return Changed(self._keys.revision)
 
@@ -263,9 +263,9 @@ class KeyValueStore(StateMachine):
         return Changed(self._keys.revision) if is_removed else not_found(command.key)
 
     def _cas(self, command: Cas) -> KvResult:
-        fault = put_fault(command.key, command.new, self._keys.value_bytes_max)
-        if fault:
-            return fault
+        error = put_error(command.key, command.new, self._keys.value_bytes_max)
+        if error:
+            return error
         record = self._record(command.key)
         if (None if record is None else value_of(record)) != command.old:
             wanted = "it exists already" if command.old is None else "its value is another one"
@@ -273,9 +273,9 @@ class KeyValueStore(StateMachine):
         return self._set(command.key, command.new)
 
     def _put_if(self, command: PutIf) -> KvResult:
-        fault = put_fault(command.key, command.value, self._keys.value_bytes_max)
-        if fault:
-            return fault
+        error = put_error(command.key, command.value, self._keys.value_bytes_max)
+        if error:
+            return error
         revision = revision_of(self._record(command.key))
         if revision != command.revision:
             return conflict(command.key, revision, command.revision)
@@ -288,15 +288,15 @@ class KeyValueStore(StateMachine):
         return self._delete(command)
 
     def _txn(self, command: Txn) -> KvResult:
-        fault = txn_fault(command, self._keys.value_bytes_max)
-        fault = fault or next(filter(None, map(self._lease_fault, command.then + command.otherwise)), None)
-        if fault:
-            return fault
+        error = txn_error(command, self._keys.value_bytes_max)
+        error = error or next(filter(None, map(self._lease_error, command.then + command.otherwise)), None)
+        if error:
+            return error
         succeeded = all(map(self._holds, command.when))
         ops = command.then if succeeded else command.otherwise
-        fault = self._answer_fault(ops)
-        if fault:
-            return fault
+        error = self._answer_error(ops)
+        if error:
+            return error
         results = self._carry_out(ops)
         return Answered(succeeded, self._keys.revision, results)
 
@@ -326,7 +326,7 @@ class KeyValueStore(StateMachine):
                 results.append(self._keys.remove(revision, key))
         return results
 
-    def _answer_fault(self, ops: Sequence[Op]) -> Failed | None:
+    def _answer_error(self, ops: Sequence[Op]) -> Failed | None:
         """Refuse a too large answer: every server keeps it for a retry, in the room for other clients' answers."""
         gets = [op.key for op in ops if type(op) is Get]
         if len(gets) * self._keys.value_bytes_max <= self._answer_bytes_max:
@@ -396,7 +396,7 @@ class KeyValueStore(StateMachine):
     def _leased(self, lease: Lease) -> KvResult:
         return Leased(lease.id, lease.ttl_ms, max(0, lease.ends_ms - self.time_ms), len(lease.keys))
 
-    def _lease_fault(self, op: Op) -> Failed | None:
+    def _lease_error(self, op: Op) -> Failed | None:
         if type(op) is Put and op.lease and self._keys.lease(op.lease) is None:
             return no_lease(op.lease)
         return None
@@ -420,9 +420,9 @@ class KeyValueStore(StateMachine):
         key = query.key.encode() if query.key.isascii() else key_bytes(query.key)
         record = self._keys.records.get(key)
         if query.revision:
-            fault = self._time_fault(query.revision)
-            if fault:
-                return fault
+            error = self._time_error(query.revision)
+            if error:
+                return error
             record = self._keys.history.then(key, query.revision, record)
         return not_found(query.key) if record is None else found(query.key, record)
 
@@ -430,9 +430,9 @@ class KeyValueStore(StateMachine):
         if query.limit < 1:
             return Failed("bad_request", f"a page of {query.limit} keys; ask for 1 to {LIST_LIMIT_MAX}")
         is_later_page = bool(query.start and query.revision)
-        fault = self._time_fault(query.revision, has_begun=is_later_page) if query.revision else None
-        if fault:
-            return fault
+        error = self._time_error(query.revision, has_begun=is_later_page) if query.revision else None
+        if error:
+            return error
         start, end = prefix_span(key_bytes(query.prefix))
         reverse, until = (True, query.until) if type(query) is ListDown else (False, 0)
         if query.start and reverse:
@@ -456,8 +456,8 @@ class KeyValueStore(StateMachine):
         return Page(items, following, query.revision or self._keys.revision)
 
     def _fetch(self, query: Fetch) -> KvResult:
-        if query.revision is not None and (fault := self._time_fault(query.revision, has_begun=True)):
-            return fault
+        if query.revision is not None and (error := self._time_error(query.revision, has_begun=True)):
+            return error
         return fetch(self._keys, query)
 
     def _watch(self, query: Watch) -> KvResult:
@@ -465,9 +465,9 @@ class KeyValueStore(StateMachine):
         return answer if isinstance(answer, Failed) else Changes([*map(change_of, answer.changes)], answer.revision)
 
     def _changes_in(self, query: ChangesIn) -> KeyChanges | Failed:
-        fault = self._past_fault(query.after)
-        if fault and not self._keys.is_untouched(query.span, query.after):
-            return fault
+        error = self._past_error(query.after)
+        if error and not self._keys.is_untouched(query.span, query.after):
+            return error
         changes: list[KeyChange] = []
         size = replaced = 0
         for one in self._keys.history.within(query.span, query.after):
@@ -481,14 +481,14 @@ class KeyValueStore(StateMachine):
         # This server may be behind the one that was asked before: then the watch goes on from where it was.
         return KeyChanges(changes, max(self._keys.revision, query.after))
 
-    def _time_fault(self, revision: int, *, has_begun: bool = False) -> Failed | None:
+    def _time_error(self, revision: int, *, has_begun: bool = False) -> Failed | None:
         if revision > self._keys.revision:
             return Failed("bad_request", f"revision {revision} is not reached yet; the last is {self._keys.revision}")
         if has_begun and revision in self._keys.history.views:
             return None
-        return self._past_fault(revision, 0 if has_begun else self._keys.compacted)
+        return self._past_error(revision, 0 if has_begun else self._keys.compacted)
 
-    def _past_fault(self, revision: int, compacted: int = 0) -> Failed | None:
+    def _past_error(self, revision: int, compacted: int = 0) -> Failed | None:
         floor = max(self._keys.history.floor, compacted)
         if revision >= floor:
             return None

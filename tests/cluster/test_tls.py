@@ -172,11 +172,11 @@ async def test_a_bad_file_ends_a_start_and_later_changes_nothing(tmp_path, name,
         load(tmp_path)
 
     await reloaded(running)
-    assert running.fault == f"{refusal.value}; the certificates from before stay in force"
+    assert running.error == f"{refusal.value}; the certificates from before stay in force"
     assert running.context is before
     issue(tmp_path)
     await reloaded(running)
-    assert not running.fault
+    assert not running.error
     assert running.context is not before
 
 
@@ -184,7 +184,7 @@ async def test_a_bad_file_ends_a_start_and_later_changes_nothing(tmp_path, name,
 async def test_an_untimely_certificate_starts_but_replaces_no_valid_one(tmp_path, caplog, years, line):
     """The log says so once."""
     running = load(issue(tmp_path))
-    assert line in load(issue(tmp_path, CA, *years)).fault
+    assert line in load(issue(tmp_path, CA, *years)).error
     await reloaded(running)
     await running.look()
     assert caplog.text.count(line) == 1
@@ -195,10 +195,10 @@ def test_files_from_windows_and_one_file_for_all(tmp_path):
     """A byte-order mark and CRLF, and a key in front of its certificate."""
     for path in [*issue(tmp_path).iterdir()]:
         path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes().replace(b"\n", b"\r\n"))
-    assert not load(tmp_path).fault
+    assert not load(tmp_path).error
     both = tmp_path / "both"
     CA.issue_cert(HOST).private_key_and_cert_chain_pem.write_to_path(both)
-    assert not Certificates(both, both, None).fault
+    assert not Certificates(both, both, None).error
 
 
 def test_only_client_certificates_guard_a_port():

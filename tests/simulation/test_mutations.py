@@ -46,7 +46,7 @@ def test_mutation_that_no_longer_fits_is_not_caught(story: str) -> None:
     assert not caught(Mutation(20, "takes_too_little", "", _takes_too_little, story=story), SEEDS_MAX, jobs=1)
 
 
-def test_every_row_of_the_engines_faults_has_a_mutation() -> None:
+def test_every_row_of_the_engines_defects_has_a_mutation() -> None:
     """But row 23, which is about the simulator itself."""
     assert {one.row for one in ALL} == set(range(1, 23))
 

@@ -211,7 +211,7 @@ class Listener:
         """For `zmq_poll`: `socket.get(zmq.EVENTS)` takes longer, since pyzmq looks its option up in an enum."""
         self._callers: dict[int, str] = {}
         """Where connections come from, by descriptor."""
-        self._fault = 0
+        self._protocol_error = 0
         """Why the latest handshake failed, until its connection ends: only that event tells the descriptor."""
         self._unnamed = 0
         """How many failed handshakes in a row ended before their host was known."""
@@ -535,12 +535,12 @@ class Listener:
             self._note(news["event"], news["value"])
         self._loop.call_soon(self._on_monitor)
 
-    def _note_failure(self, fault: int, caller: str) -> None:
+    def _note_failure(self, protocol_error: int, caller: str) -> None:
         self._unnamed = 0 if caller else self._unnamed + 1
         if 0 < self._unnamed < _UNNAMED_MAX:
             self._drops.quietly("handshake failed")
             return
-        is_other_key = fault == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC
+        is_other_key = protocol_error == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC
         why = "with another key" if is_other_key else "that does not speak ZeroMQ, or has no key"
         self._drops.count("handshake failed", f"a connection from {caller or 'an unknown host'} {why}")
 
@@ -552,16 +552,16 @@ class Listener:
         elif event == zmq.EVENT_DISCONNECTED:
             self._requests.ended(value)
             caller = self._callers.pop(value, "")
-            fault, self._fault = self._fault, 0
-            if fault:
-                self._note_failure(fault, caller)
+            protocol_error, self._protocol_error = self._protocol_error, 0
+            if protocol_error:
+                self._note_failure(protocol_error, caller)
         elif event == zmq.EVENT_ACCEPT_FAILED:
             self._cannot_accept = True
             self._drops.count("connection not accepted", "out of file descriptors? raise `ulimit -n`")
         elif self.expects_failures:
             return
         elif event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
-            self._fault = value
+            self._protocol_error = value
         elif event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
             # Other servers do so when they look whether this one listens (dialer.py): normal in a healthy cluster.
             detail = "a connection ended early: another server's look who is there, a port scan, a health check"

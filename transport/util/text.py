@@ -152,13 +152,13 @@ def toml_of(data: bytes) -> dict[str, Any]:
         raise ValueError(f"{error}{_advice(text, str(error))}") from None
 
 
-def _advice(text: str, fault: str) -> str:
-    """What to try for a fault that TOML's reader has found, as far as its place tells; or ""."""
-    if place := re.search(r"\(at line (\d+), column (\d+)\)", fault):
+def _advice(text: str, error: str) -> str:
+    """What to try for an error that TOML's reader has found, as far as its place tells; or ""."""
+    if place := re.search(r"\(at line (\d+), column (\d+)\)", error):
         line, column = map(int, place.groups())
         if odd := odd_character(text.split("\n")[line - 1][column - 1 :]):
             return f": {odd}"
-    if fault.startswith(("Invalid value", "Expected newline")):
+    if error.startswith(("Invalid value", "Expected newline")):
         return ": text needs quotes, and true and false have small letters"
     return ""
 

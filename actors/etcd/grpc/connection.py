@@ -253,7 +253,7 @@ class Call:
             self.end()
 
     def fail(self, error: Exception) -> None:
-        """End the call with an error.  Any but an EtcdError is a fault of this server."""
+        """End the call with an error.  Any but an EtcdError is a bug in this server."""
         if isinstance(error, EtcdError):
             self.end(error.code, error.message)
         else:

@@ -42,7 +42,7 @@ TOKENS_MAX: Final = 1_000
 _SCHEME: Final = "bearer "
 
 _ADVICE: Final = {".role`": ": a role is read or write", "`$.token`": ": write [[token]] above each"}
-"""What to try for a fault at the end of a path."""
+"""What to try for an error at the end of a path."""
 
 log = logger("quorate.http")
 
@@ -79,7 +79,7 @@ class Tokens:
         self._read = self._seen = state_of(path)
         self.on_change: Callable[[], None] = lambda: None
         self._take(grants)
-        self.fault = ""
+        self.error = ""
         """Why the present content of the file is not used; "" if it is."""
 
     @classmethod
@@ -102,10 +102,10 @@ class Tokens:
             # In a thread, as a long file would hold up the event loop.
             self._take(await asyncio.to_thread(read_grants, self._path))
         except TokenFileError as error:
-            self.fault = f"{error}; the tokens from before stay in force"
-            log.error("%s", self.fault)
+            self.error = f"{error}; the tokens from before stay in force"
+            log.error("%s", self.error)
         else:
-            self.fault = ""
+            self.error = ""
             log.info("the tokens of %s were read anew: %d are in force", self._path, len(self._grants))
         new = {grant.name: grant for grant in self.grants}
         details = {
@@ -113,7 +113,7 @@ class Tokens:
             "removed": ",".join(name for name in old if name not in new),
             "changed": ",".join(name for name in new if name in old and new[name] != old[name]),
         }
-        Change("tokens.reload", ANONYMOUS, "file", details=details).log(REFUSED if self.fault else OK)
+        Change("tokens.reload", ANONYMOUS, "file", details=details).log(REFUSED if self.error else OK)
 
     def _take(self, grants: Iterable[Grant]) -> None:
         self.grants = list(grants)
@@ -146,9 +146,9 @@ def read_grants(path: Path) -> list[Grant]:
     try:
         grants = msgspec.convert(_with_plain_roles(tables), _File).token
     except msgspec.ValidationError as error:
-        fault = escaped(str(error))
-        advice = next((advice for place, advice in _ADVICE.items() if fault.endswith(place)), "")
-        raise TokenFileError(f"{path} is no file of tokens: {fault}{advice}") from None
+        reason = escaped(str(error))
+        advice = next((advice for place, advice in _ADVICE.items() if reason.endswith(place)), "")
+        raise TokenFileError(f"{path} is no file of tokens: {reason}{advice}") from None
     if len(grants) > TOKENS_MAX:
         raise TokenFileError(f"{path} has {len(grants)} tokens: at most {TOKENS_MAX} are allowed")
     for grant in grants:

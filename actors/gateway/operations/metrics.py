@@ -189,7 +189,7 @@ def storage_samples(storage: Json) -> Samples:
 
 def tls_samples(tls: Certificates) -> Samples:
     """The samples from the TLS certificates."""
-    return {"tls_expiry_timestamp_seconds": _one(tls.expires.timestamp()), "tls_failing": _one(int(bool(tls.fault)))}
+    return {"tls_expiry_timestamp_seconds": _one(tls.expires.timestamp()), "tls_failing": _one(int(bool(tls.error)))}
 
 
 def gateway_samples(core: GatewayCore, watches: int) -> Samples:

@@ -72,11 +72,11 @@ def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping
         "mustering": gossip["mustering"],
         "turned_away": gossip["turned_away"],
         "http": server.config.http_address,
-        "http_tokens_fault": server.tokens.fault if server.tokens else "",
+        "http_tokens_fault": server.tokens.error if server.tokens else "",
         "tls": _tls(server),
         "starting": server.is_starting,
         "recovering": server.survivor.is_recovering,
-        "recovery_fault": server.survivor.fault,
+        "recovery_fault": server.survivor.error,
         "recovery_copy": server.survivor.copy,
         "monitor_port": server.config.monitor_port or None,
         "data_dir": str(server.config.data_dir.absolute()),
@@ -242,7 +242,7 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
         # These fail the command `health`, but no probe: a restart would not end them.
         "differences": [*raft.get("differences", ())] if raft else [],
         "other_clusters": view.other_clusters if view else [],
-        # Faults that an operator should see, but that fail no probe and change no exit code.
+        # Problems that an operator should see, but that fail no probe and change no exit code.
         "warnings": [*server.system.loop_warnings(), *of_raft],
     }
 
@@ -451,4 +451,4 @@ def _vote_check(raft: Raft, why_wait: str | None) -> Json:
 def _tls(server: Server) -> dict[str, str] | None:
     if (tls := server.tls) is None:
         return None
-    return {"expires": tls.expires.isoformat(), "expiring": tls.earliest.what, "fault": tls.fault}
+    return {"expires": tls.expires.isoformat(), "expiring": tls.earliest.what, "fault": tls.error}

@@ -60,7 +60,7 @@ class Survivor(Protocol):
     """A server's part in a recovery; `actors.server.survivor.Survivor` has it."""
 
     is_recovering: bool
-    fault: str
+    error: str
     copy: str
 
     async def examine(self) -> dict[str, Any]:

@@ -20,7 +20,7 @@ let wake = () => {};
 
 async function run() {
   for (;;) {
-    if (!isPaused) await look().catch(showFault);
+    if (!isPaused) await look().catch(showPageError);
     const period = document.hidden ? HIDDEN_PERIOD_MS : PERIOD_MS;
     await new Promise((resolve) => {
       wake = resolve;
@@ -135,7 +135,7 @@ function showRefusal(error) {
 }
 
 /** An error in this page itself. */
-function showFault(error) {
+function showPageError(error) {
   console.error(error);
   notice("bad", "This page has an error", `${error.message}.`);
 }

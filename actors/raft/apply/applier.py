@@ -31,7 +31,7 @@ from storage.disk.log_table import Entry
 from storage.envelope import is_long_read
 from storage.kv.protocol import asks_much
 from storage.sessions import CommandError, SessionMachine
-from storage.state_machine import Levelled, Remembering, StateMachine, Timed, Weighing, fault_of
+from storage.state_machine import Levelled, Remembering, StateMachine, Timed, Weighing, machine_error_text
 from transport.protocol import Numbers
 from transport.telemetry.logs import logger
 
@@ -249,7 +249,7 @@ class Applier:
             answer = attestation + self._machine.read(body)
         except Exception as error:
             _log.exception("a query failed")
-            self.answers.append((key, "failed", fault_of(error).encode()))
+            self.answers.append((key, "failed", machine_error_text(error).encode()))
         else:
             # A list may have looked at many keys for a short answer, and so may a long transaction.
             self._read_bytes += max(len(answer), max(LIST_BYTES, _QUERY_WEIGHT * len(body)) if asks_much(body) else 0)

@@ -17,7 +17,7 @@ from storage.kv.keys import ALL_KEYS, key_bytes, key_text
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import LIST_BYTES_MAX
 from storage.kv.records import key_value, record_of, value_of
-from storage.state_machine import fault_of
+from storage.state_machine import machine_error_text
 from transport.telemetry.logs import logger
 
 PAGE_KEYS: Final = 4_096
@@ -112,7 +112,7 @@ class Views:
             return self._page(now, asked.view, asked.start, lambda: StateView(machine, applier.applied))
         except Exception as error:
             _log.exception("the state machine cannot make a snapshot for a backup")
-            return {"ok": False, "reason": f"{machine.app}.snapshot fails: {fault_of(error)}"}
+            return {"ok": False, "reason": f"{machine.app}.snapshot fails: {machine_error_text(error)}"}
 
     def _page(
         self, now: float, number: int, start: str, begin: Callable[[], View | StateView]

@@ -39,7 +39,7 @@ from actors.raft.core.configuration import Dispute
 from actors.raft.core.core import RaftCore
 from actors.raft.core.witnesses import Lineage, describe, dispute_after
 from storage.digests import StateDigest
-from storage.state_machine import fault_of
+from storage.state_machine import machine_error_text
 from transport.telemetry.logs import logger
 
 FROM_LEVEL: Final = 3
@@ -78,7 +78,7 @@ class Digester:
         self._answer = answer
         self._digests = Digests(0, 0)
         self._state: StateDigest | None = None
-        self._fault = ""
+        self._error = ""
         self.question: Compare | None = None
         self.index = -1
         """Call ``reached`` when exactly this index is applied."""
@@ -129,16 +129,16 @@ class Digester:
 
     def _read_on(self) -> None:
         if self._state is not None and (digest := self._state.step()):
-            self._digests, self._state, self._fault = replace(self._digests, state=digest), None, ""
+            self._digests, self._state, self._error = replace(self._digests, state=digest), None, ""
 
     def _work(self, part: Callable[[], None]) -> None:
         began = self._now()
         try:
             part()
         except Exception as error:
-            if not self._fault:
-                _log.warning("this server's state cannot be compared: %s", fault_of(error))
-            self._state, self._fault = None, fault_of(error)
+            if not self._error:
+                _log.warning("this server's state cannot be compared: %s", machine_error_text(error))
+            self._state, self._error = None, machine_error_text(error)
         # The limit is for a process that was paused meanwhile.
         took_s = min(self._now() - began, PATIENCE_S)
         self.rested_at += took_s / STATE_SHARE

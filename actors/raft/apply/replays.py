@@ -67,7 +67,7 @@ class Replays:
         self._why, self._failed_at, self.retry_at = str(error), now, now + self._pause_s
         return f"{error}: {plan}"
 
-    def fault(self, applied: int) -> str:
+    def error(self, applied: int) -> str:
         """Why this server is not healthy; "" once it has got past the entries that failed."""
         return f"{self._why}; this server replays its log and tries again" if applied < self._furthest else ""
 

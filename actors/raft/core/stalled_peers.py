@@ -48,7 +48,7 @@ class StalledPeers:
         """Judge every peer; returns whether that needs a probe. To be called once a heartbeat."""
         state = self._state
         commit = state.engine.commit
-        # A pause of this server is not the peers' fault.
+        # A pause of this server does not count against the peers.
         period_s, self._looked_at = min(state.now - self._looked_at, 2 * state.timing.heartbeat_s), state.now
         has_committed, self._commit = commit > self._commit, commit
         majority_stores = has_committed or commit == state.journal.last_index

@@ -12,7 +12,7 @@ from actors.persistence import PersistenceActor
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.supervisor import Strategy
 from storage.disk.data_dir import DataDir
-from storage.disk.raft_messages import DiskFault, RaftLoad, RaftLoaded, RaftWrite, RaftWritten
+from storage.disk.raft_messages import DiskErrorReport, RaftLoad, RaftLoaded, RaftWrite, RaftWritten
 from storage.disk.serf_db import KnownMember
 from tests.unit.actors.runtime.harness import Stage
 from tests.unit.storage.disk.fakes import HeldThread, RefusingDisk
@@ -35,10 +35,10 @@ class Hearer(Actor):
         """Remember, with what the disk held at that moment."""
         self._house.heard.append((msg.incarnation, msg.sequence, msg.error))
 
-    @handles(DiskFault)
-    def hear_fault(self, msg: DiskFault, sender: Sender) -> None:
+    @handles(DiskErrorReport)
+    def hear_error(self, msg: DiskErrorReport, sender: Sender) -> None:
         """Remember the latest."""
-        self._house.fault = msg.error
+        self._house.error = msg.error
 
 
 class House:
@@ -49,7 +49,7 @@ class House:
         self.data_dir = data_dir
         self.thread = data_dir.thread = HeldThread()
         self.loaded: list[RaftLoaded] = []
-        self.fault = ""
+        self.error = ""
         self.heard: list[tuple[int, int, str]] = []
 
     def write(self, sequence: int, incarnation: int = 1, **changes: object) -> None:

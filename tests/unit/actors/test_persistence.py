@@ -297,11 +297,11 @@ async def test_a_refused_serf_write_is_reported_until_it_is_made_up_for(tmp_path
         disk.refuse(FULL)
         built.stage.tell("persistence", SerfWrite(incarnation=5))
         await built.settle()
-        assert "serf.db: the disk is full" in built.fault
+        assert "serf.db: the disk is full" in built.error
 
         disk.refuse(None)
         await built.settle()
-        assert (built.fault, disk.commits) == ("", 1)
+        assert (built.error, disk.commits) == ("", 1)
 
 
 @pytest.mark.parametrize("file", ["raft.db", "serf.db"])
@@ -314,12 +314,12 @@ async def test_a_failed_checkpoint_of_an_idle_server_is_reported_and_repeated(tm
         built.write(1, hard_state=HardState(1, None))
         assert await built.ask(SerfWrite(incarnation=5)) == SerfWritten()
         assert await built.settle() == [(1, 1, "")]
-        assert f"a checkpoint has failed: cannot use {tmp_path / file}" in built.fault
+        assert f"a checkpoint has failed: cannot use {tmp_path / file}" in built.error
         assert (await built.ask(PersistenceStatusRequest())).value["errors"]
 
         disk.checkpoint_code = None
         await built.settle()
-        assert not built.fault
+        assert not built.error
 
 
 @story

@@ -18,7 +18,7 @@ def test_a_restored_machine_has_the_time_of_its_snapshot():
 
 
 @pytest.mark.parametrize("ends_ms", [None, {b"A7": "soon"}])
-def test_a_fault_in_the_clock_s_methods_stops_no_server(ends_ms):
+def test_an_error_in_the_clock_s_methods_stops_no_server(ends_ms):
     """Neither an exception, nor a deadline that is no number."""
     broken = Reservations()
     machine = SessionMachine(broken)

@@ -292,7 +292,7 @@ class Server:
     @property
     def survivor(self) -> Any:
         """No recovery is played."""
-        return SimpleNamespace(is_recovering=False, fault="", copy="")
+        return SimpleNamespace(is_recovering=False, error="", copy="")
 
     @property
     def tls(self) -> None:

@@ -17,7 +17,7 @@ from actors.gossip.member import (
     Liveness,
     Status,
     add_accusers,
-    fault_of,
+    claim_error,
     merge,
 )
 from tests.unit.actors.gossip.core_harness import DEAD, LEAVING, LEFT, SUSPECT, claim
@@ -79,7 +79,7 @@ def test_nothing_goes_back(first: Claim, second: Claim) -> None:
 def test_a_claim_survives_the_wire(said: Claim) -> None:
     """It is the same after encoding and decoding."""
     assert Decoder(Claim).decode(Encoder().encode(said)) == said
-    assert fault_of(said) == ""
+    assert claim_error(said) == ""
 
 
 def test_statuses() -> None:
@@ -132,7 +132,7 @@ def test_limits() -> None:
         claim("a", address="h\x1b[2J:1"),
     ]
 
-    assert {fault_of(said) for said in broken} == {
+    assert {claim_error(said) for said in broken} == {
         "id or name has a wrong length",
         "the address has a wrong length",
         "the tags have more than 512 characters",

@@ -13,7 +13,7 @@ from actors.gossip.config import LAN
 from actors.gossip.member import TAG_CHARS_MAX
 from actors.gossip.messages import ChangeTags, MemberChanged, MembersRequest, MembersView, ReserveIncarnations
 from actors.gossip.state import RESERVE
-from actors.gossip.tags import Tags, TagsError, changed, fault_of_tags, tags_at_start
+from actors.gossip.tags import Tags, TagsError, changed, tags_at_start, tags_error
 from storage.disk.serf_db import SerfDb
 from storage.errors import WriteError
 from tests.unit.actors.gossip.actor_harness import House, Server
@@ -69,10 +69,10 @@ def test_a_change_is_whole_or_nothing() -> None:
 @pytest.mark.parametrize("bad", [{"": "v"}, {"a=b": "v"}, {"a\n": "v"}, {"a": "\x1b[2J"}, {"a": "v" * 600}])
 def test_tags_that_cannot_be(bad: Tags) -> None:
     """A name of nothing, one that could not be read back, what would move a cursor, and too much."""
-    fault = fault_of_tags(bad)
+    error = tags_error(bad)
 
-    assert fault
-    assert fault.isprintable()
+    assert error
+    assert error.isprintable()
 
 
 def test_a_change_is_a_new_incarnation_and_told() -> None:

@@ -201,7 +201,7 @@ async def test_a_file_that_breaks_changes_nothing(
     for _ in range(4):
         await tokens.look()
     assert tokens.grant(f"Bearer {first}") is not None
-    assert "stay in force" in tokens.fault
+    assert "stay in force" in tokens.error
     assert caplog.text.count("stay in force") == 1
 
     file.write_bytes(sound)
@@ -210,7 +210,7 @@ async def test_a_file_that_breaks_changes_nothing(
     assert tokens.grant(f"Bearer {second}") is None, "it may be half written"
     await tokens.look()
     assert tokens.grant(f"Bearer {second}") is not None
-    assert tokens.fault == ""
+    assert tokens.error == ""
 
     for left, taken_back in ((file.read_bytes().removeprefix(sound), first), (b"# nobody\n", second)):
         file.write_bytes(left)

@@ -12,7 +12,7 @@ from actors.raft.core.messages import Heartbeat
 from actors.raft.status import BEHIND_MAX_S, raft_status
 from tests.unit.actors.raft.core_harness import Stage, StageServer
 
-WRITABLE: Any = SimpleNamespace(error="", fault="")
+WRITABLE: Any = SimpleNamespace(error="", other_error="")
 
 
 def seen(server: StageServer) -> dict[str, Any]:

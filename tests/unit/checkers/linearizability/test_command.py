@@ -56,7 +56,7 @@ def test_a_budget_too_small_is_said(file: Path, capsys: pytest.CaptureFixture[st
     assert "undecided: 'k'" in capsys.readouterr().out
 
 
-def test_many_faults_are_not_all_explained(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_many_violations_are_not_all_explained(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The keys are named as far as one reads, and a few explained."""
     tell(*(ok("a", (at, at + 0.5), "read", gives="x", key=f"k{at:02}") for at in range(15))).save(file)
 

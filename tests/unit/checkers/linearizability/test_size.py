@@ -80,7 +80,7 @@ def test_a_search_that_takes_too_long_ends_undecided() -> None:
     assert verdict.steps == 1_000
 
 
-def test_what_one_key_leaves_undecided_hides_no_fault_of_another() -> None:
+def test_an_undecided_key_hides_no_violation_at_another() -> None:
     """A fault is a fault, and small keys are judged before large ones spend the budget."""
     writes = [ok(f"c{number}", (0, 1), "write", number, key="large") for number in range(20)]
     history = tell(

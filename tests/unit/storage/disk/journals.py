@@ -33,8 +33,8 @@ def journal(folder: Path) -> Iterator[RaftDb]:
 
 def content_of(db: RaftDb) -> RaftLoaded:
     """Everything in a raft.db, with the chunks of its snapshot, which a load leaves where they are."""
-    for fault in db.faults():
-        raise CorruptFile(Path("raft.db"), fault)
+    for error in db.errors():
+        raise CorruptFile(Path("raft.db"), error)
     found = db.load()
     if found.snapshot is None:
         return found

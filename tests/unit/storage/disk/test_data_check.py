@@ -60,7 +60,7 @@ def test_a_sound_directory_says_whose_it_is(folder: Path) -> None:
     DataDir.open(folder).close()
 
 
-def test_every_fault_is_named(folder: Path) -> None:
+def test_check_reports_every_error(folder: Path) -> None:
     """Not the first alone: who decides what to do wants to know how much is wrong."""
     change(
         folder,
@@ -79,7 +79,7 @@ def test_every_fault_is_named(folder: Path) -> None:
     ]
 
 
-def test_a_snapshot_in_the_wrong_place_is_a_fault(folder: Path) -> None:
+def test_check_reports_a_snapshot_in_the_wrong_place(folder: Path) -> None:
     """Each record is sound, and they do not fit together."""
     change(folder, "DELETE FROM snapshot")
 
@@ -99,7 +99,7 @@ def test_the_other_file_is_checked_all_the_same(folder: Path) -> None:
     ]
 
 
-def test_files_of_two_servers_are_a_fault(folder: Path, tmp_path: Path) -> None:
+def test_check_reports_files_of_two_servers(folder: Path, tmp_path: Path) -> None:
     """As a careless restore leaves them."""
     DataDir.open(tmp_path / "other").close()
     (tmp_path / "other" / "serf.db").replace(folder / "serf.db")
@@ -109,7 +109,7 @@ def test_files_of_two_servers_are_a_fault(folder: Path, tmp_path: Path) -> None:
     assert "it belongs to server" in what
 
 
-def test_a_file_that_is_missing_is_a_fault(folder: Path) -> None:
+def test_check_reports_a_missing_file(folder: Path) -> None:
     """The identity is gone, or the votes are."""
     (folder / "serf.db").unlink()
 

@@ -207,7 +207,7 @@ def test_a_lasting_shortage_is_never_skipped_and_is_tried_ever_more_slowly() -> 
 
     assert pauses == [0, 1, 2, 4, 8, 16, 32, PAUSE_MAX_S, PAUSE_MAX_S]
     assert not replays.failing
-    assert "entry 7 failed with MemoryError" in replays.fault(applied=6)
-    assert not replays.fault(applied=7)
+    assert "entry 7 failed with MemoryError" in replays.error(applied=6)
+    assert not replays.error(applied=7)
     assert replays.warnings(1.0)
     assert not replays.warnings(WARNS_S)

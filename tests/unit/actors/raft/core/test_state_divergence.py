@@ -79,7 +79,7 @@ def test_a_diverged_server_says_so(caplog: pytest.LogCaptureFixture) -> None:
         stage.hand(Letter("s2", "s1", CONTRADICTION))
 
     one = stage["s1"]
-    disk: Any = SimpleNamespace(error="", fault="")
+    disk: Any = SimpleNamespace(error="", other_error="")
     status = {**raft_status(one.core, one.applier, disk), "node": "s1", "id": "s1", "cluster_id": "c"}
     line = status["divergence"]
     assert line.startswith(

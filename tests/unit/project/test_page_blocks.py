@@ -163,7 +163,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Work for one replica": [REPLICATED],
         "Migrations": ["unit/quorate/replicated/test_versions.py::test_the_migration_indexes_what_old_code_has_booked"],
     },
-    "docs/upgrades.md": {"Upgrade from 0.2.0": [OPERATORS]},
+    "docs/upgrades.md": {"Upgrade from 0.3.0": [OPERATORS]},
 }
 
 

@@ -150,7 +150,7 @@ class Gateway(Actor):
         work = partial(self._screen, request, sender, take, self.context.boot_now())
         if self._stopping.is_set():
             work()
-        elif not self._backlog.add(sender.routing_id, work, len(request.payload), sender.key_file):
+        elif not self._backlog.add(sender.client, sender.routing_id, work, len(request.payload)):
             self.context.reply(sender, refusal(request.id, Code.OVERLOADED))
         self._resume_later()
 

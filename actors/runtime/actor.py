@@ -299,6 +299,11 @@ class Sender(Struct, frozen=True, gc=False):
     key_file: str = ""
     """Names a client's limited key file, whose connections share their limits.  The gateway sets it."""
 
+    @property
+    def client(self) -> bytes | str:
+        """The name under which limits count the sender: its key file, else its connection, server or actor."""
+        return self.key_file or self.routing_id or self.address or self.actor
+
 
 def handles(*classes: type) -> Callable[[F], F]:
     """Mark a method as the handler of messages of these classes: `def f(self, msg, sender: Sender)`."""

@@ -116,11 +116,6 @@ def with_spare(limit: int) -> int:
     return limit + limit // 8
 
 
-def fits_spare(used: int, own: int, limit: int) -> bool:
-    """Whether a client may have `own` slots while all have `used`, which is over the limit."""
-    return used <= with_spare(limit) and own <= limit // 16
-
-
 class Slots:
     """Counts what clients have open.  Beyond the limit, spare slots are left for clients that have few."""
 
@@ -134,7 +129,7 @@ class Slots:
     def take(self, client: Hashable, limit: int, count: int = 1) -> bool:
         """Take slots, if this client may have them."""
         used, own = self.used + count, self._used_by.get(client, 0) + count
-        if used > limit and not fits_spare(used, own, limit):
+        if used > limit and (used > with_spare(limit) or own > limit // 16):
             return False
         self.used, self._used_by[client] = used, own
         return True

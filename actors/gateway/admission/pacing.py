@@ -92,9 +92,8 @@ class Backlog:
         self.lines: dict[Hashable, deque[_Work]] = {}
         """By connection.  The one whose turn is next comes first."""
 
-    def add(self, connection: Hashable, work: Callable[[], None], size: int, key_file: str = "") -> bool:
+    def add(self, client: Hashable, connection: Hashable, work: Callable[[], None], size: int) -> bool:
         """Do the work, now or later.  False if it would have to wait, and there is no room."""
-        client = key_file or connection
         size += UNPACED_BYTES_MAX  # an empty request takes memory too
         if connection not in self.lines and client not in self._room and not self._throttle.wait_s(client):
             self._throttle.run(client, work)

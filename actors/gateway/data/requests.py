@@ -26,7 +26,7 @@ from attrs import define
 from msgspec import Struct
 from msgspec.structs import replace
 
-from actors.gateway.admission.budget import fits_spare
+from actors.gateway.admission.budget import Slots
 from actors.gateway.data.histogram import Histogram
 from actors.gateway.data.messages import Forward, Forwarded
 from actors.gateway.data.write_window import SMALL_WRITE_BYTES, WriteWindow
@@ -232,7 +232,7 @@ class ClientCall:
 
     def apply_rate_limit(self, rate: RateLimit) -> bool:
         """Leave out what is over the client's rate; False if that is everything."""
-        share = rate.share(self.sender.key_file or self.sender.routing_id, self.parts, whole=self.kind is Kind.RAW)
+        share = rate.share(self.sender.client, self.parts, whole=self.kind is Kind.RAW)
         if 0 < len(share) < self.count:
             parts = self.parts[share.start : share.stop]
             if self.reads:
@@ -429,14 +429,14 @@ class LongReads:
         """Whether it may run now.  If not, `end` returns it when its turn has come."""
         if call not in self._running:
             if len(self._running) >= self._at_once:
-                self._lines.setdefault(_line_of(call), {})[call] = None
+                self._lines.setdefault(call.sender.client, {})[call] = None
                 return False
             self._running.add(call)
         return True
 
     def is_waiting(self, call: ClientCall) -> bool:
         """Whether its turn is still to come."""
-        return call in self._lines.get(_line_of(call), ())
+        return call in self._lines.get(call.sender.client, ())
 
     def end(self, call: ClientCall) -> ClientCall | None:
         """Finish a read that was answered or abandoned.  Returns the next one, which may run now."""
@@ -453,14 +453,10 @@ class LongReads:
         return following
 
     def _leave_line(self, call: ClientCall) -> None:
-        line = self._lines.pop(_line_of(call))
+        line = self._lines.pop(call.sender.client)
         del line[call]
         if line:
-            self._lines[_line_of(call)] = line
-
-
-def _line_of(call: ClientCall) -> bytes | str:
-    return call.sender.key_file or call.sender.routing_id or call.sender.actor
+            self._lines[call.sender.client] = line
 
 
 class GatewayCore:
@@ -491,11 +487,8 @@ class GatewayCore:
         """Requests without an answer, and their clients.  While there are any, `tick` is needed."""
         self._ready: list[ClientCall] = []
         self._waiting: dict[ClientCall, None] = {}
-        self.pending = 0
-        """Commands and queries without an answer."""
-        self._pending_bytes = 0
-        self._pending_of: dict[bytes | str, tuple[int, int]] = {}
-        """The same two numbers for each client."""
+        self._pending = Slots()
+        self._pending_bytes = Slots()
         self.leader = LeaderChanged(term=0, leader="", address="", is_me=False, ready=False)
         """What Raft last said about who leads."""
         self._pause_s = limits.retry_min_s
@@ -514,6 +507,11 @@ class GatewayCore:
         self.stats = GatewayStats()
         self.writes = Histogram()
         self.reads = Histogram()
+
+    @property
+    def pending(self) -> int:
+        """The number of commands and queries without an answer."""
+        return self._pending.used
 
     # --- events -----------------------------------------------------------------------------------------------------
 
@@ -795,26 +793,19 @@ class GatewayCore:
 
     def _admit(self, call: ClientCall | PeerCall) -> bool:
         """Take a request, if there is room for it."""
-        limits, sender = self._limits, call.sender
-        client = sender.key_file or sender.routing_id or sender.address or sender.actor
-        count, size = self.pending + call.count, self._pending_bytes + call.size
-        own_count, own_size = self._pending_of.get(client, (0, 0))
-        own_count, own_size = own_count + call.count, own_size + call.size
-        if count > limits.pending_max and not fits_spare(count, own_count, limits.pending_max):
+        client = call.sender.client
+        if not self._pending.take(client, self._limits.pending_max, call.count):
             return False
-        if size > limits.pending_bytes_max and not fits_spare(size, own_size, limits.pending_bytes_max):
+        if not self._pending_bytes.take(client, self._limits.pending_bytes_max, call.size):
+            self._pending.release(client, call.count)
             return False
         self.open[call] = client
-        self.pending, self._pending_bytes, self._pending_of[client] = count, size, (own_count, own_size)
         return True
 
     def _close(self, call: ClientCall | PeerCall) -> None:
         client = self.open.pop(call)
-        own_count, own_size = self._pending_of.pop(client, (0, 0))
-        if own_count > call.count or own_size > call.size:
-            self._pending_of[client] = own_count - call.count, own_size - call.size
-        self.pending -= call.count
-        self._pending_bytes -= call.size
+        self._pending.release(client, call.count)
+        self._pending_bytes.release(client, call.size)
 
     def _refuse(self, sender: Sender, request_id: int, code: str, why: str = "") -> None:
         self.stats.refused += 1

@@ -154,7 +154,7 @@ class Watches:
 
     def request(self, now: float, sender: Sender, request: Request) -> None:
         """A client asks.  The payload is the bytes of a Watch, a RangeWatch or a RawWatch."""
-        client = sender.key_file or sender.routing_id or sender.actor
+        client = sender.client
         if is_full := not self._slots.take(client, self._limits.watches_max):
             self._slots.take(client, maxsize)  # until its refusal is sent
         self.count += 1
@@ -324,7 +324,7 @@ class Watches:
             response = make_response(pending)
             self.count -= 1
             self.raw_count -= pending.is_raw
-            self._slots.release(pending.sender.key_file or pending.sender.routing_id or pending.sender.actor)
+            self._slots.release(pending.sender.client)
             yield Answer(pending.sender, response)
             size += len(response.payload)
             if size >= self._limits.watch_bytes_per_turn:

@@ -100,7 +100,9 @@ def _connection_of(call: ClientCall) -> bytes | str | None:
 
 def _line_of(call: ClientCall) -> Hashable:
     """HTTP does not name its clients, so the size of a write has to tell them apart."""
-    return call.sender.key_file or _connection_of(call) or (call.sender.actor, call.size.bit_length())
+    if call.sender.routing_id:
+        return call.sender.client
+    return _connection_of(call) or (call.sender.client, call.size.bit_length())
 
 
 def _lower(counts: Counter[Hashable], key: Hashable, amount: int) -> None:

@@ -85,6 +85,15 @@ def test_a_client_that_fills_the_gateway_leaves_room_for_another():
     assert [refused.sender.routing_id for refused in core.flush(0.0)] == [b"greedy"] * 4
 
 
+def test_a_request_that_is_refused_for_its_bytes_holds_no_slots():
+    """Otherwise each refusal would lower the limit of commands for good."""
+    core = GatewayCore(GatewayLimits(pending_bytes_max=100), epoch=1, first_key=1)
+    for size in (60, 60):
+        core.request(0.0, Sender("", "", "", 0, b"client"), Request(1, "propose", encode_payload([bytes(size)]), 1_000))
+    assert [refused.response.code for refused in core.flush(0.0)] == ["overloaded"]
+    assert core.pending == 1
+
+
 def test_a_reader_may_be_slow_but_must_not_stop():
     """It has less time while others wait."""
     stall = Stall()

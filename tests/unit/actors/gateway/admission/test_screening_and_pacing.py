@@ -119,12 +119,12 @@ def test_a_backlog_keeps_the_order_and_has_a_size():
     done, idle_s = [], 0
     backlog = Backlog(DecodeThrottle(lambda: idle_s + 0.1 * len(done)), 25_000)
 
-    assert [backlog.add("a", partial(done.append, n), 10_000) for n in range(4)] == [True, True, True, False]
-    assert backlog.add("b", partial(done.append, "b"), 10_000)
+    assert [backlog.add("a", "a", partial(done.append, n), 10_000) for n in range(4)] == [True, True, True, False]
+    assert backlog.add("b", "b", partial(done.append, "b"), 10_000)
     idle_s = 1
     backlog.resume()
     assert done == [0, "b", 1]
-    assert backlog.add("a", partial(done.append, 4), 10_000)
+    assert backlog.add("a", "a", partial(done.append, 4), 10_000)
 
 
 def test_the_connections_of_a_key_file_share_its_time_and_room_and_take_turns():
@@ -132,9 +132,9 @@ def test_the_connections_of_a_key_file_share_its_time_and_room_and_take_turns():
     done, idle_s = [], 0
     backlog = Backlog(DecodeThrottle(lambda: idle_s + 0.1 * len(done)), 35_000)
 
-    added = [backlog.add(name, partial(done.append, name), 11_000, "key:shop") for name in "abbcd"]
+    added = [backlog.add("key:shop", name, partial(done.append, name), 11_000) for name in "abbcd"]
     assert added == [True, True, True, True, False]
-    assert all(backlog.add("x", partial(done.append, "x"), 1_000) for _ in range(2))
+    assert all(backlog.add("x", "x", partial(done.append, "x"), 1_000) for _ in range(2))
     assert done == ["a", "x"]
     while backlog.lines:
         idle_s += 1

@@ -492,7 +492,7 @@ def memory_rows() -> list[tuple[str, int, str]]:
             links.all_unread_request_bytes_max,
             f"{_size(links.unread_request_bytes_max)} a connection",
         ),
-        ("large requests at that port that wait for their client's turn", with_spare(pending), _size(pending)),
+        ("large requests at that port that wait to be decoded", with_spare(pending), _size(pending)),
         ("commands and queries in progress", with_spare(pending), _size(pending)),
         (
             "buffers of all connections to HTTP and `--etcd` (estimate)",

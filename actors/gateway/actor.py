@@ -107,7 +107,7 @@ class Gateway(Actor):
         self._continues = False
         """Whether a `Continue` is on its way, with which more requests are answered."""
         self._finishing: list[Sender] = []
-        """Who asked to be told when all requests are answered."""
+        """The senders to tell when all requests are answered."""
         self._stopping = asyncio.Event()
 
     async def on_start(self) -> None:
@@ -120,7 +120,7 @@ class Gateway(Actor):
     @handles(Request)
     def on_request(self, msg: Request, sender: Sender) -> None:
         """Handle a request with full rights, or one that the actor of HTTP or of etcd's API has checked."""
-        if sender.routing_id and (len(msg.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.lines):
+        if sender.routing_id and (len(msg.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.queues):
             self._throttle(msg, sender, partial(self._take, msg, sender))
         else:
             self._take(msg, sender)
@@ -129,20 +129,20 @@ class Gateway(Actor):
     def on_limited(self, msg: LimitedRequest, sender: Sender) -> None:
         """Handle a request from a client with a limited key file."""
         sender = replace(sender, key_file=self._admission.key_file_name(msg.grant))
-        if len(msg.request.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.lines:
+        if len(msg.request.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.queues:
             self._throttle(msg.request, sender, partial(self._take_limited, msg, sender))
         else:
             self._take_limited(msg, sender)
 
     @handles(Resume)
     def on_resume(self, msg: Resume, sender: Sender) -> None:
-        """Take the large requests whose turn has come."""
+        """Take the large requests that have waited long enough."""
         self._resumes = False
         self._backlog.resume()
         self._resume_later()
 
     def _resume_later(self) -> None:
-        if self._backlog.lines and not self._resumes:
+        if self._backlog.queues and not self._resumes:
             self._resumes = True
             self.context.after(min(self._backlog.wait_s(), self._limits.tick_s), Resume())
 
@@ -206,7 +206,7 @@ class Gateway(Actor):
 
     @handles(Results)
     def on_results(self, msg: Results, sender: Sender) -> None:
-        """From this server's Raft."""
+        """Pass Raft's results to the watches and to the core."""
         if msg.batch and max(msg.batch)[0] >= WATCH_KEYS_FROM:
             msg = replace(msg, batch=self._watches.results(msg.batch))
         self._core.results(self.context.boot_now(), msg)
@@ -218,7 +218,7 @@ class Gateway(Actor):
 
     @handles(LeaderChanged)
     def on_leader_changed(self, msg: LeaderChanged, sender: Sender) -> None:
-        """From this server's Raft."""
+        """Tell the core which server leads."""
         self._core.leader_changed(self.context.boot_now(), msg)
 
     @handles(MemberChanged)
@@ -235,7 +235,7 @@ class Gateway(Actor):
 
     @handles(Tick)
     def on_tick(self, msg: Tick, sender: Sender) -> None:
-        """End what has reached its deadline."""
+        """End the requests and watches that have reached their deadline."""
         self._ticking = False
         now = self.context.boot_now()
         self._core.tick(now)
@@ -281,7 +281,7 @@ class Gateway(Actor):
             self._finishing.clear()
 
     def _carry_out(self, now: float, effects: Iterable[Effect]) -> bool:
-        """Returns whether the core was told that something was refused."""
+        """Send the effects.  Returns whether a message was refused, which gives the core more to flush."""
         is_refused = False
         for effect in effects:
             if isinstance(effect, Answer):

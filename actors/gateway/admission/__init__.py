@@ -5,6 +5,7 @@
 - lease_guard.py: sends a client's rights to the store with its requests about leases
 - store_guard.py: refusing the store's requests where a program's own state machine runs
 - budget.py, memory.py: the memory that clients may take, and waiting for it
+- fair_queue.py: the round-robin queue in which reservations, large requests and long reads wait
 - rate_limit.py, request_limits.py: --rate-limit, and the gateway's fixed limits
 - screening.py, pacing.py: large requests are counted first, and decoded in their client's share of the time
 """

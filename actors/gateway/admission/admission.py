@@ -237,7 +237,7 @@ class Caller:
             raise self.error(Reason.OVER_RATE, rate.why)
 
     async def decode(self, decode: Callable[[bytes], T], body: bytes) -> T:
-        """Decode a request.  A large one waits for its client's turn."""
+        """Decode a request.  A large one waits if its client is over its share of the time."""
         if len(body) <= UNPACED_BYTES_MAX:
             return decode(body)
         return await self.admission.throttle.decode(self.client, decode, body)

@@ -2,7 +2,7 @@
 
 1. A reservation is granted whole or not at all, and holds nothing while it waits.  A call that needs several pools
    takes them in the order of `Budget`'s fields.  So calls never wait for each other in a circle.
-2. A client has a share of each pool.  Its reservations wait in order, and clients take turns.
+2. A client has a share of each pool.  Its reservations wait in order, and clients are served round-robin.
 3. Small reservations have a share of their own, and the last quarter of the pool.  So a watch goes on beside a long
    list, also where both programs count as one client.
 4. Calls and watches are counted, and one client cannot take the last slots.
@@ -10,11 +10,12 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Final, Generic, TypeVar
 
 from attrs import field, frozen
+
+from actors.gateway.admission.fair_queue import FairQueue
 
 FREE_BYTES: Final = 4 << 10
 """A body or an answer up to this size needs no reservation: the number of calls is limited."""
@@ -33,13 +34,14 @@ class Pool(Generic[Holder]):
         self.share = share
         self.small_share = small_share
         self.used = 0
-        self.waiting: dict[_Account, OrderedDict[Holder, int]] = {}
-        """The account whose turn is next comes first."""
+        self.waiting: FairQueue[_Account, Holder] = FairQueue()
+        self._wanted: dict[Holder, tuple[_Account, int]] = {}
+        """What each waiting holder has asked for."""
         self._held: dict[Holder, tuple[_Account, int]] = {}
         self._used_by: dict[_Account, int] = {}
 
     def take(self, holder: Holder, client: Hashable, size: int) -> bool:
-        """Change what a holder has to `size`.  If there is no room now, it is left with nothing."""
+        """Resize a holder's reservation.  Returns False, and leaves it with nothing, if there is no room now."""
         account, had = self._held.get(holder) or ((client, False), 0)
         self.release(holder)
         if size > had:
@@ -52,36 +54,26 @@ class Pool(Generic[Holder]):
     def enqueue(self, holder: Holder, client: Hashable, size: int) -> None:
         """Let a holder wait, after `take` has failed."""
         account = client, size <= SMALL_BYTES
-        self._held[holder] = account, 0
-        self.waiting.setdefault(account, OrderedDict())[holder] = size
+        self._wanted[holder] = account, size
+        self.waiting.add(account, holder)
 
     def release(self, holder: Holder) -> None:
         """Take back a holder's bytes, or its place in the queue."""
-        if holder not in self._held:
-            return
-        account, size = self._held.pop(holder)
-        if size:
+        if holder in self._held:
+            account, size = self._held.pop(holder)
             self.used -= size
             if left := self._used_by.pop(account) - size:
                 self._used_by[account] = left
-        else:
-            del self.waiting[account][holder]
-            if not self.waiting[account]:
-                del self.waiting[account]
+        elif holder in self._wanted:
+            account, _ = self._wanted.pop(holder)
+            self.waiting.remove(account, holder)
 
     def grant(self) -> list[Holder]:
-        """The waiting holders that get their bytes now."""
+        """Give waiting holders their bytes while there is room, and return those holders."""
         granted = []
-        turns = [*self.waiting]
-        for account in turns:
-            holder, size = next(iter(self.waiting[account].items()))
-            if self._fits(account, size):
-                self.release(holder)
-                self._book(holder, account, size)
-                granted.append(holder)
-                if account in self.waiting:
-                    self.waiting[account] = self.waiting.pop(account)
-                    turns.append(account)
+        for holder in self.waiting.take_ready(lambda holder: self._fits(*self._wanted[holder])):
+            self._book(holder, *self._wanted.pop(holder))
+            granted.append(holder)
         return granted
 
     def _fits(self, account: _Account, size: int) -> bool:
@@ -112,7 +104,7 @@ class Budget(Generic[Holder]):
 
 
 def with_spare(limit: int) -> int:
-    """The most that all clients together get of `Slots` with this limit."""
+    """The limit plus the spare slots: the most that all clients together may hold."""
     return limit + limit // 8
 
 
@@ -127,7 +119,7 @@ class Slots:
         return client in self._used_by
 
     def take(self, client: Hashable, limit: int, count: int = 1) -> bool:
-        """Take slots, if this client may have them."""
+        """Take slots.  Returns False, and takes none, if the client may not have so many."""
         used, own = self.used + count, self._used_by.get(client, 0) + count
         if used > limit and (used > with_spare(limit) or own > limit // 16):
             return False

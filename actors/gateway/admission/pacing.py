@@ -8,12 +8,14 @@ out than that, and lose nothing.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable, Hashable
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 from weakref import WeakValueDictionary
 
+from attrs import frozen
+
 from actors.gateway.admission.budget import Slots
+from actors.gateway.admission.fair_queue import FairQueue
 
 T = TypeVar("T")
 
@@ -22,8 +24,8 @@ UNPACED_BYTES_MAX: Final = 512
 SHARE_PERCENT: Final = 25
 _SKIP_QUEUE_BYTES: Final = 4 << 10
 """A request up to this size may skip its client's queue, which ordinary puts would otherwise never let drain."""
-_TURNS_BETWEEN: Final = 4
-"""Carrying a request out may fill the whole wait, and another client's put needs a dozen turns of the loop."""
+_YIELDS_BETWEEN: Final = 4
+"""Carrying a request out may fill the whole wait, and another client's put needs a dozen passes of the event loop."""
 _BURST_S: Final = 0.01
 _CHARGE_MAX_S: Final = 0.5
 """The most time that one request is charged.  A longer one means that the whole process was paused."""
@@ -31,21 +33,22 @@ _CLIENTS_KEPT: Final = 4_096
 
 
 class DecodeThrottle:
-    """Knows when each client's next turn is."""
+    """Measures each client's time spent on decoding, and delays a client that is over its share."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self.clock = clock
         self._paid_at: dict[Hashable, float] = {}
-        self._lines: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
+        """When each client will have waited off what it was charged."""
+        self._queues: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
 
     def wait_s(self, client: Hashable) -> float:
-        """The time until a client's turn."""
+        """The time until the client may decode again."""
         paid_at = self._paid_at.get(client)
         return 0.0 if paid_at is None else max(0.0, paid_at - _BURST_S - self.clock())
 
     def is_due(self, client: Hashable, size: int) -> bool:
         """Whether a request of this size may be decoded at once."""
-        return not self.wait_s(client) and (size <= _SKIP_QUEUE_BYTES or client not in self._lines)
+        return not self.wait_s(client) and (size <= _SKIP_QUEUE_BYTES or client not in self._queues)
 
     def run(self, client: Hashable, work: Callable[[], T]) -> T:
         """Do the work now, and charge the client for it, also if it raises."""
@@ -63,66 +66,65 @@ class DecodeThrottle:
             del self._paid_at[next(iter(self._paid_at))]
 
     async def decode(self, client: Hashable, decode: Callable[[bytes], T], body: bytes) -> T:
-        """Decode a body in the client's turn."""
+        """Decode a body, after a wait if the client is over its share."""
         if self.is_due(client, len(body)):
             return self.run(client, lambda: decode(body))
-        async with self._lines.setdefault(client, asyncio.Lock()):
+        async with self._queues.setdefault(client, asyncio.Lock()):
             await asyncio.sleep(self.wait_s(client))
-            for _ in range(_TURNS_BETWEEN):
+            for _ in range(_YIELDS_BETWEEN):
                 await asyncio.sleep(0)
             return self.run(client, lambda: decode(body))
 
 
-class _Work(NamedTuple):
+@frozen(eq=False)
+class _Work:
     client: Hashable
     run: Callable[[], None]
     size: int
 
 
 class Backlog:
-    """The same for an actor, whose handlers cannot wait.  Each connection's work is done in the order in which it came.
+    """Holds throttled work for an actor, whose handlers cannot wait.  Each connection's work is done in order.
 
-    The connections of one key file share its time and its room, and take turns.
+    The connections of one key file share its time and its room, and are served round-robin.
     """
 
     def __init__(self, throttle: DecodeThrottle, bytes_max: int) -> None:
         self._throttle = throttle
         self._bytes_max = bytes_max
         self._room = Slots()
-        self.lines: dict[Hashable, deque[_Work]] = {}
-        """By connection.  The one whose turn is next comes first."""
+        self.queues: FairQueue[Hashable, _Work] = FairQueue()
+        """The waiting work, by connection."""
 
     def add(self, client: Hashable, connection: Hashable, work: Callable[[], None], size: int) -> bool:
         """Do the work, now or later.  False if it would have to wait, and there is no room."""
         size += UNPACED_BYTES_MAX  # an empty request takes memory too
-        if connection not in self.lines and client not in self._room and not self._throttle.wait_s(client):
+        if connection not in self.queues and client not in self._room and not self._throttle.wait_s(client):
             self._throttle.run(client, work)
         elif self._room.take(client, self._bytes_max, size):
-            self.lines.setdefault(connection, deque()).append(_Work(client, work, size))
+            self.queues.add(connection, _Work(client, work, size))
         else:
             return False
         return True
 
     def wait_s(self) -> float:
         """The time until `resume` has work to do."""
-        return min(map(self._throttle.wait_s, {line[0].client for line in self.lines.values()}))
+        return min(map(self._throttle.wait_s, {self.queues.first(key).client for key in self.queues}))
 
     def resume(self, *, everything: bool = False) -> None:
-        """Do the work whose turn has come."""
-        turns, resting = [*self.lines], set()
+        """Do the work of clients that have waited long enough, or all work."""
+        resting: set[Hashable] = set()
+
+        def is_due(work: _Work) -> bool:
+            # A client rests for the whole pass, or its later connections could overtake the one that was left out.
+            if not everything and work.client not in resting and self._throttle.wait_s(work.client):
+                resting.add(work.client)
+            return work.client not in resting
+
         # Four busy clients fill all the time between them, so this has to end by itself.
         ends_at = self._throttle.clock() + _BURST_S
-        for connection in turns:
-            client, work, size = self.lines[connection][0]
-            if not everything and (client in resting or self._throttle.wait_s(client)):
-                resting.add(client)
-                continue
-            line = self.lines.pop(connection)
-            line.popleft()
-            if line:
-                self.lines[connection] = line
-                turns.append(connection)
-            self._room.release(client, size)
-            self._throttle.run(client, work)
+        for work in self.queues.take_ready(is_due):
+            self._room.release(work.client, work.size)
+            self._throttle.run(work.client, work.run)
             if not everything and self._throttle.clock() > ends_at:
                 return

@@ -70,4 +70,4 @@ class Continue(Struct, frozen=True):
 
 @message("gateway.resume", urgent=True)
 class Resume(Struct, frozen=True):
-    """The gateway's timer for large requests that wait for their client's turn (actors/gateway/admission/pacing.py)."""
+    """The gateway's timer for large requests that wait to be decoded (actors/gateway/admission/pacing.py)."""

@@ -27,6 +27,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from actors.gateway.admission.budget import Slots
+from actors.gateway.admission.fair_queue import FairQueue
 from actors.gateway.data.histogram import Histogram
 from actors.gateway.data.messages import Forward, Forwarded
 from actors.gateway.data.write_window import SMALL_WRITE_BYTES, WriteWindow
@@ -149,10 +150,10 @@ class GatewayStats:
 
 
 class Phase(Enum):
-    """Who has a client's request."""
+    """Where a client's request is."""
 
     WAITING = auto()
-    """This gateway, until a leader is known, a pause is over or its turn has come."""
+    """This gateway, until a leader is known, a pause is over or it leaves a queue."""
     LOCAL = auto()
     """This server's Raft."""
     FORWARDED = auto()
@@ -184,16 +185,16 @@ def refusal(request_id: int, code: str, why: str = "") -> Response:
 class ClientCall:
     """A client's request: its commands or its query, and the answers so far."""
 
-    # What most requests have.
+    # Defaults in the class, so that most requests need not set them.
     reason = ""
-    """What the state machine said when it failed, or Raft of a divergence."""
+    """The text of a refusal, such as the state machine's error or Raft's report of a divergence."""
     may_be_applied = False
     """Whether an attempt may have applied a command without an answer."""
     is_retry = False
     """Whether an attempt has failed.  A query then goes to the leader's gateway."""
     phase = Phase.WAITING
     is_in_window = False
-    """Whether it is a write that takes its turn in the WriteWindow."""
+    """Whether it is a write that goes through the WriteWindow."""
     leader = ""
     """Id of the leader when the present attempt began."""
     target = ""
@@ -203,7 +204,7 @@ class ClientCall:
     base = 0
     """Key of the first command of the present attempt; the others' count up from it."""
     outstanding = 0
-    """How many of them have no answer."""
+    """How many commands of the present attempt have no answer."""
     put_off: tuple[int, int] | None = None
     """How many of the client's commands or queries a rate limit has left out, before and after the others."""
 
@@ -220,11 +221,11 @@ class ClientCall:
             _check_sizes(self.kind, self.commands, self.parts, limits)
         self.reads = bool(self.consistency)
         self.is_long = self.reads and is_long_read(self.commands[0])
-        """Whether it is a long read, which takes its turn among the others (LongReads)."""
+        """Whether it is a long read, of which only a few run at a time (LongReads)."""
         self.sent = self.commands
         """The commands of the present attempt."""
         self.positions: Sequence[int] = range(len(self.commands))
-        """Where they are among all."""
+        """The position in `commands` of each one in `sent`."""
         self.results: dict[int, bytes] = {}
         """The results, by the position of their command."""
         self.failures: dict[int, str] = {}
@@ -395,7 +396,7 @@ def _check_sizes(kind: Kind, commands: Sequence[bytes], parts: Sequence[bytes], 
 
 
 class PeerCall:
-    """What another gateway forwarded in one frame.  It is tried once, until its deadline."""
+    """The commands or queries that another gateway forwarded in one frame.  They are tried once."""
 
     give_up_at: ClassVar[float | None] = None
     base = 0
@@ -413,7 +414,7 @@ class PeerCall:
 
 
 class LongReads:
-    """Lets `at_once` long reads run at a time; the others wait.  Native clients, HTTP and etcd's API take turns.
+    """Lets `at_once` long reads run at a time; the others wait, and their clients are served round-robin.
 
     A page of a thousand keys costs a server as much as hundreds of gets.  If Raft had all pages of a crowd at once, the
     gateway could no longer drop those whose clients have gone, or read too slowly.
@@ -422,41 +423,34 @@ class LongReads:
     def __init__(self, at_once: int) -> None:
         self._at_once = at_once
         self._running: set[ClientCall] = set()
-        self._lines: dict[bytes | str, dict[ClientCall, None]] = {}
-        """The line whose turn is next comes first."""
+        self._queues: FairQueue[bytes | str, ClientCall] = FairQueue()
 
     def begin(self, call: ClientCall) -> bool:
-        """Whether it may run now.  If not, `end` returns it when its turn has come."""
+        """Whether the read may run now.  If not, it is queued until `end` returns it."""
         if call not in self._running:
             if len(self._running) >= self._at_once:
-                self._lines.setdefault(call.sender.client, {})[call] = None
+                self._queues.add(call.sender.client, call)
                 return False
             self._running.add(call)
         return True
 
     def is_waiting(self, call: ClientCall) -> bool:
-        """Whether its turn is still to come."""
-        return call in self._lines.get(call.sender.client, ())
+        """Whether the read is queued."""
+        return self._queues.holds(call.sender.client, call)
 
     def end(self, call: ClientCall) -> ClientCall | None:
         """Finish a read that was answered or abandoned.  Returns the next one, which may run now."""
         if self.is_waiting(call):
-            self._leave_line(call)
+            self._queues.remove(call.sender.client, call)
+            self._queues.move_to_back(call.sender.client)
         if call not in self._running:
             return None
         self._running.remove(call)
-        if not self._lines:
+        if not self._queues:
             return None
-        following = next(iter(next(iter(self._lines.values()))))
-        self._leave_line(following)
+        following = self._queues.take_next()
         self._running.add(following)
         return following
-
-    def _leave_line(self, call: ClientCall) -> None:
-        line = self._lines.pop(call.sender.client)
-        del line[call]
-        if line:
-            self._lines[call.sender.client] = line
 
 
 class GatewayCore:
@@ -498,9 +492,9 @@ class GatewayCore:
         self._proposals: list[tuple[int, bytes]] = []
         self._queries: list[tuple[int, bytes, str]] = []
         self._effects: list[Effect] = []
-        """What else the next flush returns."""
+        """Answers and forwards for the next flush."""
         self._peer_results: dict[tuple[str, int], list[_Result]] = {}
-        """For other gateways, by address and epoch."""
+        """Results for other gateways, by address and epoch."""
         self._watermark = (0, 0)
         self._settling_s = 2 * limits.tick_s
         """How long to wait for answers of a server or an actor that is gone: some may be in the mailbox already."""
@@ -534,7 +528,7 @@ class GatewayCore:
         elif not self._admit(call):
             self._refuse(sender, request.id, Code.OVERLOADED)
         elif not call.reads and (
-            call.size > SMALL_WRITE_BYTES or (self._window.lines and self._window.is_behind(call))
+            call.size > SMALL_WRITE_BYTES or (self._window.queues and self._window.is_behind(call))
         ):
             call.is_in_window = True
             self._window.add(call)
@@ -586,7 +580,7 @@ class GatewayCore:
         self.results(now, Results([(key, code, b"") for key in keys], *self._watermark))
 
     def leader_changed(self, now: float, msg: LeaderChanged) -> None:
-        """Raft says who leads.  What a former leader has gets `grace_s` more; what waited is sent."""
+        """Raft says who leads.  Requests at a former leader get `grace_s` more, and waiting ones are sent."""
         self.leader = msg
         for call in self._sent_calls():
             call.give_up_at = None if call.leader == msg.leader else now + self._limits.grace_s
@@ -612,7 +606,7 @@ class GatewayCore:
             call.deadline = min(call.deadline, now + within_s)
 
     def tick(self, now: float) -> None:
-        """End what has reached its deadline, and send what has waited for the end of a pause."""
+        """End the requests that have reached their deadline, and retry those whose pause is over."""
         # It looks at every open request, so it calls no function for them.
         over = (
             call
@@ -637,7 +631,7 @@ class GatewayCore:
 
     def flush(self, now: float) -> list[Effect]:
         """The effects of all events since the last flush."""
-        if self._window.lines:
+        if self._window.queues:
             self._ready.extend(self._window.take(now))
         if self._ready:
             self._dispatch(now)
@@ -690,7 +684,7 @@ class GatewayCore:
             self._send_to_leader(now, calls, reads=reads)
 
     def _begin_long_read(self, now: float, call: ClientCall) -> bool:
-        """Whether it is sent now.  If not, it waits for its turn, or is refused because its client reads slowly."""
+        """Whether a long read may be sent now.  If not, it is queued, or refused because its client reads slowly."""
         if not self._is_full(call.sender):
             return self._long_reads.begin(call)
         self._end_long_read(call)
@@ -762,8 +756,8 @@ class GatewayCore:
     def _expire(self, now: float, call: ClientCall) -> None:
         if call.phase is Phase.WAITING:
             self._waiting.pop(call, None)
-            is_in_line = self._long_reads.is_waiting(call) or (self.leader.leader and self._window.is_waiting(call))
-            call.abandon(Code.OVERLOADED if is_in_line else Code.NO_LEADER)
+            is_queued = self._long_reads.is_waiting(call) or (self.leader.leader and self._window.is_waiting(call))
+            call.abandon(Code.OVERLOADED if is_queued else Code.NO_LEADER)
         else:
             self._drop_keys(call)
             call.abandon(Code.OUTCOME_UNKNOWN)

@@ -90,7 +90,7 @@ class _Reader:
     is_following: bool = False
     """Whether Raft's actor was asked to tell of the next applied entries."""
     applied: int = 0
-    """The applied index that it was last told."""
+    """The applied index that Raft's actor last reported."""
 
 
 @define(eq=False)
@@ -113,7 +113,7 @@ class Watches:
         self.count = 0
         """Watches whose answer has not been sent."""
         self.raw_count = 0
-        """Those of them that stand for the watchers of etcd's API."""
+        """How many of them stand for the watchers of etcd's API."""
         self._slots = Slots()
         self._reader = _Reader()
         self._waiting = PendingWatches()
@@ -122,7 +122,7 @@ class Watches:
         """Watches about a key, and the feed's, whose search is to begin."""
         self._new_ranges: list[PendingWatch] = []
         self._own_keys: deque[_Search] = deque()
-        """Searches of rule 6 that are to begin, as the next."""
+        """Searches of rule 6 for keys that are still to begin.  `_own_ranges` has those for ranges."""
         self._own_ranges: deque[_Search] = deque()
         self._searches: dict[int, _Search] = {}
         """The running searches, by the key of their query."""
@@ -135,7 +135,7 @@ class Watches:
         self._answered: deque[tuple[PendingWatch, _MakeResponse]] = deque()
         """Watches whose answer is still to be sent."""
         self._large: deque[tuple[deque[PendingWatch], ChangesFor]] = deque()
-        """Watches whose large answer is still to be sent.  They take turns."""
+        """Watches whose large answer is still to be sent.  The answers are served round-robin."""
         self._until_next_large = 0
         self._put_off: list[PendingWatch] = []
         self._queries: list[tuple[int, bytes, str]] = []

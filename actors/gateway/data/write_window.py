@@ -4,17 +4,18 @@ All writes share one log, so a small one waits for all bytes that are ahead of i
 servers nearly as busy as twenty, and hold others up far less.  So the rest of a bulk load waits here.
 
 1. Small writes go past the window, unless an earlier write of their connection waits.
-2. The line with the fewest bytes on their way goes next.  So clients share the window by bytes, not by requests.
+2. The queue with the fewest bytes on their way goes next.  So clients share the window by bytes, not by requests.
 3. A write gives up its room after `hold_s`, also without an answer.  A lost one would block the window until its
    deadline, and slow links or disks need more bytes on their way.
 """
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Hashable, Iterator
 from typing import TYPE_CHECKING, Final
 
+from actors.gateway.admission.fair_queue import FairQueue
 from storage.envelope import SESSION
 from transport.protocol import numbers_of
 
@@ -25,13 +26,13 @@ SMALL_WRITE_BYTES: Final = 16 << 10
 
 
 class WriteWindow:
-    """A write is sent while fewer than `bytes_max` are on their way, so one of any size gets its turn."""
+    """A write is sent while fewer than `bytes_max` are on their way, so one of any size gets through."""
 
     def __init__(self, bytes_max: int, hold_s: float) -> None:
         self._bytes_max = bytes_max
         self._hold_s = hold_s
-        self.lines: dict[Hashable, OrderedDict[ClientCall, None]] = {}
-        """The writes that wait.  The line that has waited longest comes first."""
+        self.queues: FairQueue[Hashable, ClientCall] = FairQueue()
+        """The writes that wait, by client."""
         self._waiting_of: Counter[Hashable] = Counter()
         """How many writes wait, by connection."""
         self._sent_at: dict[ClientCall, float] = {}
@@ -43,51 +44,47 @@ class WriteWindow:
         return _connection_of(call) in self._waiting_of
 
     def is_waiting(self, call: ClientCall) -> bool:
-        """Whether its turn is still to come."""
-        return call in self.lines.get(_line_of(call), ())
+        """Whether the write is queued."""
+        return self.queues.holds(_queue_of(call), call)
 
     def add(self, call: ClientCall) -> None:
         """Let a write wait until `take` returns it."""
-        self.lines.setdefault(_line_of(call), OrderedDict())[call] = None
+        self.queues.add(_queue_of(call), call)
         if connection := _connection_of(call):
             self._waiting_of[connection] += 1
 
     def take(self, now: float) -> Iterator[ClientCall]:
-        """The writes whose turn has come."""
+        """Take the writes that the window has room for."""
         for call in [call for call, sent_at in self._sent_at.items() if now - sent_at >= self._hold_s]:
             self.end(call)
-        while self.lines and self._bytes < self._bytes_max:
-            line = min(self.lines, key=self._bytes_of.__getitem__)
-            call = next(iter(self.lines[line]))
-            self._leave_line(call)
-            if line in self.lines:
-                self.lines[line] = self.lines.pop(line)
+        while self.queues and self._bytes < self._bytes_max:
+            client = min(self.queues, key=self._bytes_of.__getitem__)
+            call = self.queues.take(client)
+            self._stop_waiting(call)
             if call.size > SMALL_WRITE_BYTES:
                 self._sent_at[call] = now
                 self._bytes += call.size
-                self._bytes_of[line] += call.size
+                self._bytes_of[client] += call.size
             yield call
 
     def end(self, call: ClientCall) -> None:
-        """Take back a write's room, or its place in the line."""
+        """Take back a write's room, or its place in the queue."""
         if self.is_waiting(call):
-            self._leave_line(call)
+            self.queues.remove(_queue_of(call), call)
+            self._stop_waiting(call)
         elif self._sent_at.pop(call, None) is not None:
             self._bytes -= call.size
-            _lower(self._bytes_of, _line_of(call), call.size)
+            _lower(self._bytes_of, _queue_of(call), call.size)
 
-    def _leave_line(self, call: ClientCall) -> None:
-        line = _line_of(call)
-        del self.lines[line][call]
-        if not self.lines[line]:
-            del self.lines[line]
+    def _stop_waiting(self, call: ClientCall) -> None:
         if connection := _connection_of(call):
             _lower(self._waiting_of, connection, 1)
 
 
 def _connection_of(call: ClientCall) -> bytes | str | None:
-    """The program that embeds the server counts as one, and so does a session of etcd's API.  HTTP keeps no order.
+    """The connection whose order a write must keep.  None for HTTP, which keeps no order.
 
+    The program that embeds the server counts as one connection, and so does a session of etcd's API.
     Later writes of a session could fill it with results that wait for an earlier one, which then finds no room.
     """
     sender, command = call.sender, call.commands[0]
@@ -98,8 +95,8 @@ def _connection_of(call: ClientCall) -> bytes | str | None:
     return sender.actor if sender.actor == "node" else None
 
 
-def _line_of(call: ClientCall) -> Hashable:
-    """HTTP does not name its clients, so the size of a write has to tell them apart."""
+def _queue_of(call: ClientCall) -> Hashable:
+    """The key of a write's queue.  HTTP does not name its clients, so the size of a write tells them apart."""
     if call.sender.routing_id:
         return call.sender.client
     return _connection_of(call) or (call.sender.client, call.size.bit_length())

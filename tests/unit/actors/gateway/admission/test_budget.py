@@ -32,7 +32,7 @@ def test_a_client_with_a_full_share_holds_up_only_its_own_large_calls():
     assert pool.grant() == ["second"]
 
 
-def test_clients_take_turns_in_a_full_pool():
+def test_a_full_pool_serves_its_clients_round_robin():
     """Small reservations go on meanwhile."""
     pool = Pool(4 * MIB, 3 * MIB, MIB)
     assert pool.take("all", "c", 3 * MIB)
@@ -94,7 +94,7 @@ def test_a_request_that_is_refused_for_its_bytes_holds_no_slots():
     assert core.pending == 1
 
 
-def test_a_reader_may_be_slow_but_must_not_stop():
+def test_a_reader_is_dropped_only_when_it_stops_reading():
     """It has less time while others wait."""
     stall = Stall()
     assert not any(stall.is_over_limit(n * STALL_S, n, is_crowded=True) for n in range(-9, 1))

@@ -114,7 +114,7 @@ async def test_a_stream_of_refused_requests_gets_a_quarter_of_the_time_and_other
     assert loop.time() - began == pytest.approx(3, abs=0.2)
 
 
-def test_a_backlog_keeps_the_order_and_has_a_size():
+def test_a_backlog_keeps_the_order_and_refuses_work_when_full():
     """A full one still serves a client that need not wait."""
     done, idle_s = [], 0
     backlog = Backlog(DecodeThrottle(lambda: idle_s + 0.1 * len(done)), 25_000)
@@ -127,7 +127,7 @@ def test_a_backlog_keeps_the_order_and_has_a_size():
     assert backlog.add("a", "a", partial(done.append, 4), 10_000)
 
 
-def test_the_connections_of_a_key_file_share_its_time_and_room_and_take_turns():
+def test_the_connections_of_a_key_file_share_its_time_and_room_round_robin():
     """Another client still finds room to wait."""
     done, idle_s = [], 0
     backlog = Backlog(DecodeThrottle(lambda: idle_s + 0.1 * len(done)), 35_000)
@@ -136,7 +136,7 @@ def test_the_connections_of_a_key_file_share_its_time_and_room_and_take_turns():
     assert added == [True, True, True, True, False]
     assert all(backlog.add("x", "x", partial(done.append, "x"), 1_000) for _ in range(2))
     assert done == ["a", "x"]
-    while backlog.lines:
+    while backlog.queues:
         idle_s += 1
         backlog.resume()
     assert done[2:] == ["b", "c", "x", "b"]
@@ -146,7 +146,7 @@ def test_the_connections_of_a_key_file_share_its_time_and_room_and_take_turns():
     ("timeout_ms", "stops", "code"), [(5_000, 0, "ok"), (100, 0, "overloaded"), (5_000, 1, NO_GATEWAY)]
 )
 @story
-async def test_requests_that_wait_for_their_turn_are_answered(monkeypatch, timeout_ms, stops, code):
+async def test_throttled_requests_are_answered_in_order(monkeypatch, timeout_ms, stops, code):
     """A short one stays behind a large one, and none is carried out after its client gave up."""
     async with Server(CONFIG) as server:
         linked({ONE: server.stage})

@@ -69,7 +69,7 @@ def test_a_large_turn_is_forwarded_in_several_frames() -> None:
     assert [len(frame.batch) for frame in frames if isinstance(frame, Forward)] == [2, 2]
 
 
-def test_what_was_not_applied_is_sent_again_until_a_leader_takes_it() -> None:
+def test_a_command_that_was_not_applied_is_sent_again_until_a_leader_takes_it() -> None:
     """`not_leader` promises that nothing happened: the command waits, and goes to the next leader under another key."""
     bench = Bench()
     bench.follow()
@@ -106,7 +106,7 @@ def test_requests_that_reach_their_deadline_together_are_answered_in_portions() 
     assert {response.code for response in bench.answers.values()} == {"no_leader"}
 
 
-def test_what_a_dead_leader_owed_is_given_up_in_portions() -> None:
+def test_requests_at_a_dead_leader_are_given_up_in_portions() -> None:
     """The outcome of all its requests is unknown."""
     bench = Bench(ends_per_turn=100, grace_s=0.1)
     bench.follow()
@@ -162,7 +162,7 @@ def test_a_command_that_may_have_been_applied_is_never_sent_again() -> None:
     assert bench.core.stats.late_answers == 1
 
 
-def test_a_leader_that_answers_after_it_lost_its_office_is_still_heard() -> None:
+def test_a_leader_that_answers_after_it_was_replaced_is_still_heard() -> None:
     """Within the grace an answer of the former leader counts: it is the truth about the command."""
     bench = Bench(grace_s=1.0)
     bench.follow()
@@ -191,7 +191,7 @@ def test_a_leader_that_comes_back_ends_the_grace() -> None:
 
 
 @pytest.mark.parametrize("news", ["server gone", "raft died"])
-def test_a_death_ends_the_wait(news: str) -> None:
+def test_a_request_to_a_dead_server_ends_before_its_deadline(news: str) -> None:
     """A request to a dead server does not wait for its deadline: a query is sent again, a command is not."""
     bench = Bench()
     if news == "server gone":
@@ -362,7 +362,7 @@ def test_an_answer_is_never_taken_for_another_requests() -> None:
     assert bench.core.stats.late_answers == 4
 
 
-def test_more_than_the_limit_is_turned_away_at_once() -> None:
+def test_requests_over_the_limit_are_refused_at_once() -> None:
     """Beyond the limits a client hears `overloaded` in the same turn, and what is in progress goes on."""
     bench = Bench(pending_max=2, pending_bytes_max=len(encode_payload([bytes(10)])))
     bench.lead()
@@ -403,7 +403,7 @@ def test_requests_are_checked_before_they_travel(request_: Request, code: str) -
     assert bench.core.pending == 0
 
 
-def test_what_a_neighbour_does_not_take_is_not_lost() -> None:
+def test_a_request_that_cannot_be_sent_is_refused_or_retried() -> None:
     """Raft's mailbox is full: overloaded.  No link to the leader: the command was not sent, so it waits."""
     bench = Bench()
     bench.lead()
@@ -421,7 +421,7 @@ def test_what_a_neighbour_does_not_take_is_not_lost() -> None:
 
 
 @pytest.mark.parametrize("reads", [False, True], ids=["write", "read"])
-def test_an_answer_that_fits_into_no_frame_is_refused_in_words(reads: bool) -> None:
+def test_an_answer_that_fits_into_no_frame_is_refused_with_the_limit(reads: bool) -> None:
     """It would be dropped on the way, and its client would wait in vain."""
     bench = Bench()
     bench.lead()

@@ -1,4 +1,4 @@
-"""Long reads take turns at the gateway, and slow readers get no large answers."""
+"""Long reads are queued at the gateway, and slow readers get no large answers."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_a_get_goes_past_the_lists_that_wait(leads: bool) -> None:
 
 
 def test_a_list_does_not_wait_for_all_lists_of_another_client() -> None:
-    """Clients take turns."""
+    """Clients are served round-robin."""
     bench = Bench(long_reads_max=1)
     bench.lead()
     lists(bench, 9)
@@ -72,7 +72,7 @@ def test_lists_in_one_request_are_long_too() -> None:
     assert len(bench.queries()) == 3
 
 
-def test_a_list_whose_turn_does_not_come_in_time_is_told_so() -> None:
+def test_a_list_that_expires_in_the_queue_is_refused_as_overloaded() -> None:
     """It was not the cluster's leader that was missing; and its place is free for others."""
     bench = Bench(long_reads_max=1)
     bench.lead()
@@ -90,8 +90,8 @@ def test_a_list_whose_turn_does_not_come_in_time_is_told_so() -> None:
     assert (bench.code(1), bench.code(3)) == ("ok", "ok")
 
 
-def test_lists_without_an_answer_keep_nobody_from_their_turn() -> None:
-    """Raft's actor may die over one, or a leader go: the next one has its turn."""
+def test_lists_without_an_answer_do_not_block_the_queue() -> None:
+    """Raft's actor may die over one, or a leader go: the next list is sent."""
     bench = Bench(long_reads_max=1)
     bench.lead()
     lists(bench, 3, timeout_ms=300)
@@ -109,7 +109,7 @@ def test_lists_without_an_answer_keep_nobody_from_their_turn() -> None:
 
 
 def test_a_stale_list_needs_no_leader() -> None:
-    """Lists that wait for a leader take no turn away from those that need none."""
+    """Lists that wait for a leader take no slot away from those that need none."""
     bench = Bench(long_reads_max=1)
     lists(bench, 2)
     assert bench.turn() == []
@@ -119,7 +119,7 @@ def test_a_stale_list_needs_no_leader() -> None:
     assert [how for _, _, how in bench.queries()] == [STALE]
 
 
-def test_who_does_not_read_is_told_to_come_again() -> None:
+def test_a_client_with_unread_answers_gets_no_large_one() -> None:
     """No page is read for a client that has not taken those before, and no large value is sent; small answers are."""
     bench = Bench()
     bench.lead()

@@ -1,4 +1,4 @@
-"""Large writes take turns at the gateway, so that a bulk load does not hold up other clients."""
+"""Large writes are queued at the gateway, so that a bulk load does not hold up other clients."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_a_session_of_etcds_api_keeps_its_order():
 
 @pytest.mark.parametrize(("bulk", "other"), [(CLIENT, NEIGHBOUR), (HTTP, HTTP)])
 def test_clients_share_the_window_by_bytes(bulk, other):
-    """One write in turn would leave a client with objects of 20 KB a fiftieth of the log."""
+    """One write from each client would leave a client with objects of 20 KB a fiftieth of the log."""
     bench = led()
     for number in range(20):
         write(bench, number, MB, bulk)
@@ -101,7 +101,7 @@ def test_clients_share_the_window_by_bytes(bulk, other):
     assert (len(done) - large) * 20_000 > large * MB // 2
 
 
-def test_the_connections_of_a_limited_key_file_have_one_turn():
+def test_the_connections_of_a_limited_key_file_share_one_queue():
     """A hundred of them do not put a hundred writes before another client's."""
     bench = led()
     for number in range(30):
@@ -143,7 +143,7 @@ def test_a_change_of_leader_keeps_the_order():
 
 
 @pytest.mark.parametrize(("leader", "code"), [("other", "overloaded"), ("", "no_leader")])
-def test_a_write_whose_time_ends_in_the_line_was_certainly_not_applied(leader, code):
+def test_a_write_that_expires_in_the_queue_was_certainly_not_applied(leader, code):
     """Its client is told so, and it is never sent."""
     bench = Bench()
     bench.follow(leader=leader)

@@ -57,7 +57,7 @@ class EtcdActor(HttpActor):
     async def on_start(self) -> None:
         """Ask Raft who leads, and listen."""
         self.context.watch("raft")
-        self.context.ref("raft").tell(WhoLeads())
+        self.context.ref("raft").tell(WhoLeads(subscribe=True))
         await super().on_start()
 
     async def _on_finish(self, msg: Finish, sender: Sender) -> Json:
@@ -79,4 +79,4 @@ class EtcdActor(HttpActor):
     @handles(Died)
     def _on_raft_died(self, msg: Died, sender: Sender) -> None:
         self._services.backend.lose_leader()
-        self.context.ref("raft").tell(WhoLeads())
+        self.context.ref("raft").tell(WhoLeads(subscribe=True))

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from actors.etcd import errors
 from actors.etcd.errors import EtcdError
 from actors.etcd.store_client import EtcdStore
+from actors.gateway.data.messages import LocalRequest
 from actors.gateway.data.requests import READ
 from actors.gateway.data.watches import WATCH
 from actors.gateway.data.write_window import SMALL_WRITE_BYTES
@@ -37,7 +38,6 @@ from transport.protocol import (
     Code,
     Failure,
     Outcome,
-    Request,
     Response,
     SessionCommands,
     decode_outcomes,
@@ -294,7 +294,8 @@ class Backend:
         self._asks -= 1
 
     async def _request(self, op: str, payload: object, timeout_s: float) -> Response:
-        request = Request(0, op, encode_payload(payload), round(timeout_s * 1000), tracing.parents.get())
+        timeout_ms = round(timeout_s * 1000)
+        request = LocalRequest(0, op, encode_payload(payload), timeout_ms, tracing.parents.get(), is_audited=True)
         try:
             # The gateway answers at the deadline, and says how the request ended.  With thousands it takes seconds.
             response: Response = await self._gateway.ask(request, timeout_s=timeout_s + 30.0)

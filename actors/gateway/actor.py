@@ -22,7 +22,16 @@ from actors.gateway.admission.pacing import Backlog, DecodeThrottle
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.admission.screening import UNSCREENED_BYTES_MAX, why_too_large
 from actors.gateway.data.leaderless import Leaderless
-from actors.gateway.data.messages import Continue, Finish, Forward, Forwarded, OperatorRequest, Resume, Tick
+from actors.gateway.data.messages import (
+    Continue,
+    Finish,
+    Forward,
+    Forwarded,
+    LocalRequest,
+    OperatorRequest,
+    Resume,
+    Tick,
+)
 from actors.gateway.data.requests import (
     NOT_LEADER,
     SMALL_ANSWER_BYTES,
@@ -117,7 +126,7 @@ class Gateway(Actor):
 
     # --- data -------------------------------------------------------------------------------------------------------
 
-    @handles(Request)
+    @handles(Request, LocalRequest)
     def on_request(self, msg: Request, sender: Sender) -> None:
         """Handle a request with full rights, or one that the actor of HTTP or of etcd's API has checked."""
         if sender.routing_id and (len(msg.payload) > UNSCREENED_BYTES_MAX or sender.routing_id in self._backlog.queues):
@@ -171,7 +180,7 @@ class Gateway(Actor):
         if self._stopping.is_set():
             log_answer(self._change_of(msg, sender, role), NO_GATEWAY)
             self.context.reply(sender, Response(msg.id, NO_GATEWAY, b"", _STOPPING))
-        elif self._guard and self._guard.refuses(msg, is_http=sender.actor == "http"):
+        elif self._guard and self._guard.refuses(msg):
             self.context.reply(sender, Response(msg.id, Code.REFUSED, b"", self._guard.why))
         elif msg.op in _FOR_RAFT:
             if msg.op == RESTORE_STEP and not only_stages(msg.payload):
@@ -326,8 +335,10 @@ class Gateway(Actor):
         self._operate(replace(msg, is_audited=True), sender, 0, change)
 
     def _change_of(self, request: Request, sender: Sender, role: str) -> Change | None:
-        """What the audit says of a request.  etcd's API writes its own lines, as it knows its callers."""
-        if not operation(request.op).is_audited or sender.actor == "etcd":
+        """What the audit says of a request; None if it needs no line, or an actor of this server writes it."""
+        if not operation(request.op).is_audited:
+            return None
+        if isinstance(request, LocalRequest) and request.is_audited and sender.is_local:
             return None
         who = self._admission.key_holder(role)
         host = self._server.client_host(sender.routing_id) if sender.routing_id else ""

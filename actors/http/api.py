@@ -324,7 +324,8 @@ class HttpApi:
 
     async def _ask(self, request: web.Request, op: str, payload: Any, *, timeout_s: float | None = None) -> Any:
         timeout_s = _timeout_s(request) if timeout_s is None else timeout_s
-        message = Request(0, op, encode_payload(payload), round(timeout_s * 1000), tracing.parents.get())
+        for_store = op in ("propose", "read")
+        message = Request(0, op, encode_payload(payload), round(timeout_s * 1000), tracing.parents.get(), "", for_store)
         if "key" not in request.match_info or "lease" in request.query:
             message = _with_rights(request, message)
         if op == "propose":

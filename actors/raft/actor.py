@@ -177,8 +177,8 @@ class RaftActor(Actor):
         """When the timer is due."""
         self._reported: tuple[int, str | None, bool] = (-1, None, False)
         """Of the last LeaderChanged: term, leader, and whether it was this server and ready."""
-        self._told: tuple[str, ...] = ("reconciler",)
-        """Who else gets LeaderChanged besides the gateway.  The optional actor of etcd's API subscribes by asking."""
+        self._subscribers = ["gateway", "reconciler"]
+        """The actors that get LeaderChanged.  Others subscribe with WhoLeads."""
         self._is_report_due = False
         self._linked_at = -1
         """The index of the configuration whose voters the links know."""
@@ -385,8 +385,8 @@ class RaftActor(Actor):
 
     @handles(WhoLeads)
     def _on_who_leads(self, msg: WhoLeads, sender: Sender) -> None:
-        if sender.actor == "etcd":
-            self._told = ("reconciler", "etcd")
+        if msg.subscribe and sender.is_local and sender.actor not in self._subscribers:
+            self._subscribers.append(sender.actor)
         self._is_report_due = True
 
     @handles(RaftStatusRequest)
@@ -676,7 +676,7 @@ class RaftActor(Actor):
         return max(0, int((self.context.now() - fresh_at + self._sleeps.since(fresh_at)) * 1000))
 
     def _report(self, leadership: tuple[int, str | None, bool]) -> None:
-        """Tell gateway and reconciler that leadership has changed, or say it again to one that has begun anew."""
+        """Tell the subscribers that leadership has changed, or say it again to one that has begun anew."""
         term, leader, is_ready = leadership
         is_me = leader == self._identity.id
         address = self._identity.address if is_me else self._address(leader or "")
@@ -684,8 +684,7 @@ class RaftActor(Actor):
         if leader != self._reported[1]:
             _log.info("term %d: %s leads", term, self._name(leader or ""))
         self._reported, self._is_report_due = leadership, False
-        self._gateway.tell(changed)
-        for actor in self._told:
+        for actor in self._subscribers:
             self.context.ref(actor).tell(changed)
 
     def _arm(self, deadline: float) -> None:

@@ -304,6 +304,11 @@ class Sender(Struct, frozen=True, gc=False):
         """The name under which limits count the sender: its key file, else its connection, server or actor."""
         return self.key_file or self.routing_id or self.address or self.actor
 
+    @property
+    def is_local(self) -> bool:
+        """Whether it is part of this server.  Nothing that comes by a link can look so."""
+        return not self.address and self.routing_id is None
+
 
 def handles(*classes: type) -> Callable[[F], F]:
     """Mark a method as the handler of messages of these classes: `def f(self, msg, sender: Sender)`."""

@@ -1,8 +1,9 @@
 """Keeps the key-value store's requests away from a program's own state machine.
 
 Bytes alone do not say what a request is for: `["delete", "ann"]` in MessagePack may be a program's own command. So
-clients say it (`Request.for_store`). Those of 0.2.0 and before do not, and neither does the command line. Their bytes
-decide only if they cannot be the program's: they come from the command line, or the class has `has_store = False`.
+clients and the HTTP API say it (`Request.for_store`). Clients of 0.2.0 and before do not, and neither does the command
+line. Their bytes decide only if they cannot be the program's: they come from the command line, or the class has
+`has_store = False`.
 """
 
 from __future__ import annotations
@@ -35,20 +36,18 @@ class StoreGuard:
             "leases: check the address, or use a client's propose and read; nothing was changed"
         )
 
-    def refuses(self, request: Request, *, is_http: bool) -> bool:
+    def refuses(self, request: Request) -> bool:
         """Whether a request is for the store."""
         if request.op == "watch":
             return True
         if request.for_store is not None:
             return request.for_store
-        if not (is_http or request.user or self.is_declared):
+        if not (request.user or self.is_declared):
             return False
         try:
             commands, queries = parts_of(request)
         except UNDECODABLE:
             return False  # the gateway says what is wrong with it
-        if is_http:
-            return bool(commands or queries)
         return _any_decodes(decode_command, commands) or _any_decodes(decode_query, queries)
 
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
+from actors.gateway.data.messages import LocalRequest
 from actors.runtime.actor import ActorDied, MailboxFull, Timeout
 from transport.client.errors import OutcomeUnknown, Overloaded, error_of
 from transport.client.frames import IN_DOUBT
-from transport.protocol import Code, ForStore, Request, Response, decode_payload, encode_payload
+from transport.protocol import Code, ForStore, Response, decode_payload, encode_payload
 from transport.telemetry import tracing
 
 if TYPE_CHECKING:
@@ -38,7 +39,8 @@ class Requests:
         for_store = False
         if isinstance(payload, list) and type(payload[0]) is ForStore:
             for_store, payload = True, [bytes(payload[0]), *payload[1:]]
-        request = Request(self._sent, op, encode_payload(payload), int(limit_s * 1000), self._parents(), "", for_store)
+        encoded, timeout_ms = encode_payload(payload), int(limit_s * 1000)
+        request = LocalRequest(self._sent, op, encoded, timeout_ms, self._parents(), "", for_store, is_ordered=True)
         # The gateway answers within the limit.  The grace is for one that is being restarted.
         try:
             response: Response = await gateway.ask(request, timeout_s=limit_s + GATEWAY_GRACE_S)

@@ -1,4 +1,4 @@
-"""Messages between gateways, and from a gateway to itself.
+"""Messages to a gateway: from its own server, from other gateways, and from itself.
 
 An answer that comes late or twice must never reach another request, so no number identifies two requests.  Keys count
 up within a gateway, and begin higher in each incarnation of the actor.  `epoch` is the boot count of the server.
@@ -6,7 +6,20 @@ up within a gateway, and begin higher in each incarnation of the actor.  `epoch`
 
 from msgspec import Struct
 
+from transport.protocol import Request
 from transport.wire import message
+
+
+@message("gateway.local_request", retry=False)
+class LocalRequest(Request, frozen=True, array_like=True):
+    """A request from this server itself, with what no client may claim.  The links refuse this kind from clients.
+
+    is_audited: the sender writes the audit line, since it knows who has called.
+    is_ordered: the sender's writes enter the log in the order in which it sends them, like those of a connection.
+    """
+
+    is_audited: bool = False
+    is_ordered: bool = False
 
 
 @message("gateway.forward", retry=False)

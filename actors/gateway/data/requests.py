@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from actors.gateway.admission.budget import Slots
 from actors.gateway.admission.fair_queue import FairQueue
 from actors.gateway.data.histogram import Histogram
-from actors.gateway.data.messages import Forward, Forwarded
+from actors.gateway.data.messages import Forward, Forwarded, LocalRequest
 from actors.gateway.data.write_window import SMALL_WRITE_BYTES, WriteWindow
 from actors.raft.core.messages import LeaderChanged, Propose, Read, Results
 from storage.backup.staging import decode_step
@@ -195,6 +195,8 @@ class ClientCall:
     phase = Phase.WAITING
     is_in_window = False
     """Whether it is a write that goes through the WriteWindow."""
+    is_ordered = False
+    """Whether it must not overtake its sender's writes in the WriteWindow, although it came by no connection."""
     leader = ""
     """Id of the leader when the present attempt began."""
     target = ""
@@ -527,9 +529,15 @@ class GatewayCore:
             self._effects.append(Answer(sender, Response(request.id, Code.OVERLOADED, OVER_RATE, self.rate.why)))
         elif not self._admit(call):
             self._refuse(sender, request.id, Code.OVERLOADED)
-        elif not call.reads and (
-            call.size > SMALL_WRITE_BYTES or (self._window.queues and self._window.is_behind(call))
-        ):
+        elif not call.reads and (call.size > SMALL_WRITE_BYTES or self._window.queues):
+            call.is_ordered = isinstance(request, LocalRequest) and request.is_ordered
+            self._queue_write(call)
+        else:
+            self._ready.append(call)
+
+    def _queue_write(self, call: ClientCall) -> None:
+        """A large write waits in the window, and so does a small one behind a write of its connection."""
+        if call.size > SMALL_WRITE_BYTES or self._window.is_behind(call):
             call.is_in_window = True
             self._window.add(call)
         else:

@@ -92,7 +92,7 @@ def _connection_of(call: ClientCall) -> bytes | str | None:
         return sender.routing_id
     if command[:1] == SESSION:
         return numbers_of(memoryview(command)[1:]).session
-    return sender.actor if sender.actor == "node" else None
+    return sender.actor if call.is_ordered else None
 
 
 def _queue_of(call: ClientCall) -> Hashable:

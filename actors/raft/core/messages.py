@@ -253,7 +253,12 @@ class LeaderChanged(Struct, frozen=True):
 
 @message("raft.who_leads", urgent=True, owed=True)
 class WhoLeads(Struct, frozen=True):
-    """From a gateway or reconciler that was restarted: say LeaderChanged once more."""
+    """From an actor that has started: say LeaderChanged once more.
+
+    subscribe: tell the sender of every change too, until Raft restarts. Gateway and reconciler are always told.
+    """
+
+    subscribe: bool = False
 
 
 @message("raft.status", urgent=True)

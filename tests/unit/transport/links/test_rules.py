@@ -7,14 +7,16 @@ from typing import Any
 
 import pytest
 
+from actors.gateway.data.messages import LocalRequest
 from tests.unit.transport.links.harness import header
 from transport.limits import LinkLimits
 from transport.links.context import Cuts, Drops
 from transport.links.listener import Sessions, refusal
 from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST
-from transport.wire import Header, Origin
+from transport.wire import Header, Origin, kind_of
 
 CLIENT = {"sender": "", "address": "", "to": GATEWAY, "kind": REQUEST, "cluster_id": ""}
+LOCAL_REQUEST = kind_of(LocalRequest(0, "status", b"", 1))
 
 
 def refused(head: Header, user: str | None, cluster_id: str) -> str:
@@ -40,6 +42,9 @@ def refused(head: Header, user: str | None, cluster_id: str) -> str:
         (CLIENT | {"to": "raft", "kind": LIMITED_REQUEST}, "limited", "not for clients"),
         (CLIENT | {"to": "raft"}, "client", "not for clients"),
         (CLIENT | {"kind": "gossip.join"}, None, "not for clients"),
+        (CLIENT | {"kind": LOCAL_REQUEST}, None, "not for clients"),
+        (CLIENT | {"kind": LOCAL_REQUEST}, "client", "not for clients"),
+        (CLIENT | {"kind": LOCAL_REQUEST}, "limited", "not for clients"),
         ({"cluster_id": "c2"}, None, "other cluster"),
         ({"cluster_id": "c2"}, "server", "other cluster"),
         (CLIENT | {"cluster_id": "c2"}, None, "other cluster"),
@@ -49,7 +54,7 @@ def refused(head: Header, user: str | None, cluster_id: str) -> str:
         ({"cluster_id": "c2", "kind": "gossip.ping"}, None, "other cluster"),
     ],
 )
-def test_admission(changes: dict[str, Any], user: str | None, reason: str) -> None:
+def test_a_frame_is_let_in_by_its_kind_key_and_cluster(changes: dict[str, Any], user: str | None, reason: str) -> None:
     """Who may say what, with which key, in cluster c1."""
     assert refused(header(**changes), user, "c1") == reason
 

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
 
-from actors.gateway.data.requests import NOT_LEADER
+from actors.gateway.data.messages import LocalRequest
+from actors.gateway.data.requests import NOT_LEADER, PROPOSE
 from actors.runtime.actor import Sender
 from storage.envelope import RAW
 from tests.unit.actors.gateway.harness import CLIENT, Bench
@@ -19,9 +21,11 @@ HTTP = Sender("me", "", "http", 1)
 PROGRAM = Sender("me", "", "node", 1)
 
 
-def write(bench, number, size, sender=CLIENT, **how):
-    """A command of this size that begins with its request's number."""
-    bench.propose(number, number.to_bytes(4).ljust(size, b"x"), sender=sender, **how)
+def write(bench, number, size, sender=CLIENT, timeout_ms=5_000):
+    """A command of this size that begins with its request's number.  PROGRAM asks for order."""
+    payload = encode_payload([number.to_bytes(4).ljust(size, b"x")])
+    kind = partial(LocalRequest, is_ordered=True) if sender == PROGRAM else Request
+    bench.core.request(bench.now, sender, kind(number, PROPOSE, payload, timeout_ms))
 
 
 def sent(bench):
@@ -69,6 +73,18 @@ def test_a_connection_keeps_its_order_and_its_reads_do_not_wait():
 
     bench.results((keys[0], "ok", b""), (keys[1], "ok", b""))
     assert [*sent(bench)] == [2, 3, 4]
+
+
+@pytest.mark.parametrize(
+    ("sender", "going"), [(PROGRAM, [0, 1]), (replace(HTTP, actor=PROGRAM.actor, ask=2), [0, 1, 3])]
+)
+def test_a_small_local_write_waits_only_if_its_request_asks_for_order(sender, going):
+    """Both senders have the same name, which decides nothing."""
+    bench = led()
+    for number, size in enumerate([MB, MB, MB, 10]):
+        write(bench, number, size, sender)
+
+    assert sorted(sent(bench)) == going
 
 
 def test_a_session_of_etcds_api_keeps_its_order():

@@ -4,18 +4,22 @@ import logging
 from pathlib import Path
 
 import click
+from msgspec.structs import astuple
 
 from actors.config import NodeConfig
 from actors.etcd import methods
+from actors.gateway.data.messages import LocalRequest
 from actors.gateway.operations.log_tap import level_override
 from actors.http.openapi import PATHS
 from commands.root import root
 from scripts.reference import _commands, _is_remote
-from tests.unit.actors.gateway.fakes import ONE, Server
+from tests.unit.actors.gateway.fakes import ONE, TWO, Server
 from tests.unit.actors.runtime.virtual_time import story
 from transport.operations import OPERATIONS
+from transport.protocol import Request, encode_payload
 from transport.telemetry.audit import DENIED, OK, Change, counts
 from transport.telemetry.logs import BURST
+from transport.wire import PROTOCOL_VERSION, Header, Origin, encode_body, kind_of
 
 
 def lines(caplog):
@@ -35,6 +39,25 @@ async def test_an_operation_that_changes_something_has_one_line(caplog):
             await server.request(op, {"new": "secret", "put": {"zone": "secret"}, "outcome": "ok"})
     assert [(line["action"], line["outcome"]) for line in lines(caplog)] == [(op, "refused") for op in sorted(changes)]
     assert "secret" not in caplog.text
+
+
+@story
+async def test_only_an_actor_of_this_server_may_write_the_line_itself(caplog):
+    """It says so in its request.  The same words from a client or another server count for nothing, like a name."""
+    plain = Request(1, "raft.snapshot", encode_payload({}), 1_000)
+    audited = LocalRequest(*astuple(plain), is_audited=True)
+    async with Server(NodeConfig(data_dir=Path("data"))) as server:
+        await server.follow(ONE)
+        system = server.stage.system
+        assert (await system.ref("gateway", owner="any").ask(audited, timeout_s=2)).code == "ok"
+        assert lines(caplog) == []
+
+        await system.ref("gateway", owner="etcd").ask(plain, timeout_s=2)
+        for kind, routing_id in [(kind_of(plain), b"client"), (kind_of(audited), b"client"), (kind_of(audited), None)]:
+            header = Header(PROTOCOL_VERSION, "gateway", kind, "peer", 1, 0, None)
+            system.deliver(header, Origin("two", TWO, "c1", 1, 1), encode_body(audited), routing_id)
+            await server.stage.settle(1)
+    assert [line["via"] for line in lines(caplog)] == ["etcd", "port", "port", "peer"]
 
 
 def test_the_other_ways_in_change_nothing_unaudited():

@@ -24,9 +24,9 @@ from actors.raft.core.witnesses import describe
 from actors.raft.recovery import Peer, Recovery, RecoveryError, Standing, names, plan_recovery
 from commands.common.printing import plain, say_lines
 from commands.common.remote import Remote
-from commands.start import DEFAULTS
 from quorate.settings.environment import environment
 from quorate.settings.option_types import FILE, FOLDER, TEXT, TIMEOUT
+from quorate.settings.server_options import DEFAULTS
 from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from storage.disk.raft_messages import RaftLoaded
 from storage.disk.recovery import (

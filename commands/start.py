@@ -3,269 +3,85 @@
 from __future__ import annotations
 
 import asyncio
-import os
-from collections.abc import Callable
+import logging
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 import click
-from attrs import evolve
 from click.core import ParameterSource
 
-from actors.config import (
-    BOOTSTRAP_EXPECT_MAX,
-    DEFAULT_PORT,
-    HISTORY_AGE_DEFAULT_S,
-    HISTORY_SIZE_DEFAULT,
-    MEMORY_PER_HISTORY,
-    PROFILES,
-    ConfigError,
-    NodeConfig,
-    RaftTiming,
-)
-from actors.gateway.operations.log_tap import NUMBERS, ROOT, level_override
-from commands.common.remote import CLIENT_OPTIONS
-from quorate.settings.config_file import Command, config_option, name_origin
-from quorate.settings.environment import Setting, environment, unknown_variables
-from quorate.settings.log_setup import ARGUMENTS, FORMATS, LEVELS, LoggedCommand, configure_logs
-from quorate.settings.option_types import (
-    FILE,
-    FOLDER,
-    NON_EMPTY,
-    TAGS,
-    TEXT,
-    Choice,
-    Seconds,
-    Size,
-    Text,
-    joined,
-    non_empty,
-)
-from quorate.settings.trace_setup import configure_traces
+from actors.gateway.operations.log_tap import NUMBERS, ROOT, json_line, level_override
+from commands.common.printing import say_lines
+from quorate.settings.config_file import name_origin
+from quorate.settings.log_setup import configure_logs
+from quorate.settings.server_options import SERVER, config_of, environment_warnings
+from quorate.settings.trace_setup import exported_traces
 from transport.errors import QuorateError
 from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
 from transport.telemetry.logs import logger
-from transport.util.paths import is_quoted
+from transport.util.paths import expand_home
+from transport.util.text import toml_of
+
+ARGUMENTS: Final = "quorate.arguments"
+"""The name under which a click context has its command line, which a reload reads again."""
 
 _log = logger("quorate.node")
 
-DEFAULTS: Final = NodeConfig(data_dir="quorate-data")
+
+class LoggedCommand(click.Command):
+    """A command with --log-format.  If that is json, an error that ends it is a line of the log."""
+
+    def make_context(
+        self, info_name: str | None, args: list[str], parent: click.Context | None = None, **extra: Any
+    ) -> click.Context:
+        """Read the command line."""
+        given = list(args)
+        try:
+            context = super().make_context(info_name, args, parent, **extra)
+        except (QuorateError, click.UsageError) as error:
+            if str(self._log_format(given)).strip().lower() != "json":
+                raise
+            raise _logged(error) from None
+        context.meta[ARGUMENTS] = given
+        return context
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the command."""
+        try:
+            return super().invoke(ctx)
+        except (QuorateError, click.UsageError, KeyboardInterrupt) as error:
+            if ctx.params["log_format"] != "json":
+                raise
+            raise _logged(error) from None
+
+    def _log_format(self, args: list[str]) -> object:
+        """What the command line, the environment or the file of --config says, though another option is wrong."""
+        ctx = click.Context(self, resilient_parsing=True, ignore_unknown_options=True, allow_extra_args=True)
+        given, _, _ = self.make_parser(ctx).parse_args(args)
+        options = {option.name: option for option in self.params}
+        form, source = options["log_format"].consume_value(ctx, given)
+        file, _ = options["config"].consume_value(ctx, given)
+        if source is ParameterSource.DEFAULT and isinstance(file, str):
+            with suppress(OSError, ValueError):
+                return toml_of(Path(expand_home(file)).read_bytes()).get("log-format")
+        return form
 
 
-class Line(Text):
-    """Text with blanks in it.  In the environment several of them are separated by line ends, not by blanks."""
-
-    envvar_list_splitter = "\n"
-
-
-def _http(text: str) -> str:
-    return "off" if text.lower() == "off" else non_empty(text)
-
-
-def _option(name: str, *more: str, **attributes: Any) -> Callable[[Command], Command]:
-    if "show_default" in attributes:
-        attributes["default"] = getattr(DEFAULTS, name[2:].replace("-", "_"))
-    return click.option(name, *more, cls=Setting, envvar=environment(name), **attributes)
+def _logged(error: QuorateError | click.UsageError | KeyboardInterrupt) -> click.exceptions.Exit:
+    """Print the error as a line of the log; returns what ends the command with its exit code."""
+    if isinstance(error, KeyboardInterrupt):
+        message, code = "interrupted", 130
+    else:
+        name_origin(error)
+        message = error.format_message() if isinstance(error, click.UsageError) else str(error)
+        code = error.exit_code
+    with suppress(OSError):
+        say_lines(json_line(logging.LogRecord("quorate.start", logging.ERROR, "", 0, message, (), None)), err=True)
+    return click.exceptions.Exit(code)
 
 
-@click.command(cls=LoggedCommand)
-@_option(
-    "--name",
-    type=NON_EMPTY,
-    metavar="NAME",
-    help=f"The server's name in the cluster.  [default: the host's name, with -PORT if that is not {DEFAULT_PORT}]",
-)
-@_option(
-    "--bind",
-    show_default=True,
-    metavar="HOST:PORT",
-    help="The address to listen on.",
-)
-@_option(
-    "--advertise",
-    type=NON_EMPTY,
-    metavar="HOST:PORT",
-    help="The address at which others reach this server, if it is not that of --bind.",
-)
-@_option(
-    "--peer",
-    "peers",
-    type=TEXT,
-    multiple=True,
-    metavar="HOST:PORT",
-    help="The address of a server to join.  Can be given several times.",
-)
-@_option(
-    "--bootstrap-expect",
-    type=click.IntRange(0, BOOTSTRAP_EXPECT_MAX),
-    default=0,
-    metavar="N",
-    help="Start a new cluster of N servers: this one and those of --peer.  It waits until all of them answer.",
-)
-@_option(
-    "--data-dir",
-    type=FOLDER,
-    show_default=True,
-    help="The folder for the server's data.",
-)
-@_option("--key", "key_file", type=FILE, help="The key file of the cluster.")
-@_option("--secure", is_flag=True, help="Refuse everybody without a key or a token, also on this machine.")
-@_option("--insecure-port", is_flag=True, help="Listen beyond this machine without a key.")
-@_option("--insecure-http", is_flag=True, help="Serve HTTP and --etcd beyond this machine without tokens.")
-@_option("--insecure", is_flag=True, help="The same as --insecure-port and --insecure-http together.")
-@_option(
-    "--http",
-    type=Text(_http),
-    metavar="HOST:PORT|off",
-    help="The address for HTTP.  [default: the port after that of --bind, for this machine only]",
-)
-@_option(
-    "--http-tokens",
-    type=FILE,
-    help="Serve HTTP and --etcd only to holders of a token in this file, which 'tokens generate' makes.",
-)
-@_option(
-    "--http-host",
-    "http_hosts",
-    type=NON_EMPTY,
-    multiple=True,
-    metavar="NAME",
-    help="A name under which browsers reach HTTP through a proxy, such as kv.example.org.  Can be given several times.",
-)
-@_option("--etcd", type=NON_EMPTY, metavar="HOST:PORT", help="Serve etcd's API at this address.  etcd's port is 2379.")
-@_option(
-    "--etcd-url",
-    type=NON_EMPTY,
-    metavar="URL",
-    help="The URL that etcd's clients are told for this server.  [default: that of --etcd, with the host of "
-    "--advertise for 0.0.0.0]",
-)
-@_option(
-    "--tls-cert",
-    type=FILE,
-    help="Serve HTTP and --etcd only by TLS, with this certificate and its chain (PEM).  etcd calls it --cert-file.",
-)
-@_option("--tls-key", type=FILE, help="The key of --tls-cert (PEM, no password).  etcd calls it --key-file.")
-@_option(
-    "--tls-client-ca",
-    type=FILE,
-    help="Admit only clients with a certificate from a CA in this file (PEM).  To revoke certificates, append a CRL of "
-    "each CA.  etcd calls it --trusted-ca-file.",
-)
-@_option(
-    "--tls-client-names",
-    is_flag=True,
-    help="Give a request without a token the rights of the token that its certificate's common name (CN) names.",
-)
-@_option(
-    "--monitor-port",
-    type=click.IntRange(0, 65_535),
-    default=0,
-    help="Serve the console on this port and the next two; 0 for no console.",
-)
-@_option(
-    "--tag",
-    "tags",
-    type=TAGS,
-    multiple=True,
-    metavar="K=V",
-    help="A tag that the other servers see, such as zone=b.  Can be given several times.",
-)
-@_option(
-    "--profile",
-    type=Choice(PROFILES),
-    metavar="|".join(PROFILES),
-    help="The network for which timeouts are set.  [default: local if --bind is a loopback address, else lan]",
-)
-@_option(
-    "--max-voters",
-    type=click.IntRange(min=1),
-    show_default=True,
-    help="How many servers vote in Raft at most.  Others are standbys.",
-)
-@_option(
-    "--min-voters",
-    type=click.IntRange(min=1),
-    show_default=True,
-    help="Take the vote of a failed server only if at least this many voters remain.",
-)
-@_option(
-    "--dead-server-timeout",
-    type=Seconds(min=0),
-    show_default="72 hours",
-    metavar="SECONDS",
-    help="Remove a server from Raft once it has been failed for this long; 0 for never.",
-)
-@_option(
-    "--leave-on-stop",
-    is_flag=True,
-    help="Leave the cluster when stopped, so that an autoscaler can shrink it.  The last server stays.",
-)
-@_option(
-    "--quota",
-    type=Size(),
-    help="Refuse puts and new leases once keys and values reach this size, such as 2GiB or 500MB.  Like etcd's "
-    "--quota-backend-bytes.  [default: no limit]",
-)
-@_option(
-    "--rate-limit",
-    type=click.IntRange(min=0),
-    metavar="N",
-    help="Accept at most N reads and writes a second from each client.  Watches, renewals and revocations of leases, "
-    "probes and operators' requests do not count.  [default: no limit]",
-)
-@_option(
-    "--compact-after",
-    type=Seconds(min=0),
-    metavar="SECONDS",
-    help="Compact history of this age, such as 5min.  Like etcd's --auto-compaction-retention, but history also "
-    "ends by --history-age and --history-size.  [default: never]",
-)
-@_option(
-    "--history-age",
-    type=Seconds(min=0),
-    metavar="SECONDS",
-    help="Keep changes this long for watches and reads at a revision, also over restarts, unless they are compacted or "
-    f"exceed --history-size.  [default: {HISTORY_AGE_DEFAULT_S / 60:g}min]",
-)
-@_option(
-    "--history-size",
-    type=Size(),
-    help="The most memory for past changes, which are also in each snapshot.  It allows one change for each 2 KiB.  "
-    f"[default: {HISTORY_SIZE_DEFAULT >> 20}MiB, or 1/{MEMORY_PER_HISTORY} of the memory limit if that is less]",
-)
-@_option(
-    "--snapshot-count",
-    type=click.IntRange(min=0),
-    metavar="N",
-    help="Write a snapshot and shorten the log after N entries, or 64 MiB, once they have half the size of the last "
-    f"snapshot.  [default: {RaftTiming().snapshot_entries}]",
-)
-@_option(
-    "--event-handler",
-    "event_handlers",
-    type=Line(),
-    multiple=True,
-    metavar="[FILTER=]COMMAND",
-    help="Run COMMAND on events, such as member-failed=/bin/alert or user:deploy='sh deploy.sh'; without FILTER, on "
-    "all events.  Can be given several times (in the environment: one per line).",
-)
-@_option("--replay", is_flag=True, help="When joining, also receive the latest user events from before.")
-@_option(
-    "--app",
-    type=NON_EMPTY,
-    metavar="MODULE:CLASS",
-    help="Run this state machine instead of the key-value store: a class with the methods of quorate.StateMachine.  It "
-    "must be the same on every server.",
-)
-@_option(
-    "--log-level",
-    type=Choice(LEVELS),
-    show_default=True,
-    help="Log messages of this level and above.",
-)
-@_option("--log-format", type=Choice(FORMATS), show_default=True, help="json: one object per line.")
-@_option("--fault-hooks", is_flag=True, hidden=True)
-@config_option()
+@click.command(cls=LoggedCommand, params=list(SERVER.params))
 def start(**options: Any) -> None:
     """Run a server until it is stopped.
 
@@ -275,41 +91,16 @@ def start(**options: Any) -> None:
     SIGTERM, SIGINT and SIGHUP stop it cleanly.  SIGUSR1 reloads tokens, certificates and the log level of --config;
     under systemd SIGHUP does that too, and does not stop it.
     """
-    config = _config(**options)
-    doubts = _environment_warnings(config)
+    config = config_of(**options)
+    doubts = environment_warnings(config)
     configure_logs(config.log_level, config.log_format)
     for line in doubts:
         _log.warning("%s", line)
-    configure_traces()
+    context = click.get_current_context()
+    context.with_resource(exported_traces())
     from actors.server.process import run
 
-    context = click.get_current_context()
     context.exit(asyncio.run(run(config, lambda: _reload_settings(context))))
-
-
-def read_settings(given: NodeConfig | str | os.PathLike[str] | None) -> NodeConfig:
-    """The settings of a program's own server: those given, or those of a file, with the environment's over them.
-
-    Raises ConfigError.
-    """
-    arguments = []
-    if isinstance(given, str | os.PathLike) and not os.environ.get(environment("--config")):
-        arguments = ["--config", os.fspath(given)]
-    context = click.Context(start)
-    try:
-        start.parse_args(context, arguments)
-        source = context.get_parameter_source
-        options = {name: value for name, value in context.params.items() if source(name) != ParameterSource.DEFAULT}
-        if "tags" in options:
-            options["tags"] = joined(options["tags"])
-    except (QuorateError, click.UsageError) as error:
-        name_origin(error)
-        raise ConfigError(error.format_message() if isinstance(error, click.UsageError) else str(error)) from None
-    config = evolve(given if isinstance(given, NodeConfig) else DEFAULTS, **options)
-    config.check()
-    for line in _environment_warnings(config):
-        _log.warning("%s", line)
-    return config
 
 
 def _reload_settings(started: click.Context) -> None:
@@ -317,7 +108,7 @@ def _reload_settings(started: click.Context) -> None:
     now = click.Context(start)
     try:
         start.parse_args(now, list(started.meta[ARGUMENTS]))
-        config = _config(**now.params)
+        config = config_of(**now.params)
     except (QuorateError, click.UsageError) as error:
         why = error.format_message() if isinstance(error, click.UsageError) else str(error)
         _log.error("the settings from before stay in force: %s", why)
@@ -330,32 +121,3 @@ def _reload_settings(started: click.Context) -> None:
     if changed:
         names = [option.opts[0] for option in start.params if option.name in changed]
         _log.warning("restart this server to change %s", ", ".join(names))
-
-
-def _config(tags: tuple[dict[str, str], ...], **options: Any) -> NodeConfig:
-    config = NodeConfig(tags=joined(tags), **{name: value for name, value in options.items() if value is not None})
-    config.check()
-    return config
-
-
-def _environment_warnings(config: NodeConfig) -> list[str]:
-    """A line for each variable that looks like a setting and is none, or has quotes around its value.
-
-    Raises ConfigError if the server would start a cluster of its own, and a misspelt variable may have the others.
-    """
-    from storage.disk.raft_db import FILE_NAME as RAFT_DB
-
-    options = [option for parameter in start.params for option in parameter.opts]
-    unknown = unknown_variables([*options, *CLIENT_OPTIONS])
-    is_alone = not (config.peers or config.bootstrap_expect or (config.data_dir / RAFT_DB).exists())
-    for variable, near in unknown.items():
-        if is_alone and near in (environment("--peer"), environment("--config")):
-            raise ConfigError(
-                f"{variable} is not a setting: did you mean {near}? Without a peer this server would start a new "
-                "cluster; if it should, give --bootstrap-expect 1"
-            )
-    quoted = [name for name in map(environment, options) if is_quoted(os.environ.get(name, ""))]
-    return [
-        *(f"{name} is not a setting{near and f': did you mean {near}?'}" for name, near in unknown.items()),
-        *(f"{name} has quotes around its value, and they are part of it: leave them out" for name in quoted),
-    ]

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from commands.common.printing import plain, say, say_json, say_lines
 from quorate.settings.config_file import CLIENT_TABLE, Command, config_option
-from quorate.settings.environment import environment, unknown_variables
+from quorate.settings.environment import CLIENT_OPTIONS, environment, unknown_variables
 from quorate.settings.option_types import FILE, TIMEOUT, Choice
 
 if TYPE_CHECKING:
@@ -27,8 +27,6 @@ if TYPE_CHECKING:
     from transport.client.one_server import OneServerClient
 
 
-CLIENT_OPTIONS: Final = ("--address", "--key", "--timeout", "--format", "--config")
-"""The options shared by all commands that talk to a server."""
 DEFAULT_TIMEOUT_S: Final = 5.0
 FORMATS: Final = ("table", "json", "jsonl")
 

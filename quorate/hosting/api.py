@@ -15,9 +15,9 @@ from typing import Any
 from attrs import asdict, evolve
 
 from actors.config import NodeConfig
-from commands.start import read_settings
 from quorate.client import Client
 from quorate.hosting.worker import Worker
+from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
 from transport.address import format_address, parse_address
 from transport.client.blocking import give_back

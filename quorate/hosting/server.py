@@ -17,7 +17,7 @@ from actors.config import NodeConfig
 from actors.server.node import Node
 from quorate.hosting.folder import ERROR, LEFT, RECOVERED, Flag, Folder, Locks
 from quorate.settings.log_setup import configure_logs
-from quorate.settings.trace_setup import configure_traces
+from quorate.settings.trace_setup import exported_traces
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.open_files import raise_open_files
@@ -45,9 +45,9 @@ def main(descriptor: int, settings: str) -> None:
     config = NodeConfig(**json.loads(settings))
     try:
         configure_logs(config.log_level, config.log_format)
-        configure_traces()
-        raise_open_files()
-        reason = asyncio.run(_Server(config, Locks(descriptor)).run())
+        with exported_traces():
+            raise_open_files()
+            reason = asyncio.run(_Server(config, Locks(descriptor)).run())
     except QuorateError as error:
         _log.error("%s", error)
         reason = str(error)

@@ -1,5 +1,6 @@
 """How a process is set up.  The command line and `hosted` both use it, so they read the same settings in the same way.
 
+- server_options.py: the options of a server, and the `NodeConfig` that they give
 - config_file.py: options from a TOML file
 - environment.py: the environment variables of options
 - option_types.py: texts, words, tags, times and paths, as people write them

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from difflib import get_close_matches
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 from click.core import ParameterSource
@@ -17,10 +17,6 @@ from click.types import BoolParamType, FloatParamType, IntParamType
 from quorate.settings.option_types import FILE, Seconds, Size, Tags
 from transport.errors import QuorateError
 from transport.util.text import content_of, escaped, shortened, toml_of
-
-if TYPE_CHECKING:
-    pass
-
 
 Command = Callable[..., Any]
 

@@ -11,6 +11,8 @@ from typing import Final
 import click
 
 PREFIX: Final = "QUORATE_"
+CLIENT_OPTIONS: Final = ("--address", "--key", "--timeout", "--format", "--config")
+"""The options shared by all commands that talk to a server."""
 
 _OF_A_SERVICE: Final = re.compile(r"(.*_)?(SERVICE_(HOST|PORT(_\w+)?)|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)")
 _URL_OF_A_SERVICE: Final = re.compile(r"(tcp|udp|sctp)://")

@@ -1,19 +1,18 @@
-"""The traces of `start`: OpenTelemetry's SDK, set up by its own variables.  A program with a `Node` does that itself.
+"""The traces of a server's process: OpenTelemetry's SDK, set up by its own variables.
 
-Platforms set these variables for all their programs.  So a server that cannot trace says so, and runs without.
+Platforms set these variables for all their programs.  So a server that cannot trace says so, and runs without.  A
+program with a `Node` sets up tracing itself.
 """
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from threading import Thread
 from typing import Final
 from urllib.parse import unquote
-
-import click
 
 from transport.telemetry.logs import describe_error, logger
 from transport.version import __version__
@@ -26,8 +25,15 @@ _OTLP: Final = {"http/protobuf": "otlp_proto_http", "grpc": "otlp_proto_grpc"}
 _log = logger("quorate.start")
 
 
-def configure_traces() -> None:
-    """Export spans, if the environment names a collector or an exporter."""
+@contextmanager
+def exported_traces() -> Iterator[None]:
+    """Export spans, if the environment names a collector or an exporter.  The last ones are sent at the end."""
+    with ExitStack() as at_end:
+        _configure(at_end)
+        yield
+
+
+def _configure(at_end: ExitStack) -> None:
     wanted = (os.getenv("OTEL_TRACES_EXPORTER") or ("otlp" if _otlp("ENDPOINT") else "none")).lower()
     if wanted == "none" or os.getenv("OTEL_SDK_DISABLED", "").lower() == "true":
         return
@@ -37,7 +43,8 @@ def configure_traces() -> None:
         return
     protocol = _otlp("PROTOCOL") or "http/protobuf"
     try:
-        _export([_OTLP.get(protocol, protocol) if one == "otlp" else one for one in map(str.strip, wanted.split(","))])
+        names = [_OTLP.get(protocol, protocol) if one == "otlp" else one for one in map(str.strip, wanted.split(","))]
+        at_end.callback(_flush, _export(names))
     except ImportError:
         _log.warning("no traces: OpenTelemetry is missing; pip install '.[otel]'")
     except KeyError as error:
@@ -54,7 +61,8 @@ def _otlp(setting: str) -> str | None:
     return os.getenv(f"OTEL_EXPORTER_OTLP_TRACES_{setting}") or os.getenv(f"OTEL_EXPORTER_OTLP_{setting}")
 
 
-def _export(exporters: list[str]) -> None:
+def _export(exporters: list[str]) -> Callable[[], object]:
+    """Start the exporters; returns what shuts them down."""
     from importlib.metadata import entry_points
 
     from opentelemetry.sdk.resources import OTELResourceDetector, Resource
@@ -68,7 +76,7 @@ def _export(exporters: list[str]) -> None:
         exporter = entry_points(group="opentelemetry_traces_exporter")[name].load()
         provider.add_span_processor(BatchSpanProcessor(exporter()))
     set_tracer_provider(provider)
-    click.get_current_context().call_on_close(partial(_flush, provider.shutdown))
+    return provider.shutdown
 
 
 def _flush(shut_down: Callable[[], object]) -> None:

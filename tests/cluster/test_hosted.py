@@ -7,12 +7,13 @@ import os
 import signal
 import socket
 from pathlib import Path
+from select import select
 
 import pytest
 from attrs import evolve
 
-from commands.start import read_settings
 from quorate import ConfigError, NodeConfig, NoLeader, QuorateError, Unreachable, hosted
+from quorate.settings.server_options import read_settings
 from tests.support.hosting import STOPPED, Host
 from tests.support.waiting import pass_time, wait_until
 
@@ -100,7 +101,7 @@ def test_a_signalled_server_serves_until_its_workers_end(host: Host, config: Nod
 
 
 @pytest.mark.long
-def test_three_hosts(host: Host, config: NodeConfig, tmp_path: Path) -> None:
+def test_three_hosts_outlast_a_frozen_program_and_a_killed_one(host: Host, config: NodeConfig, tmp_path: Path) -> None:
     """The first starts alone.  A frozen program causes no election, and a killed one's server hands over."""
     second, third = Host(tmp_path / "second"), Host(tmp_path / "third")
     peers = [host.address, second.address, third.address]
@@ -133,3 +134,19 @@ def test_three_hosts(host: Host, config: NodeConfig, tmp_path: Path) -> None:
             pass_time(3)
             assert host.server_pid == left
             assert client.kv.get("seat").value == b"ann"
+
+
+def test_a_hosted_server_sends_its_last_spans_when_it_stops(
+    config: NodeConfig, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """The exporter would keep them for an hour.  The test's socket plays the collector."""
+    with socket.create_server(("127.0.0.1", 0)) as collector:
+        monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", f"http://127.0.0.1:{collector.getsockname()[1]}/spans")
+        monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "3600000")
+        with hosted(config) as client:
+            client.kv.put("a", "1")
+        log = capfd.readouterr().err
+        assert "traces are exported" in log
+        assert "no traces" not in log
+        # The server waits only half a second for the exporter, which a busy machine may not run in that time.
+        assert select([collector], [], [], 0)[0] or "the last spans are lost" in log

@@ -1,0 +1,326 @@
+"""The options of a server.  `start` and `hosted` read them alike, from the environment and from a file."""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Final
+
+import click
+from attrs import evolve
+from click.core import ParameterSource
+
+from actors.config import (
+    BOOTSTRAP_EXPECT_MAX,
+    DEFAULT_PORT,
+    HISTORY_AGE_DEFAULT_S,
+    HISTORY_SIZE_DEFAULT,
+    MEMORY_PER_HISTORY,
+    PROFILES,
+    ConfigError,
+    NodeConfig,
+    RaftTiming,
+)
+from quorate.settings.config_file import config_option, name_origin
+from quorate.settings.environment import CLIENT_OPTIONS, Setting, environment, unknown_variables
+from quorate.settings.log_setup import FORMATS, LEVELS
+from quorate.settings.option_types import (
+    FILE,
+    FOLDER,
+    NON_EMPTY,
+    TAGS,
+    TEXT,
+    Choice,
+    Seconds,
+    Size,
+    Text,
+    joined,
+    non_empty,
+)
+from transport.errors import QuorateError
+from transport.telemetry.logs import logger
+from transport.util.paths import is_quoted
+
+_log = logger("quorate.node")
+
+DEFAULTS: Final = NodeConfig(data_dir="quorate-data")
+
+
+class Line(Text):
+    """Text with blanks in it.  In the environment several of them are separated by line ends, not by blanks."""
+
+    envvar_list_splitter = "\n"
+
+
+def _http(text: str) -> str:
+    return "off" if text.lower() == "off" else non_empty(text)
+
+
+def _option(name: str, *more: str, **attributes: Any) -> click.Option:
+    if "show_default" in attributes:
+        attributes["default"] = getattr(DEFAULTS, name[2:].replace("-", "_"))
+    return Setting([name, *more], envvar=environment(name), **attributes)
+
+
+_OPTIONS: Final[list[click.Parameter]] = [
+    _option(
+        "--name",
+        type=NON_EMPTY,
+        metavar="NAME",
+        help=f"The server's name in the cluster.  [default: the host's name, with -PORT if that is not {DEFAULT_PORT}]",
+    ),
+    _option(
+        "--bind",
+        show_default=True,
+        metavar="HOST:PORT",
+        help="The address to listen on.",
+    ),
+    _option(
+        "--advertise",
+        type=NON_EMPTY,
+        metavar="HOST:PORT",
+        help="The address at which others reach this server, if it is not that of --bind.",
+    ),
+    _option(
+        "--peer",
+        "peers",
+        type=TEXT,
+        multiple=True,
+        metavar="HOST:PORT",
+        help="The address of a server to join.  Can be given several times.",
+    ),
+    _option(
+        "--bootstrap-expect",
+        type=click.IntRange(0, BOOTSTRAP_EXPECT_MAX),
+        default=0,
+        metavar="N",
+        help="Start a new cluster of N servers: this one and those of --peer.  It waits until all of them answer.",
+    ),
+    _option(
+        "--data-dir",
+        type=FOLDER,
+        show_default=True,
+        help="The folder for the server's data.",
+    ),
+    _option("--key", "key_file", type=FILE, help="The key file of the cluster."),
+    _option("--secure", is_flag=True, help="Refuse everybody without a key or a token, also on this machine."),
+    _option("--insecure-port", is_flag=True, help="Listen beyond this machine without a key."),
+    _option("--insecure-http", is_flag=True, help="Serve HTTP and --etcd beyond this machine without tokens."),
+    _option("--insecure", is_flag=True, help="The same as --insecure-port and --insecure-http together."),
+    _option(
+        "--http",
+        type=Text(_http),
+        metavar="HOST:PORT|off",
+        help="The address for HTTP.  [default: the port after that of --bind, for this machine only]",
+    ),
+    _option(
+        "--http-tokens",
+        type=FILE,
+        help="Serve HTTP and --etcd only to holders of a token in this file, which 'tokens generate' makes.",
+    ),
+    _option(
+        "--http-host",
+        "http_hosts",
+        type=NON_EMPTY,
+        multiple=True,
+        metavar="NAME",
+        help="A name under which browsers reach HTTP through a proxy, such as kv.example.org.  Can be given several "
+        "times.",
+    ),
+    _option(
+        "--etcd", type=NON_EMPTY, metavar="HOST:PORT", help="Serve etcd's API at this address.  etcd's port is 2379."
+    ),
+    _option(
+        "--etcd-url",
+        type=NON_EMPTY,
+        metavar="URL",
+        help="The URL that etcd's clients are told for this server.  [default: that of --etcd, with the host of "
+        "--advertise for 0.0.0.0]",
+    ),
+    _option(
+        "--tls-cert",
+        type=FILE,
+        help="Serve HTTP and --etcd only by TLS, with this certificate and its chain (PEM).  etcd calls it "
+        "--cert-file.",
+    ),
+    _option("--tls-key", type=FILE, help="The key of --tls-cert (PEM, no password).  etcd calls it --key-file."),
+    _option(
+        "--tls-client-ca",
+        type=FILE,
+        help="Admit only clients with a certificate from a CA in this file (PEM).  To revoke certificates, append a "
+        "CRL of each CA.  etcd calls it --trusted-ca-file.",
+    ),
+    _option(
+        "--tls-client-names",
+        is_flag=True,
+        help="Give a request without a token the rights of the token that its certificate's common name (CN) names.",
+    ),
+    _option(
+        "--monitor-port",
+        type=click.IntRange(0, 65_535),
+        default=0,
+        help="Serve the console on this port and the next two; 0 for no console.",
+    ),
+    _option(
+        "--tag",
+        "tags",
+        type=TAGS,
+        multiple=True,
+        metavar="K=V",
+        help="A tag that the other servers see, such as zone=b.  Can be given several times.",
+    ),
+    _option(
+        "--profile",
+        type=Choice(PROFILES),
+        metavar="|".join(PROFILES),
+        help="The network for which timeouts are set.  [default: local if --bind is a loopback address, else lan]",
+    ),
+    _option(
+        "--max-voters",
+        type=click.IntRange(min=1),
+        show_default=True,
+        help="How many servers vote in Raft at most.  Others are standbys.",
+    ),
+    _option(
+        "--min-voters",
+        type=click.IntRange(min=1),
+        show_default=True,
+        help="Take the vote of a failed server only if at least this many voters remain.",
+    ),
+    _option(
+        "--dead-server-timeout",
+        type=Seconds(min=0),
+        show_default="72 hours",
+        metavar="SECONDS",
+        help="Remove a server from Raft once it has been failed for this long; 0 for never.",
+    ),
+    _option(
+        "--leave-on-stop",
+        is_flag=True,
+        help="Leave the cluster when stopped, so that an autoscaler can shrink it.  The last server stays.",
+    ),
+    _option(
+        "--quota",
+        type=Size(),
+        help="Refuse puts and new leases once keys and values reach this size, such as 2GiB or 500MB.  Like etcd's "
+        "--quota-backend-bytes.  [default: no limit]",
+    ),
+    _option(
+        "--rate-limit",
+        type=click.IntRange(min=0),
+        metavar="N",
+        help="Accept at most N reads and writes a second from each client.  Watches, renewals and revocations of "
+        "leases, probes and operators' requests do not count.  [default: no limit]",
+    ),
+    _option(
+        "--compact-after",
+        type=Seconds(min=0),
+        metavar="SECONDS",
+        help="Compact history of this age, such as 5min.  Like etcd's --auto-compaction-retention, but history also "
+        "ends by --history-age and --history-size.  [default: never]",
+    ),
+    _option(
+        "--history-age",
+        type=Seconds(min=0),
+        metavar="SECONDS",
+        help="Keep changes this long for watches and reads at a revision, also over restarts, unless they are "
+        f"compacted or exceed --history-size.  [default: {HISTORY_AGE_DEFAULT_S / 60:g}min]",
+    ),
+    _option(
+        "--history-size",
+        type=Size(),
+        help="The most memory for past changes, which are also in each snapshot.  It allows one change for each 2 "
+        f"KiB.  [default: {HISTORY_SIZE_DEFAULT >> 20}MiB, or 1/{MEMORY_PER_HISTORY} of the memory limit if that is "
+        "less]",
+    ),
+    _option(
+        "--snapshot-count",
+        type=click.IntRange(min=0),
+        metavar="N",
+        help="Write a snapshot and shorten the log after N entries, or 64 MiB, once they have half the size of the "
+        f"last snapshot.  [default: {RaftTiming().snapshot_entries}]",
+    ),
+    _option(
+        "--event-handler",
+        "event_handlers",
+        type=Line(),
+        multiple=True,
+        metavar="[FILTER=]COMMAND",
+        help="Run COMMAND on events, such as member-failed=/bin/alert or user:deploy='sh deploy.sh'; without FILTER, "
+        "on all events.  Can be given several times (in the environment: one per line).",
+    ),
+    _option("--replay", is_flag=True, help="When joining, also receive the latest user events from before."),
+    _option(
+        "--app",
+        type=NON_EMPTY,
+        metavar="MODULE:CLASS",
+        help="Run this state machine instead of the key-value store: a class with the methods of "
+        "quorate.StateMachine.  It must be the same on every server.",
+    ),
+    _option(
+        "--log-level",
+        type=Choice(LEVELS),
+        show_default=True,
+        help="Log messages of this level and above.",
+    ),
+    _option("--log-format", type=Choice(FORMATS), show_default=True, help="json: one object per line."),
+    _option("--fault-hooks", is_flag=True, hidden=True),
+]
+
+SERVER: Final = click.Command("start", params=_OPTIONS)
+"""Parses a server's options, and runs nothing."""
+config_option()(SERVER)
+
+
+def read_settings(given: NodeConfig | str | os.PathLike[str] | None) -> NodeConfig:
+    """The settings of a program's own server: those given, or those of a file, with the environment's over them.
+
+    Raises ConfigError.
+    """
+    arguments = []
+    if isinstance(given, str | os.PathLike) and not os.environ.get(environment("--config")):
+        arguments = ["--config", os.fspath(given)]
+    context = click.Context(SERVER)
+    try:
+        SERVER.parse_args(context, arguments)
+        source = context.get_parameter_source
+        options = {name: value for name, value in context.params.items() if source(name) != ParameterSource.DEFAULT}
+        if "tags" in options:
+            options["tags"] = joined(options["tags"])
+    except (QuorateError, click.UsageError) as error:
+        name_origin(error)
+        raise ConfigError(error.format_message() if isinstance(error, click.UsageError) else str(error)) from None
+    config = evolve(given if isinstance(given, NodeConfig) else DEFAULTS, **options)
+    config.check()
+    for line in environment_warnings(config):
+        _log.warning("%s", line)
+    return config
+
+
+def config_of(tags: tuple[dict[str, str], ...], **options: Any) -> NodeConfig:
+    """The settings that the parsed options of `SERVER` give.  Raises ConfigError."""
+    config = NodeConfig(tags=joined(tags), **{name: value for name, value in options.items() if value is not None})
+    config.check()
+    return config
+
+
+def environment_warnings(config: NodeConfig) -> list[str]:
+    """A line for each variable that looks like a setting and is none, or has quotes around its value.
+
+    Raises ConfigError if the server would start a cluster of its own, and a misspelt variable may have the others.
+    """
+    from storage.disk.raft_db import FILE_NAME as RAFT_DB
+
+    options = [option for parameter in SERVER.params for option in parameter.opts]
+    unknown = unknown_variables([*options, *CLIENT_OPTIONS])
+    is_alone = not (config.peers or config.bootstrap_expect or (config.data_dir / RAFT_DB).exists())
+    for variable, near in unknown.items():
+        if is_alone and near in (environment("--peer"), environment("--config")):
+            raise ConfigError(
+                f"{variable} is not a setting: did you mean {near}? Without a peer this server would start a new "
+                "cluster; if it should, give --bootstrap-expect 1"
+            )
+    quoted = [name for name in map(environment, options) if is_quoted(os.environ.get(name, ""))]
+    return [
+        *(f"{name} is not a setting{near and f': did you mean {near}?'}" for name, near in unknown.items()),
+        *(f"{name} has quotes around its value, and they are part of it: leave them out" for name in quoted),
+    ]

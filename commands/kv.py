@@ -30,6 +30,7 @@ from storage.kv.json_codec import (
 from storage.kv.keys import key_bytes, prefix_span
 from transport.client.errors import ClientError, OutcomeUnknown
 from transport.errors import QuorateError
+from transport.frozen_texts import ETCD_STORE_PREFIX, OWN_PREFIX, STORE_FULL
 from transport.limits import COMMAND_BYTES_MAX
 from transport.protocol import LINEARIZABLE, STALE
 from transport.util.text import shell_quoted, shortened
@@ -142,7 +143,7 @@ def _delete_prefix(remote: Remote, prefix: str) -> dict[str, Any]:
             except EtcdError as error:
                 is_old = (error.code, error.message) == LEVEL_TOO_LOW
                 why = "the cluster is below level 2: upgrade every server" if is_old else error.message
-                raise QuorateError(f"cannot delete by prefix: {why.removeprefix('quorate: ')}") from None
+                raise QuorateError(f"cannot delete by prefix: {why.removeprefix(OWN_PREFIX)}") from None
             except ClientError as error:
                 if not deleted:
                     raise
@@ -268,7 +269,7 @@ def compact(remote: Remote, revision: int | None) -> None:
                 result_of(client.propose(store.encode(CompactionRequest(revision))))
         except EtcdError as error:
             if (error.code, error.message) != COMPACTED:
-                why = error.message.removeprefix("etcdserver: mvcc: ").removeprefix("quorate: ")
+                why = error.message.removeprefix(ETCD_STORE_PREFIX).removeprefix(OWN_PREFIX)
                 raise QuorateError(f"cannot compact at revision {revision}: {why}") from None
     remote.show({"revision": revision}, lambda _: f"the history before revision {revision} is compacted")
 
@@ -284,7 +285,7 @@ def answer_of(result: bytes, kind: type[T]) -> T:
         decoded = None
     if isinstance(decoded, store.Failed):
         if decoded.is_over_quota:
-            raise StoreFull(store.STORE_FULL)
+            raise StoreFull(STORE_FULL)
         raise QuorateError(decoded.message)
     if not isinstance(decoded, kind):
         raise QuorateError("the servers run another state machine than the key-value store: `info` names it")

@@ -65,6 +65,9 @@ COMMANDS: Final = {
 }
 """The module of each command, in the order of the help."""
 
+_ETCD_OPTIONS = {"--cert-file": "--tls-cert", "--key-file": "--tls-key", "--trusted-ca-file": "--tls-client-ca"}
+"""Quorate's options by etcd's names for them."""
+
 
 class CommandTree(Group):
     """The commands of COMMANDS, which are imported when they are used."""
@@ -119,9 +122,9 @@ class CommandTree(Group):
 
 
 def _options_with_etcd_name(error: click.NoSuchOption) -> list[str]:
-    """The options whose help says that etcd has the unknown name for them."""
+    """The options of this command for which etcd has the unknown name."""
     options = [one for one in error.ctx.command.params if isinstance(one, click.Option)] if error.ctx else []
-    return [one.opts[0] for one in options if f"etcd calls it {error.option_name}." in (one.help or "")]
+    return [one.opts[0] for one in options if one.opts[0] == _ETCD_OPTIONS.get(error.option_name)]
 
 
 def _takes_arguments(command: click.Command) -> bool:

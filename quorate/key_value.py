@@ -17,7 +17,6 @@ from storage.kv.protocol import (
     LIST_BYTES_MAX,
     LIST_LIMIT_MAX,
     NUMBER_MAX,
-    STORE_FULL,
     VALUE_BYTES_MAX,
     Answered,
     Changed,
@@ -49,6 +48,7 @@ from storage.kv.protocol import (
     txn_error,
 )
 from transport.client.errors import BadRequest, ClientError, NotFound, Refused, RequestFailed, TooLarge
+from transport.frozen_texts import STORE_FULL
 from transport.limits import COMMAND_BYTES_MAX
 from transport.protocol import ForStore, Stale
 from transport.util.text import counted, is_utf8, shortened

@@ -12,6 +12,7 @@ from typing import Final
 from storage.envelope import MALFORMED, RAW, SESSION
 from storage.kv.protocol import Failed, encode
 from storage.state_machine import StateMachine, is_frozen_view
+from transport.frozen_texts import MACHINE_RAISED
 from transport.protocol import Failure, decode_outcomes, encode_outcomes
 from transport.util.decoding import decoder
 
@@ -23,7 +24,7 @@ STEP_BYTES: Final = 64 << 10
 
 _FAILED: Final = b"\xa6failed"
 """The tag of the store's `Failed` in MessagePack."""
-_RAISED: Final = b"the state machine raised"
+_RAISED: Final = MACHINE_RAISED.rstrip().encode()
 _decode_failed = decoder(Failed)
 
 

@@ -42,6 +42,7 @@ from storage.state_machine import (
     machine_error_text,
     snapshot_of,
 )
+from transport import frozen_texts
 from transport.limits import PAYLOAD_BYTES_MAX
 from transport.protocol import (
     ANSWERED_BEFORE,
@@ -484,7 +485,7 @@ class SessionMachine(StateMachine):
                         raise
                     _log.exception("a command of a session failed")
                     # The text may differ between servers, and the state must not: only the first answer has the text.
-                    kept[sequence] = Failure(f"the state machine raised {type(error).__name__}")
+                    kept[sequence] = Failure(frozen_texts.MACHINE_RAISED + type(error).__name__)
                     outcome = Failure(machine_error_text(error))
                     session.size += _RESULT_OVERHEAD_BYTES
             outcomes.append(outcome)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable
 from inspect import isasyncgenfunction, isgeneratorfunction
 from typing import Final, Protocol, TypeVar, runtime_checkable
 
+from transport.frozen_texts import MACHINE_RAISED
 from transport.util.public import public
 from transport.util.text import text_of
 
@@ -84,7 +85,7 @@ def snapshot_of(machine: StateMachine) -> Iterable[bytes]:
 
 def machine_error_text(error: Exception) -> str:
     """The answer if a method has raised all the same: one line, with the exception's type and text."""
-    return f"the state machine raised {text_of(error)[:_ERROR_CHARS_MAX]}"
+    return MACHINE_RAISED + text_of(error)[:_ERROR_CHARS_MAX]
 
 
 def depends_on_machine(error: BaseException) -> bool:

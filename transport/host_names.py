@@ -18,6 +18,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from transport.address import Address
+from transport.frozen_texts import CONNECTION_REFUSED
 from transport.util.greenlets import original
 
 Targets = dict[Address, tuple[int, Any]]
@@ -92,7 +93,7 @@ def probe(address: Address, timeout_s: float, tried: Collection[Address] = ()) -
     except OSError as trouble:
         return NoAnswer(trouble.strerror or str(trouble))
     if refused == len(targets):
-        return NoAnswer("connection refused", is_refused=True)
+        return NoAnswer(CONNECTION_REFUSED, is_refused=True)
     return second or NoAnswer(why)
 
 

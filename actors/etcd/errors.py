@@ -1,10 +1,11 @@
-"""gRPC's status codes, and the errors that do not come from the store.  Clients recognize errors by their text."""
+"""gRPC's status codes, and the errors that do not come from the store."""
 
 from typing import Final
 
 from storage.kv.etcd_protocol import INVALID_ARGUMENT as INVALID_ARGUMENT
 from storage.kv.etcd_protocol import RESOURCE_EXHAUSTED as RESOURCE_EXHAUSTED
 from storage.kv.etcd_protocol import EtcdError as EtcdError
+from transport import frozen_texts
 
 UNKNOWN: Final = 2
 DEADLINE_EXCEEDED: Final = 4
@@ -17,24 +18,24 @@ UNAVAILABLE: Final = 14
 UNAUTHENTICATED: Final = 16
 
 # After these three a write was certainly not made.
-NO_LEADER: Final = UNAVAILABLE, "etcdserver: no leader"
-STOPPED: Final = UNAVAILABLE, "etcdserver: server stopped"
-TOO_MANY_REQUESTS: Final = RESOURCE_EXHAUSTED, "etcdserver: too many requests"
+NO_LEADER: Final = UNAVAILABLE, frozen_texts.ETCD_NO_LEADER
+STOPPED: Final = UNAVAILABLE, frozen_texts.ETCD_STOPPED
+TOO_MANY_REQUESTS: Final = RESOURCE_EXHAUSTED, frozen_texts.ETCD_TOO_MANY_REQUESTS
 
-TIMED_OUT: Final = UNAVAILABLE, "etcdserver: request timed out"
+TIMED_OUT: Final = UNAVAILABLE, frozen_texts.ETCD_TIMED_OUT
 """A write may or may not have been made."""
 
-BAD_TRANSFEREE: Final = FAILED_PRECONDITION, "etcdserver: bad leader transferee"
+BAD_TRANSFEREE: Final = FAILED_PRECONDITION, frozen_texts.ETCD_BAD_TRANSFEREE
 
-AUTH_OFF: Final = FAILED_PRECONDITION, "etcdserver: authentication is not enabled"
-AUTH_FAILED: Final = INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
-NO_TOKEN: Final = INVALID_ARGUMENT, "etcdserver: user name is empty"
-BAD_TOKEN: Final = UNAUTHENTICATED, "etcdserver: invalid auth token"
-DENIED: Final = PERMISSION_DENIED, "etcdserver: permission denied"
-NO_SUCH_USER: Final = FAILED_PRECONDITION, "etcdserver: user name not found"
-NO_SUCH_ROLE: Final = FAILED_PRECONDITION, "etcdserver: role name not found"
+AUTH_OFF: Final = FAILED_PRECONDITION, frozen_texts.ETCD_AUTH_OFF
+AUTH_FAILED: Final = INVALID_ARGUMENT, frozen_texts.ETCD_AUTH_FAILED
+NO_TOKEN: Final = INVALID_ARGUMENT, frozen_texts.ETCD_NO_TOKEN
+BAD_TOKEN: Final = UNAUTHENTICATED, frozen_texts.ETCD_BAD_TOKEN
+DENIED: Final = PERMISSION_DENIED, frozen_texts.ETCD_DENIED
+NO_SUCH_USER: Final = FAILED_PRECONDITION, frozen_texts.ETCD_NO_SUCH_USER
+NO_SUCH_ROLE: Final = FAILED_PRECONDITION, frozen_texts.ETCD_NO_SUCH_ROLE
 
-SESSION_EXPIRED: Final = UNKNOWN, "mutex: session is expired"
-NOT_ELECTED: Final = UNKNOWN, "election: not leader"
-NOBODY_ELECTED: Final = UNKNOWN, "election: no leader"
-NO_LEADER_KEY: Final = UNKNOWN, '"leader" field must be provided'
+SESSION_EXPIRED: Final = UNKNOWN, frozen_texts.ETCD_SESSION_EXPIRED
+NOT_ELECTED: Final = UNKNOWN, frozen_texts.ETCD_NOT_ELECTED
+NOBODY_ELECTED: Final = UNKNOWN, frozen_texts.ETCD_NOBODY_ELECTED
+NO_LEADER_KEY: Final = UNKNOWN, frozen_texts.ETCD_NO_LEADER_KEY

@@ -19,6 +19,7 @@ from actors.etcd.methods import CHANGES, METHODS, Method
 from actors.etcd.sizes import result_bytes_max
 from actors.etcd.snapshot import Snapshots
 from actors.etcd.watch import Watches
+from transport.frozen_texts import ETCD_PREFIX
 from transport.links.port import peer_host
 from transport.telemetry import tracing
 from transport.telemetry.audit import DENIED, OK, REFUSED, UNKNOWN, Change
@@ -130,7 +131,7 @@ async def _audited(change: Change, answering: Awaitable[Any]) -> Any:
         outcome, why = _outcome(error), error.message
         raise
     finally:
-        change.log(outcome, why if why.startswith("etcdserver:") else "")  # other texts may name a key
+        change.log(outcome, why if why.startswith(ETCD_PREFIX) else "")  # other texts may name a key
 
 
 def _outcome(error: EtcdError) -> str:

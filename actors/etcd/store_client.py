@@ -27,6 +27,7 @@ from storage.kv import etcd_rules as rules
 from storage.kv.etcd_protocol import EtcdError
 from storage.kv.leases import Rights
 from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Failed, encode
+from transport.frozen_texts import ETCD_TIMED_OUT
 from transport.limits import COMMAND_BYTES_MAX
 from transport.util.decoding import decoder
 
@@ -41,7 +42,7 @@ _PART_BYTES: Final = 128 << 10
 _SMALL_VALUE_BYTES: Final = LIST_BYTES_MAX // 64
 
 _RANGE_ATTEMPTS: Final = 4
-_TIMED_OUT: Final = 14, "etcdserver: request timed out"
+_TIMED_OUT: Final = 14, ETCD_TIMED_OUT
 
 _SURELY_COMPACTED: Final = -2
 """A revision that every store refuses in a transaction."""
@@ -319,8 +320,7 @@ def result_of(answer: bytes) -> Any:
     if type(result) is Failed:
         if result.is_over_quota:
             raise EtcdError(*etcd.NO_SPACE)
-        # Below level 2 a store knows no such command, and says so in its own way.
-        if result.message.endswith("`$[0]`"):
+        if result.is_unknown_command:  # below level 2
             raise EtcdError(*etcd.LEVEL_TOO_LOW)
         raise EtcdError(etcd.INVALID_ARGUMENT, f"quorate: {result.message}")
     return result

@@ -49,6 +49,7 @@ from actors.gateway.operations.operations import Operations
 from actors.gossip.messages import MemberChanged
 from actors.raft.core.messages import AppliedUpTo, Follow, LeaderChanged, Read, Results, WhoLeads
 from actors.runtime.actor import Actor, Context, Died, Sender, handles
+from transport.frozen_texts import NOTHING_CHANGED
 from transport.operations import OPERATIONS, operation
 from transport.protocol import NO_GATEWAY, RESTORE_STEP, Code, LimitedRequest, Request, Response
 from transport.telemetry import tracing
@@ -64,7 +65,7 @@ if TYPE_CHECKING:
     from actors.gateway.operations.metrics import Samples
     from actors.gateway.operations.server_interface import Server
 
-_STOPPING: Final = "the server is stopping: ask another one; nothing was changed"
+_STOPPING: Final = f"the server is stopping: ask another one{NOTHING_CHANGED}"
 _FOR_RAFT: Final = frozenset(name for name, row in OPERATIONS.items() if row.answered_by == "raft")
 _NO_LEADER: Final = Code.NO_LEADER.value
 """Every answer is compared with it, and a member of an enum is slow to look up."""

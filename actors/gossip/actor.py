@@ -17,7 +17,7 @@ from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.events import DispatchError
 from actors.gossip.leave import ForceLeaveError
-from actors.gossip.member import Claim, Intent, Liveness, Status, claim_error
+from actors.gossip.member import Claim, Intent, Liveness, Status, claim_error, first_seen
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from actors.gossip.tags import TagsError, changed, tags_at_start, tags_error
 from actors.identity import Identity
@@ -264,7 +264,7 @@ class GossipActor(Actor):
         member = change.member
         level = logging.WARNING if member.status == Status.FAILED and not change.forgotten else logging.INFO
         status = "forgotten" if change.forgotten else member.status
-        is_said = change.reason in ("", f"{status} at {member.address}")
+        is_said = change.reason in ("", first_seen(status, member.address))
         why = "" if is_said else f" ({change.reason})"
         _log.log(level, "%s at %s is %s%s", member.name, member.address, status, why)
         for listener in self._listeners:

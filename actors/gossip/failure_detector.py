@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from actors.gossip.member import ADDRESS_CHARS_MAX, ADDRESS_TAKEN, Liveness, Status
+from actors.gossip.member import ADDRESS_CHARS_MAX, Liveness, Status
 from actors.gossip.messages import Ack, Nack, Ping, PingRequest, Stranger
+from transport.frozen_texts import ADDRESS_TAKEN
 
 if TYPE_CHECKING:
     from actors.gossip.context import Shared, Source

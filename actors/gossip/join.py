@@ -13,7 +13,7 @@ from attrs import frozen
 from msgspec import Struct
 
 from actors.gossip.context import INFO, WARNING, Deadlines
-from actors.gossip.member import REFUSED, Intent, Status, claim_error
+from actors.gossip.member import Intent, Status, claim_error
 from actors.gossip.messages import (
     ID_TAKEN,
     MYSELF,
@@ -31,6 +31,7 @@ from actors.gossip.messages import (
     LookElsewhere,
     Sync,
 )
+from transport.frozen_texts import CONNECTION_REFUSED
 from transport.util.text import escaped, shortened
 
 if TYPE_CHECKING:
@@ -164,7 +165,7 @@ class Joiner:
         for target in due:
             if target.nonce:
                 # A refused port ends an attempt at once: this one has got past it.
-                why = target.no_link if target.no_link != REFUSED else ""
+                why = target.no_link if target.no_link != CONNECTION_REFUSED else ""
                 self._fail(now, target, why or self._silence(target))
         for target in idle:
             if not self._must_wait():

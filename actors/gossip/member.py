@@ -14,6 +14,8 @@ from hashlib import blake2b
 from msgspec import Struct
 from msgspec.structs import replace
 
+from transport.frozen_texts import ADDRESS_TAKEN, CONNECTION_REFUSED
+
 ID_CHARS_MAX = 64
 NAME_CHARS_MAX = 128
 ADDRESS_CHARS_MAX = 255
@@ -27,9 +29,7 @@ DIGEST_MODULUS = 2 ** (8 * _DIGEST_BYTES)
 AGE_S_MAX = 10 * 365 * 24 * 3600
 
 # What an accuser may have seen when it saw more than silence. These words mean that the process itself is gone.
-REFUSED = "connection refused"
-ADDRESS_TAKEN = "its address belongs to another server now"
-PROCESS_GONE = frozenset((REFUSED, ADDRESS_TAKEN))
+PROCESS_GONE = frozenset((CONNECTION_REFUSED, ADDRESS_TAKEN))
 
 
 class Status(StrEnum):
@@ -198,3 +198,8 @@ def add_accusers(known: tuple[Accusation, ...], more: tuple[Accusation, ...]) ->
         if better or (before is None and len(by) < ACCUSERS_MAX):
             by[accusation.by] = accusation
     return known if tuple(by.values()) == known else tuple(by.values())
+
+
+def first_seen(status: str, address: str) -> str:
+    """The reason for a member that was not known before.  It adds nothing to the member's line in the log."""
+    return f"{status} at {address}"

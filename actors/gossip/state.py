@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from actors.gossip.context import WARNING, Deadlines
 from actors.gossip.member import (
-    ADDRESS_TAKEN,
     PROCESS_GONE,
     Accusation,
     Intent,
@@ -17,9 +16,11 @@ from actors.gossip.member import (
     Status,
     add_accusers,
     claim_error,
+    first_seen,
     merge,
 )
 from actors.gossip.messages import DropMember, Gossip, ReserveIncarnations, StoreClock, StoreMember
+from transport.frozen_texts import ADDRESS_TAKEN
 from transport.util.text import counted
 
 if TYPE_CHECKING:
@@ -162,7 +163,7 @@ class MemberStates:
             self._shared.note_once(WARNING, f"more than {MEMBERS_MAX} members are known: new ones are not let in")
             return
         if claim.intent is not Intent.PRUNED:
-            self._shared.record(now, claim.id, "met", f"{claim.status.value} at {claim.address}", by=teller)
+            self._shared.record(now, claim.id, "met", first_seen(claim.status, claim.address), by=teller)
         self._put(now, None, replace(claim, age_s=0), since=now - claim.age_s, tell=tell)
 
     def _settle(self, now: float, known: Claim, merged: Claim, teller: str, *, tell: bool = True) -> None:

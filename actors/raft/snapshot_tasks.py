@@ -253,10 +253,10 @@ class SnapshotMaker:
         self.waits_for, self._is_failing = None, False
         self._serve()
 
-    def give_up(self, index: int, reason: str) -> None:
+    def give_up(self, index: int, reason: str, *, is_overtaken: bool = False) -> None:
         """Say that the snapshot has failed, and wait a while before the next."""
         self._not_before = self._context.now() + PAUSE_AFTER_FAILURE_S
-        self._is_failing = reason != _OVERTAKEN
+        self._is_failing = not is_overtaken
         _log.warning("gave up a snapshot at %d: %s", index, reason)
         self._refuse(index, reason)
 
@@ -324,7 +324,7 @@ class SnapshotMaker:
         newer = self._core.state.snapshot
         if error or term is None or (newer is not None and newer.index >= index):
             self._applier.bytes_since_snapshot += covered
-            self.give_up(index, error or _OVERTAKEN)
+            self.give_up(index, error or _OVERTAKEN, is_overtaken=not error)
             return
         self._saved_bytes = store_bytes
         self._save(SnapshotSave(index, term, configuration, [], 0, 0, discard_log=False, staged=count, size=size))

@@ -29,7 +29,6 @@ NEXT_PASS_S = 0.03
 WAITING_PASS_S = 0.1
 """Until the next pass when a change becomes due by itself."""
 ASK_TIMEOUT_S = 2.0
-REFUSED = "refused: "
 
 _log = logger("quorate.reconciler")
 
@@ -166,8 +165,8 @@ class Reconciler(Actor):
             if self._reasons.get(server) == reason:
                 continue
             name, address = known[server]
-            _log.log(logging.WARNING if reason.startswith(REFUSED) else logging.DEBUG, "%s: %s", name, reason)
-            if reason.startswith(REFUSED):
+            _log.log(logging.WARNING if server in decision.refused else logging.DEBUG, "%s: %s", name, reason)
+            if server in decision.refused:
                 self._events.tell(Decided("refused", server, name, address, reason))
         self._reasons = dict(decision.reasons)
 

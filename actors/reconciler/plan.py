@@ -35,6 +35,7 @@ from actors.gossip.member import Member, Status
 from actors.raft.core.configuration import SERVERS_MAX
 from actors.raft.core.messages import Configure, RaftView, ServerView
 from actors.reconciler.zones import evens_out, zone_of
+from transport.frozen_texts import ENOUGH_VOTERS
 
 STALE_S = 60.0
 """How long a server of the configuration may be unknown to gossip and silent before it is stale."""
@@ -47,12 +48,24 @@ FRESH_LEADER_FACTOR = 1.1
 STABILITY_WAIVED_BELOW_VOTERS = 3
 RELAPSE_FACTOR = 4
 """A server that loses its vote to a stall again has to be stable for so many times as long as before, up to an hour."""
-ENOUGH_VOTERS = "standby: there are {} voters"
-"""The prefix of the reason for a standby whose vote is not needed.  Standbys of other releases parse it too."""
 STALLED = "failed: it answers, but does not store entries"
 
+_VOTER = "voter"
+"""The reason that gives way to any other."""
 _HOUR_S = 3600.0
 _GONE = frozenset((Status.LEFT, Status.LEAVING))
+
+
+class Waiting(str):
+    """A reason that ends soon by itself."""
+
+    __slots__ = ()
+
+
+class Refusal(str):
+    """The reason why a change is not made although it is wanted.  Operators are warned of it."""
+
+    __slots__ = ()
 
 
 @frozen
@@ -226,10 +239,10 @@ class Cluster:
             return "standby: it is stopping"
         ill = self.why_ill(server) or ("suspected" if self.status(server.id) == Status.SUSPECT else "")
         if ill:
-            return f"waiting: {ill}"
+            return Waiting(f"waiting: {ill}")
         stable_s = self.now - self.history.healthy_since.get(server.id, self.now)
         if stable_s < (needed_s := self._stable_s(server)):
-            return f"waiting: stable for {stable_s:.1f} of {needed_s:g} s"
+            return Waiting(f"waiting: stable for {stable_s:.1f} of {needed_s:g} s")
         return ""
 
     # --- all servers ---
@@ -274,9 +287,9 @@ class Cluster:
         rest = [voter for voter in voters if voter.id != server.id]
         up, up_rest = sum(map(self.is_up, voters)), sum(map(self.is_up, rest))
         if up * 2 <= len(voters):
-            return f"refused: only {up} of the {len(voters)} voters are up"
+            return Refusal(f"refused: only {up} of the {len(voters)} voters are up")
         if up_rest * 2 <= len(rest):
-            return f"refused: only {up_rest} of the {len(rest)} voters left would be up"
+            return Refusal(f"refused: only {up_rest} of the {len(rest)} voters left would be up")
         return ""
 
     def is_needed_despite_stop(self, server: ServerView) -> bool:
@@ -294,7 +307,7 @@ class Cluster:
         """Why the cluster should not depend on one more vote, this server's; "" when it can."""
         votes = len(self.voters) + 1
         up = sum(map(self.is_up, self.voters)) + self.is_up(standby)
-        return "" if up * 2 > votes else f"refused: only {up} of the {votes} voters would be up"
+        return "" if up * 2 > votes else Refusal(f"refused: only {up} of the {votes} voters would be up")
 
     def changes_votes(self, change: Configure) -> bool:
         is_voter = any(voter.id == change.id for voter in self.voters)
@@ -344,6 +357,7 @@ class Decision(Struct, frozen=True):
     look_again: whether another change becomes due soon by itself.
     why: the reason of the change; `reasons` may hold an earlier refusal instead.
     needs_probe: whether a change waits for disks to store something, so that an idle leader should write.
+    refused: the ids of the servers whose reason is a refusal.
     """
 
     change: Configure | None
@@ -351,6 +365,7 @@ class Decision(Struct, frozen=True):
     look_again: bool
     why: str = ""
     needs_probe: bool = False
+    refused: frozenset[str] = frozenset()
 
 
 @define
@@ -372,11 +387,13 @@ class Planner:
         new = next((change for change in due if change not in refused), None)
         if new is not None:
             reasons[new.id] = due[new]
-        reasons |= {change.id: f"refused: {why}" for change, why in refused.items()}
-        look_again = new is not None or any(reason.startswith("waiting: ") for reason in reasons.values())
+        reasons |= {change.id: Refusal(f"refused: {why}") for change, why in refused.items()}
+        look_again = new is not None or any(isinstance(reason, Waiting) for reason in reasons.values())
         change = new or next(iter(refused), None)
         why = "" if change is None else due[change]
-        return Decision(change if view.is_settled else None, reasons, look_again, why, needs_probe)
+        refused_ids = frozenset(server for server, reason in reasons.items() if isinstance(reason, Refusal))
+        texts = {server: str(reason) for server, reason in reasons.items()}  # msgspec encodes no subclass of str
+        return Decision(change if view.is_settled else None, texts, look_again, why, needs_probe, refused_ids)
 
     def refused(self, change: Configure, why: str) -> None:
         self._refused.pop(change, None)
@@ -384,7 +401,7 @@ class Planner:
 
     def why_not_remove(self, server: ServerView, members: Iterable[Member], view: RaftView, now: float) -> str:
         """Why an operator cannot have this server removed; "" when it can be."""
-        return self._cluster(now, members, view).why_needed(server)
+        return str(self._cluster(now, members, view).why_needed(server))
 
     def _cluster(self, now: float, members: Iterable[Member], view: RaftView, stopping: Container[str] = ()) -> Cluster:
         self._history = self._history or History(now)
@@ -409,7 +426,7 @@ def _apply_rules(cluster: Cluster) -> tuple[dict[Configure, str], dict[str, str]
         for change, server_id, reason in rule(cluster):
             if change is not None:
                 due.setdefault(change, reason)
-            if reasons.get(server_id, "voter") == "voter":
+            if reasons.get(server_id, _VOTER) is _VOTER:
                 reasons[server_id] = reason
     return due, reasons
 
@@ -423,7 +440,7 @@ def _hold_unproven(cluster: Cluster, due: dict[Configure, str], reasons: dict[st
     if unproven:
         for change in changes:
             del due[change]
-            reasons[change.id] = f"waiting: {unproven[0].name} has to show that it stores entries"
+            reasons[change.id] = Waiting(f"waiting: {unproven[0].name} has to show that it stores entries")
     return bool(unproven)
 
 
@@ -439,7 +456,7 @@ def _departures(cluster: Cluster) -> Proposals:
 
 def _demote_silent_voters(cluster: Cluster, leaver: ServerView) -> Proposals:
     """Take the votes of silent servers, even below `--min-voters`: the leaver ends soon, and the quorum with it."""
-    yield None, leaver.id, "waiting: too few of the other voters have answered since it began to stop"
+    yield None, leaver.id, Waiting("waiting: too few of the other voters have answered since it began to stop")
     for voter in filter(cluster.is_failing, cluster.voters):
         yield _unless_needed(cluster, "demote", voter, f"demoting: it is down, and {leaver.name} has to leave")
 
@@ -472,10 +489,10 @@ def _addition(cluster: Cluster, member: Member) -> Proposals:
             removal = _unless_needed(cluster, "remove", other, why)
             yield removal
             if removal[0] is not None or other is holder:
-                yield None, member.id, f"waiting: {other.name} has to be out first, which had its {what}"
+                yield None, member.id, Waiting(f"waiting: {other.name} has to be out first, which had its {what}")
                 return
     if holder is not None:
-        yield None, member.id, f"refused: {holder.name} is alive at the same address {member.address}"
+        yield None, member.id, Refusal(f"refused: {holder.name} is alive at the same address {member.address}")
         return
     failed = [server for server in cluster.view.servers if not server.voter and cluster.has_failed(server)]
     if failed and len(cluster.view.servers) >= SERVERS_MAX:
@@ -507,7 +524,7 @@ def _votes(cluster: Cluster) -> Proposals:
     yield from _surplus(cluster, voters)
     yield from _standbys(cluster, voters)
     for voter in voters:
-        yield None, voter.id, STALLED if voter.is_stalled and cluster.is_alive(voter) else "voter"
+        yield None, voter.id, STALLED if voter.is_stalled and cluster.is_alive(voter) else _VOTER
 
 
 def _surplus(cluster: Cluster, voters: list[ServerView]) -> Proposals:
@@ -549,7 +566,7 @@ def _standbys(cluster: Cluster, voters: list[ServerView]) -> Proposals:
         elif is_full:
             yield None, standby.id, f"{ENOUGH_VOTERS.format(len(voters))} (--max-voters {voters_max})"
         else:
-            yield None, standby.id, obstacles[standby.id] or "waiting: others are promoted or demoted first"
+            yield None, standby.id, obstacles[standby.id] or Waiting("waiting: others are promoted or demoted first")
 
 
 def _is_move_due(cluster: Cluster, standby: ServerView) -> bool:
@@ -571,7 +588,7 @@ def _move(cluster: Cluster, standby: ServerView, obstacle: str) -> Proposal:
         return None, standby.id, obstacle
     over = "the sides of the dispute" if cluster.has_sides else "the zones"
     if doubtful := cluster.doubtful_voters(standby):
-        return None, standby.id, f"waiting: votes are spread over {over} once {doubtful[0].name} has answered"
+        return None, standby.id, Waiting(f"waiting: votes are spread over {over} once {doubtful[0].name} has answered")
     return cluster.change("promote", standby), standby.id, f"promoting: it spreads the votes over {over}"
 
 
@@ -590,7 +607,7 @@ def _candidate(cluster: Cluster, standby: ServerView, *, is_full: bool) -> Propo
     elif not is_full and (refusal := cluster.why_not_promote(standby)):
         yield None, standby.id, refusal
     elif doubtful and replaces:
-        yield None, standby.id, f"waiting: takes the vote of {doubtful[0].name} if that does not come back"
+        yield None, standby.id, Waiting(f"waiting: takes the vote of {doubtful[0].name} if that does not come back")
     elif not is_full:
         yield cluster.change("promote", standby), standby.id, "promoting: healthy and stable"
 

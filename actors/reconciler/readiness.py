@@ -11,7 +11,8 @@ from math import inf
 from attrs import define
 
 from actors.raft.core.messages import RaftView
-from actors.reconciler.plan import ENOUGH_VOTERS, Policy, has_answered
+from actors.reconciler.plan import Policy, has_answered
+from transport.frozen_texts import ENOUGH_VOTERS
 
 
 @define

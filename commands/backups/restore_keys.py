@@ -32,9 +32,10 @@ from storage.backup.store_draft import PART_KEYS_MAX, Records
 from storage.kv.etcd_protocol import EtcdError, KeyValue, LeaseLeasesRequest, LeaseLeasesResponse, ResponseHeader
 from storage.kv.keys import all_key_bytes, key_bytes
 from storage.kv.keyspace import PLAUSIBLE_US, Keyspace
-from storage.kv.protocol import OLD_VALUE_BYTES_MAX, STORE_FULL, encode
+from storage.kv.protocol import OLD_VALUE_BYTES_MAX, encode
 from storage.kv.records import first_head, is_lock, key_value, record_of
 from transport.client.errors import Refused
+from transport.frozen_texts import STORE_FULL
 from transport.protocol import encode_payload
 from transport.util.text import counted
 

@@ -22,6 +22,7 @@ from msgspec import Struct
 from commands.move.plan import Key
 from storage.kv.etcd_protocol import COMPACTED, RESOURCE_EXHAUSTED
 from transport.errors import QuorateError, UnreachableError
+from transport.frozen_texts import ETCD_ABOUT_USER, ETCD_BUSY, ETCD_NO_GATEWAY, ETCD_NO_METHOD, ETCD_OLD_TOKEN
 
 EVERY_KEY: Final[dict[str, Any]] = {"key": b"\0", "range_end": b"\0"}
 SILENCE_S: Final = 3.0
@@ -31,8 +32,6 @@ IN_FLIGHT: Final = 32
 PAGE_BYTES: Final = 4 << 20
 PAGE_KEYS_MAX: Final = 16_384
 NO_SUCH_METHOD: Final = 12
-_NO_GATEWAY: Final = "404 page not found"
-"""What etcd answers without its JSON gateway, which is off by default under --config-file."""
 _UNAUTHENTICATED: Final = 16
 _TRANSIENT: Final = {1, 2, 4, 13, 14}
 """gRPC's codes for cancelled, unknown, too late, internal and unavailable."""
@@ -55,7 +54,7 @@ class RefusedError(QuorateError):
     """A server has refused a request.  why: gRPC's code and etcd's text."""
 
     def __init__(self, side: str, code: int, message: str) -> None:
-        needs_user = code in (7, _UNAUTHENTICATED) or "user" in message
+        needs_user = code in (7, _UNAUTHENTICATED) or ETCD_ABOUT_USER in message
         super().__init__(f"the {side} refuses: {message}" + (f"; check --{side}-user" if needs_user else ""))
         self.code, self.why = code, (code, message)
 
@@ -124,9 +123,9 @@ class Endpoints:
                 return await self._attempt(url, path, request, wait_s)
             except RefusedError as error:
                 code, why = error.why
-                if token and (code == _UNAUTHENTICATED or "auth store is old" in why):
+                if token and (code == _UNAUTHENTICATED or ETCD_OLD_TOKEN in why):
                     self._token = "" if token == self._token else self._token
-                elif code not in _TRANSIENT and "too many requests" not in why:
+                elif code not in _TRANSIENT and ETCD_BUSY not in why:
                     raise
             except aiohttp.ClientConnectorCertificateError as error:
                 why = str(error.certificate_error)
@@ -226,14 +225,14 @@ class Endpoints:
             answer = Answer()
         error = answer.error if isinstance(answer.error, Answer) else answer
         if code := error.code or error.grpc_code:
-            raise RefusedError(side, NO_SUCH_METHOD if error.message == "Not Found" else code, error.message)
+            raise RefusedError(side, NO_SUCH_METHOD if error.message == ETCD_NO_METHOD else code, error.message)
         answer = answer.result or answer
         if not answer.header.cluster_id:
             if status >= 500 or (status == 200 and self.cluster_id):
                 raise ConnectionError(f"HTTP {status} without an answer")
             text = body[:120].decode(errors="replace").strip().partition("\n")[0]
             why = f"{url} answers HTTP {status} ({text}); give a client URL of etcd 3.4 or later, or Quorate's --etcd"
-            if text == _NO_GATEWAY:
+            if text == ETCD_NO_GATEWAY:
                 why = (
                     f"{url} does not serve etcd's JSON gateway (HTTP 404). If it is a client URL of etcd 3.4 or later, "
                     "restart that etcd with `enable-grpc-gateway: true` in its --config-file, or --enable-grpc-gateway"

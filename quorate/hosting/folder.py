@@ -24,8 +24,6 @@ ERROR: Final = "error"
 """The note that says why the last server has ended."""
 RECOVERED: Final = "recovered"
 """The note with the ids of the server's clusters, if it has moved by a recovery.  The present one is last."""
-LEFT: Final = "it has left the cluster"
-"""The one reason after which a server is not restarted."""
 MANAGER: Final = "manager-"
 """With a process's name, a note which says that this process may start more workers."""
 

@@ -15,11 +15,12 @@ from typing import Final
 
 from actors.config import NodeConfig
 from actors.server.node import Node
-from quorate.hosting.folder import ERROR, LEFT, RECOVERED, Flag, Folder, Locks
+from quorate.hosting.folder import ERROR, RECOVERED, Flag, Folder, Locks
 from quorate.settings.log_setup import configure_logs
 from quorate.settings.trace_setup import exported_traces
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
+from transport.frozen_texts import HOSTED_SERVER_LEFT
 from transport.open_files import raise_open_files
 from transport.telemetry.logs import logger
 
@@ -87,7 +88,7 @@ class _Server:
             self._locks.free(Flag.READY)
             reason = "it was stopped"
             if ends[0].done():
-                reason = f"it gave up: {node._gave_up}" if ends[0].result() else LEFT
+                reason = f"it gave up: {node._gave_up}" if ends[0].result() else HOSTED_SERVER_LEFT
         _log.info("the server has ended: %s", reason)
         return reason
 

@@ -18,10 +18,11 @@ from typing import Final
 from attrs import asdict
 
 from actors.config import ConfigError, NodeConfig
-from quorate.hosting.folder import ERROR, LEFT, MANAGER, RECOVERED, SETTINGS, Flag, Folder, Locks
+from quorate.hosting.folder import ERROR, MANAGER, RECOVERED, SETTINGS, Flag, Folder, Locks
 from quorate.hosting.manager import find_manager
 from storage.disk.data_dir import make_folder
 from transport.errors import QuorateError
+from transport.frozen_texts import HOSTED_SERVER_LEFT
 from transport.telemetry.logs import logger
 from transport.util.forks import tell_forks
 from transport.util.greenlets import original
@@ -191,7 +192,7 @@ class Worker:
             self.failure = f"the hosted server has ended: {reason}"
             self._restart_at = now + _PAUSES_S[min(self._restarts, len(_PAUSES_S) - 1)]
             self._restarts += 1
-        if now >= self._restart_at and reason != LEFT:
+        if now >= self._restart_at and reason != HOSTED_SERVER_LEFT:
             self._restart_at = None
             self._start_server()
 

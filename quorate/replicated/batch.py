@@ -24,6 +24,7 @@ from quorate.sync_client import _run
 from storage.kv.commit_protocol import Commit, Fetched, Retry, Ticket
 from storage.kv.protocol import Changed, encode
 from transport.client.errors import BadRequest, ClientError, Refused, TooLarge
+from transport.frozen_texts import NOT_A_COMMAND
 from transport.protocol import ForStore
 
 _FETCHES: Final = 16
@@ -341,6 +342,6 @@ def _decoded(result: bytes, kind: Any) -> Any:
     try:
         return _result(result, kind)
     except BadRequest as error:
-        if not str(error).startswith("not a command"):
+        if not str(error).startswith(NOT_A_COMMAND):
             raise
     raise Refused("replicated classes need a cluster of level 3: upgrade every server, then see `quorate status`")

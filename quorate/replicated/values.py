@@ -21,6 +21,8 @@ import attrs
 import msgspec
 import msgspec.inspect
 
+from transport.frozen_texts import MSGSPEC_NULL_FOR_FLOAT
+
 SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
 _FAILURES = (msgspec.MsgspecError, TypeError, ValueError, ArithmeticError, RecursionError)
 _EXACT = frozenset({str, int, bytes, type(None)})
@@ -113,7 +115,7 @@ class ValueCodec:
             raise self._refusal(error) from None
 
     def _refusal(self, error: Exception) -> TypeError:
-        hint = " (JSON has null for None, NaN and infinity)" if "`float`, got `null`" in str(error) else ""
+        hint = " (JSON has null for None, NaN and infinity)" if MSGSPEC_NULL_FOR_FLOAT in str(error) else ""
         return TypeError(f"{self.label} cannot store this value: {_one_line(error)}{hint}")
 
 

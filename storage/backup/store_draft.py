@@ -23,9 +23,9 @@ from storage.kv.history import History
 from storage.kv.keys import KEY_BYTES_MAX
 from storage.kv.keyspace import Keyspace
 from storage.kv.leases import LEASES_MAX
-from storage.kv.protocol import STORE_FULL
 from storage.kv.records import is_whole, leases_in, next_record, revision_of, value_of
 from storage.kv.sorted_map import SortedMap
+from transport import frozen_texts
 from transport.util.decoding import decoder
 
 PART_KEYS_MAX: Final = 4_096
@@ -131,7 +131,7 @@ class Draft:
         if store.sweeps:
             return "a large delete is still in progress, and would remove restored keys: run the restore again"
         if 0 < plan.quota < self._size:
-            return STORE_FULL
+            return frozen_texts.STORE_FULL
         if store.revision >= plan.first_revision or any(map(store.leases.get, leases)):
             return "the store has meanwhile used a revision or a lease id that the restore needs: run it again"
         if len(store.leases) + len(leases) > LEASES_MAX:

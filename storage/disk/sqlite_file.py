@@ -33,6 +33,7 @@ import msgspec
 
 from storage.disk.wal import FilePair, check_wal
 from storage.errors import CorruptFile, FileGone, FullAtSync, StorageError, SyncError, WriteError
+from transport.frozen_texts import SQLITE_BAD_HEADER
 from transport.telemetry.logs import logger
 from transport.util.forks import cover_files, keep_for_ever, tell_forks
 
@@ -349,8 +350,7 @@ def explained(path: Path, error: sqlite3.Error) -> StorageError:
     if code is None:
         # Not SQLite but Python's module: misuse, or a column of text that is no UTF-8.
         return StorageError(f"{path}: {error}") if isinstance(error, _MISUSE) else CorruptFile(path, "garbled text")
-    # Older SQLites have only a text for some damaged headers.
-    if code & _PRIMARY in _CORRUPT or str(error) == "unsupported file format":
+    if code & _PRIMARY in _CORRUPT or str(error) == SQLITE_BAD_HEADER:
         return CorruptFile(path, str(error))
     if code == sqlite3.SQLITE_FULL:
         return WriteError(f"cannot write {path}: the disk is full; free some space")

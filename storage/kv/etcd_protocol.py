@@ -13,6 +13,8 @@ from typing import Final, TypeAlias
 
 from msgspec import Struct
 
+from transport import frozen_texts
+
 VISITS_MAX = 16_384
 """How many keys one command may compare, read and delete. A larger range is deleted in steps, outside transactions."""
 NESTED_OPS_MAX = 1_024
@@ -400,26 +402,25 @@ class EtcdError(Exception):
         self.compact_revision = compact_revision
 
 
-# Clients of etcd recognize errors by these texts.
-EMPTY_KEY: Final = 3, "etcdserver: key is not provided"
-KEY_NOT_FOUND: Final = 3, "etcdserver: key not found"
-VALUE_PROVIDED: Final = 3, "etcdserver: value is provided"
-LEASE_PROVIDED: Final = 3, "etcdserver: lease is provided"
-TOO_MANY_OPS: Final = 3, "etcdserver: too many operations in txn request"
-DUPLICATE_KEY: Final = 3, "etcdserver: duplicate key given in txn request"
-TOO_LARGE: Final = 3, "etcdserver: request is too large"
-LEASE_NOT_FOUND: Final = 5, "etcdserver: requested lease not found"
-LEASE_EXISTS: Final = 9, "etcdserver: lease already exists"
-TTL_TOO_LARGE: Final = 11, "etcdserver: too large lease TTL"
-NO_SPACE: Final = 8, "etcdserver: mvcc: database space exceeded"
-COMPACTED: Final = 11, "etcdserver: mvcc: required revision has been compacted"
-FUTURE_REVISION: Final = 11, "etcdserver: mvcc: required revision is a future revision"
+EMPTY_KEY: Final = 3, frozen_texts.ETCD_EMPTY_KEY
+KEY_NOT_FOUND: Final = 3, frozen_texts.ETCD_KEY_NOT_FOUND
+VALUE_PROVIDED: Final = 3, frozen_texts.ETCD_VALUE_PROVIDED
+LEASE_PROVIDED: Final = 3, frozen_texts.ETCD_LEASE_PROVIDED
+TOO_MANY_OPS: Final = 3, frozen_texts.ETCD_TOO_MANY_OPS
+DUPLICATE_KEY: Final = 3, frozen_texts.ETCD_DUPLICATE_KEY
+TOO_LARGE: Final = 3, frozen_texts.ETCD_TOO_LARGE
+LEASE_NOT_FOUND: Final = 5, frozen_texts.ETCD_LEASE_NOT_FOUND
+LEASE_EXISTS: Final = 9, frozen_texts.ETCD_LEASE_EXISTS
+TTL_TOO_LARGE: Final = 11, frozen_texts.ETCD_TTL_TOO_LARGE
+NO_SPACE: Final = 8, frozen_texts.ETCD_NO_SPACE
+COMPACTED: Final = 11, frozen_texts.ETCD_COMPACTED
+FUTURE_REVISION: Final = 11, frozen_texts.ETCD_FUTURE_REVISION
 
 INVALID_ARGUMENT: Final = 3
 RESOURCE_EXHAUSTED: Final = 8
-LEVEL_TOO_LOW: Final = 14, "quorate: etcd's API needs a cluster at level 2: upgrade every server"
+LEVEL_TOO_LOW: Final = 14, frozen_texts.LEVEL_TOO_LOW
 NO_STORE: Final = 12, "quorate: the cluster runs another state machine than the key-value store"
-NOT_BEGUN: Final = 14, "quorate: the store is at revision 0, and etcd's first is 1"
+NOT_BEGUN: Final = 14, frozen_texts.NOT_BEGUN
 
 Command: TypeAlias = (
     PutRequest

@@ -34,6 +34,7 @@ from storage.kv.protocol import (
     txn,
     txn_error,
 )
+from transport.frozen_texts import MSGSPEC_AT_OP, MSGSPEC_AT_TEST, MSGSPEC_NO_OP, MSGSPEC_PLACE
 from transport.util.text import decoded_text, escaped, odd_character, shortened
 
 
@@ -137,14 +138,14 @@ def parse_txn(text: bytes) -> bytes:
 
 def _explained(error: str, text: str) -> str:
     """A decoder's error with the line for a number of bytes, and with the words that stand at its place."""
-    if found := re.search(r"\(byte (\d+)\)", error):
+    if found := re.search(MSGSPEC_PLACE, error):
         before = text.encode()[: int(found[1])].decode(errors="ignore")
         line, column = before.count("\n") + 1, len(before) - before.rfind("\n")
         odd = odd_character(text[len(before) :])
         return f"{error[: found.start()]}(line {line}, column {column}){odd and f': {odd}'}"
-    if error.endswith(".op`") or "field `op`" in error:
+    if error.endswith(MSGSPEC_AT_OP) or MSGSPEC_NO_OP in error:
         return f"{error}: the operations are put, delete and get"
-    if error.endswith(".test`"):
+    if error.endswith(MSGSPEC_AT_TEST):
         return f"{error}: the tests are {', '.join(get_args(Test))}"
     return error
 

@@ -22,6 +22,7 @@ from storage.kv import protocol as kv
 from storage.kv.keys import key_bytes, key_text
 from storage.kv.keyspace import Keyspace
 from storage.kv.leases import LEASES_MAX, Lease, Rights
+from transport import frozen_texts
 
 FROM_LEVEL: Final = 3
 RANDOM_BITS: Final = 32
@@ -29,7 +30,7 @@ RANDOM_BITS: Final = 32
 SURE_SHARE: Final = LEASES_MAX // 3
 """A client gets this many leases as long as any are free."""
 
-_DENIED: Final = 7, "etcdserver: permission denied"
+_DENIED: Final = 7, frozen_texts.ETCD_DENIED
 
 
 def mark_of(prefixes: Iterable[str]) -> int:
@@ -64,7 +65,11 @@ def refusal(keys: Keyspace, limited: kv.Limited | kv.LimitedQuery) -> kv.Failed 
     lease = _forbidden_lease(keys, request, rights)
     if lease is None:
         return None
-    return kv.Failed("bad_request", f"lease {lease.id} {kv.FOREIGN_LEASE}") if is_native else etcd.Refusal(*_DENIED)
+    return (
+        kv.Failed("bad_request", f"lease {lease.id} {frozen_texts.FOREIGN_LEASE}")
+        if is_native
+        else etcd.Refusal(*_DENIED)
+    )
 
 
 def _forbidden_lease(keys: Keyspace, request: object, rights: Rights) -> Lease | None:

@@ -19,6 +19,7 @@ from storage.kv.commit_protocol import Commit, Fetch, Fetched, Retry
 from storage.kv.keys import KEY_BYTES_MAX as KEY_BYTES_MAX
 from storage.kv.keys import Span, key_bytes, prefix_span, span_of
 from storage.kv.leases import Rights
+from transport.frozen_texts import AT_TAG, FOREIGN_LEASE, STORE_FULL
 from transport.util.decoding import UNDECODABLE, Decode, decoder
 from transport.util.public import public
 
@@ -312,6 +313,11 @@ class Failed(msgspec.Struct, tag="failed", array_like=True, frozen=True, gc=Fals
         """Whether the client has no right to a lease. Clients of earlier releases could not decode a new code."""
         return self.code == "bad_request" and self.message.endswith(FOREIGN_LEASE)
 
+    @property
+    def is_unknown_command(self) -> bool:
+        """Whether the cluster's level has no command or query with that tag."""
+        return self.message.endswith(AT_TAG)
+
 
 Command: TypeAlias = Put | PutMany | Delete | Cas | PutIf | DeleteIf | Txn | Grant | Renew | Revoke | Commit
 COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
@@ -331,12 +337,9 @@ decode_query = msgspec.msgpack.Decoder(Query | etcd.Query | LimitedQuery).decode
 decode_result: Decode[KvResult] = decoder(KvResult)
 """The result of a command or query. Raises ValueError when the bytes are not a result."""
 
-FOREIGN_LEASE: Final = "has an owner or keys outside the prefixes of this token or key file: use a lease of your own"
-STORE_FULL: Final = "the store is full: delete keys, or raise --quota; nothing was changed"
 OVER_QUOTA: Final = encode(["txn", [], [[STORE_FULL]], []])
 """Stands in the log for a refused command (storage/quota.py). No release knows this operation, so each refuses it and
-quotes its name. That needs no new level, and clients of earlier releases show the reason too. The text must never
-change.
+quotes its name. That needs no new level, and clients of earlier releases show the reason too.
 """
 
 LONG_MARK: Final = b"list"

@@ -7,7 +7,7 @@ the same ones on every server. Those of etcd's API are passed on to etcd_command
 from collections.abc import Callable, Iterable, Sequence
 from operator import eq, gt, lt, ne
 from sys import maxsize
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import msgspec
 
@@ -28,7 +28,6 @@ from storage.kv.protocol import (
     NUMBER_MAX,
     OLD_VALUE_BYTES_MAX,
     OVER_QUOTA,
-    STORE_FULL,
     TXN_ANSWER_BYTES_MAX,
     TXN_OPS_MAX,
     VALUE_BYTES_MAX,
@@ -57,6 +56,7 @@ from storage.kv.protocol import (
     Put,
     PutIf,
     PutMany,
+    Query,
     Renew,
     Revoke,
     Txn,
@@ -77,13 +77,12 @@ from storage.kv.read_views import LIST_VIEWS_MAX
 from storage.kv.records import found, revision_of, value_of
 from storage.kv.snapshot import read_snapshot, write_snapshot
 from storage.state_machine import StateMachine, frozen_view
-from transport.util.decoding import UNDECODABLE
+from transport import frozen_texts
+from transport.util.decoding import UNDECODABLE, tag_of
 
 PUT_RESULT_BYTES: Final = len(encode(Changed(NUMBER_MAX)))
 
 _FEW_KEYS: Final = 32
-_STORE_IS_FULL: Final = f"Invalid value {STORE_FULL!r} - at `$[2][0][0]`"
-"""What earlier releases say of OVER_QUOTA. Sessions keep it, so it must not change with the words of msgspec."""
 _decode_put = msgspec.msgpack.Decoder(Put | PutMany).decode
 _TESTS: Final[dict[str, Callable[[Any, Any], bool]]] = {"==": eq, "!=": ne, "<": lt, ">": gt}
 
@@ -139,7 +138,7 @@ class KeyValueStore(StateMachine):
         try:
             decoded = self._decode_command(command)
         except UNDECODABLE as error:
-            return _undecodable(_STORE_IS_FULL if command == OVER_QUOTA else error)
+            return _undecodable(_why_undecodable(command, self._commands, error))
         return encode((self._handlers.get(type(decoded)) or self._etcd.apply)(decoded))
 
     def apply_puts(self, commands: Sequence[bytes]) -> list[bytes] | None:
@@ -173,7 +172,8 @@ class KeyValueStore(StateMachine):
 
     def at_cluster_level(self, level: int) -> None:
         """Refuse commands of later levels, as servers do that do not know them."""
-        self._decode_command = msgspec.msgpack.Decoder(commands_at(level)).decode
+        self._commands = commands_at(level)
+        self._decode_command = msgspec.msgpack.Decoder(self._commands).decode
         self._keys.has_versions = level >= 2
         self._keys.has_wide_records = self._keys.finishes_steps = level >= 3
         self._keys.value_bytes_max = VALUE_BYTES_MAX if level >= 3 else OLD_VALUE_BYTES_MAX
@@ -207,7 +207,7 @@ class KeyValueStore(StateMachine):
         try:
             decoded = decode_query(query)
         except UNDECODABLE as error:
-            return _undecodable(error)
+            return _undecodable(_why_undecodable(query, Query | etcd.Query | LimitedQuery, error))
         return encode((self._handlers.get(type(decoded)) or self._etcd.read)(decoded))
 
     def answer_bytes(self, query: bytes) -> int:
@@ -500,5 +500,15 @@ def change_of(one: KeyChange) -> Change:
     return Change(key_text(one.key), None if one.after is None else value_of(one.after), one.revision)
 
 
-def _undecodable(error: Exception | str) -> bytes:
-    return encode(Failed("bad_request", f"not a command of the key-value store: {error}"))
+def _why_undecodable(request: bytes, known: Any, error: Exception) -> str:
+    """The decoder's words, unless clients act on them.  known: the union of the structs that it decodes."""
+    if request == OVER_QUOTA:
+        return frozen_texts.UNKNOWN_OPERATION.format(frozen_texts.STORE_FULL)
+    tag = tag_of(request)
+    if tag is not None and all(tag != kind.__struct_config__.tag for kind in get_args(known)):
+        return frozen_texts.UNKNOWN_TAG.format(tag)
+    return str(error)
+
+
+def _undecodable(why: str) -> bytes:
+    return encode(Failed("bad_request", frozen_texts.NOT_A_COMMAND + why))

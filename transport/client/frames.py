@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Final
-
+from transport.frozen_texts import IN_DOUBT, NOTHING_CHANGED
 from transport.keys import Grant
 from transport.protocol import (
     GATEWAY,
@@ -31,9 +30,6 @@ from transport.wire import (
     pack,
     unpack,
 )
-
-IN_DOUBT: Final = "; what was asked may or may not have been done"
-"""The end of an error's text if the outcome is unknown."""
 
 _ERROR_REPLY = "reply.error"
 _UNREAD = {"MailboxFull": Code.OVERLOADED}
@@ -65,7 +61,7 @@ def decode_answer(frame: bytes) -> Response:
     assert isinstance(answer, ErrorReply), "the other kind that was let through"
     if answer.type == NO_ACTOR:
         # There is no gateway before it is first started, and after it was stopped for good.
-        why = "the server is starting or stopping: ask another one; nothing was changed"
+        why = f"the server is starting or stopping: ask another one{NOTHING_CHANGED}"
         return Response(-header.ask, NO_GATEWAY, b"", why)
     if answer.type == OTHER_CLUSTER_ERROR:
         return Response(-header.ask, Code.NO_LEADER, OF_OTHER_CLUSTER, answer.message)

@@ -36,7 +36,8 @@ from transport.client.errors import (
     check_size,
     error_of,
 )
-from transport.client.frames import IN_DOUBT, decode_answer, encode_request
+from transport.client.frames import decode_answer, encode_request
+from transport.frozen_texts import IN_DOUBT
 from transport.host_names import Answer, probe
 from transport.operations import operation
 from transport.protocol import Code, Request, Stale, age_s, decode_payload, encode_payload

@@ -41,7 +41,8 @@ from transport.client.errors import (
     check_size,
     error_of,
 )
-from transport.client.frames import IN_DOUBT, encode_request
+from transport.client.frames import encode_request
+from transport.frozen_texts import IN_DOUBT, NOTHING_CHANGED
 from transport.keys import Grant
 from transport.limits import BYTES_UNDER_WAY_MAX, COMMAND_BYTES_MAX, OLD_COMMAND_BYTES_MAX, SLOW_BYTES_PER_S
 from transport.operations import OPERATIONS
@@ -237,7 +238,7 @@ class Call:
         """Fail a call that was refused or never sent.  An earlier attempt may have been applied."""
         if self.may_be_applied and self.op == SESSION_COMMANDS and error.certainly_not_applied:
             # The server's text is about the latest attempt alone.
-            why = str(error).replace("; nothing was changed", "")
+            why = str(error).replace(NOTHING_CHANGED, "")
             error = OutcomeUnknown(f"{why}; an earlier attempt may have been applied")
         self.fail(error)
 

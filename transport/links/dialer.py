@@ -22,6 +22,7 @@ from transport.address import Address, parse_address
 from transport.address_choice import Route, probe_soon
 from transport.descriptors import DescriptorsError, check_descriptors
 from transport.errors import AddressError
+from transport.frozen_texts import CONNECTION_REFUSED
 from transport.host_names import Answer
 from transport.keys import ClusterKey, Ring
 from transport.links.context import Cuts, Drops, LinkConfig
@@ -418,13 +419,13 @@ class Dialer:
         return LinkState.UP in states or not states
 
     def _report_dead(self, address: str) -> None:
-        self._why[address] = "connection refused"
+        self._why[address] = CONNECTION_REFUSED
         for urgent in (True, False):
             link = self._links.get((address, urgent))
             if link is not None:
                 link.give_up()
         try:
-            self._on_dead(address, "connection refused")
+            self._on_dead(address, CONNECTION_REFUSED)
         except Exception:
             _log.exception("reporting the refused connection of %s failed", address)
 

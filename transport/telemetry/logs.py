@@ -19,6 +19,7 @@ from traceback import extract_tb, format_tb, walk_tb
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from transport.errors import QuorateError
+from transport.frozen_texts import ASYNCIO_CALLBACK
 from transport.util.text import escaped
 
 if TYPE_CHECKING:
@@ -34,7 +35,6 @@ KINDS_MAX: Final = 1_000
 _OWN: Final = frozenset({"actors", "commands", "quorate", "storage", "transport"})
 _LOG_TEXT: Final = "_quorate_log_text"
 _ASYNCIO: Final = "asyncio"
-_CALLBACK: Final = "in callback"
 
 
 def logger(name: str, *first: Callable[[logging.LogRecord], bool], burst: int = BURST) -> logging.Logger:
@@ -180,7 +180,7 @@ class ForeignRules(Rules):
         if record.name == _ASYNCIO:
             # It describes tasks and callbacks, with their arguments and exceptions.
             first = record.getMessage().partition("\n")[0]
-            record.msg, record.args = first.partition("(")[0] if _CALLBACK in first else first, ()
+            record.msg, record.args = first.partition("(")[0] if ASYNCIO_CALLBACK in first else first, ()
         elif record.name == "opentelemetry.util.re":
             # It quotes the header, which usually has a secret.
             record.msg, record.args = "a malformed part of OTEL_EXPORTER_OTLP_HEADERS is ignored: write NAME=VALUE", ()

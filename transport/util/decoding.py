@@ -41,6 +41,21 @@ def decoder(of: Any) -> Decode[Any]:
     return decode
 
 
+class _Tagged(msgspec.Struct, array_like=True):
+    tag: str
+
+
+_decode_tagged = decoder(_Tagged)
+
+
+def tag_of(encoded: bytes) -> str | None:
+    """The text with which an array begins; None for all other bytes."""
+    try:
+        return _decode_tagged(encoded).tag
+    except ValueError:
+        return None
+
+
 # --- counting without decoding ----------------------------------------------------------------------------------------
 
 _SHORT_MAP, _SHORT_ARRAY, _SHORT_TEXT, _NIL = 0x80, 0x90, 0xA0, 0xC0

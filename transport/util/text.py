@@ -10,6 +10,8 @@ from json import detect_encoding
 from shlex import quote
 from typing import Any, BinaryIO, Final
 
+from transport.frozen_texts import TOML_BAD_VALUE, TOML_PLACE
+
 # --- text on a line ---------------------------------------------------------------------------------------------------
 
 _BYTES_BEGIN: Final = 0xDC80
@@ -154,11 +156,11 @@ def toml_of(data: bytes) -> dict[str, Any]:
 
 def _advice(text: str, error: str) -> str:
     """What to try for an error that TOML's reader has found, as far as its place tells; or ""."""
-    if place := re.search(r"\(at line (\d+), column (\d+)\)", error):
+    if place := re.search(TOML_PLACE, error):
         line, column = map(int, place.groups())
         if odd := odd_character(text.split("\n")[line - 1][column - 1 :]):
             return f": {odd}"
-    if error.startswith(("Invalid value", "Expected newline")):
+    if error.startswith(TOML_BAD_VALUE):
         return ": text needs quotes, and true and false have small letters"
     return ""
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Hashable, Sequence
 from itertools import takewhile
 from typing import Final
 
+from transport.frozen_texts import NOTHING_CHANGED
 from transport.protocol import LEASE_UPKEEP
 
 CLIENTS_MAX: Final = 16_384
@@ -25,7 +26,7 @@ class RateLimit:
     """A token bucket for each client, which holds the calls of one second."""
 
     def __init__(self, per_s: int, now: Callable[[], float]) -> None:
-        self.why = f"this client is over the server's --rate-limit of {per_s} a second; nothing was changed"
+        self.why = f"this client is over the server's --rate-limit of {per_s} a second{NOTHING_CHANGED}"
         self.refused = 0
         self._per_s = per_s
         self._now = now

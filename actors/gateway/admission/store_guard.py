@@ -17,6 +17,7 @@ from actors.gateway.admission.permissions import parts_of
 from storage.kv.protocol import decode_command, decode_query, decode_result, get
 from storage.kv.store import KeyValueStore
 from storage.state_machine import StateMachine
+from transport.frozen_texts import NOTHING_CHANGED
 from transport.protocol import Request
 from transport.util.decoding import UNDECODABLE
 
@@ -33,7 +34,7 @@ class StoreGuard:
         """The answer to a refused request."""
         return (
             f"the cluster runs {self.app}, another state machine than the key-value store, and has no keys, locks or "
-            "leases: check the address, or use a client's propose and read; nothing was changed"
+            f"leases: check the address, or use a client's propose and read{NOTHING_CHANGED}"
         )
 
     def refuses(self, request: Request) -> bool:

@@ -13,6 +13,7 @@ from actors.gossip.member import Status
 from actors.gossip.messages import GossipStatusRequest, MembersRequest
 from actors.raft.core.messages import RaftStatusRequest
 from actors.runtime.actor import AskError
+from transport.frozen_texts import NOTHING_CHANGED
 from transport.util.text import counted
 
 if TYPE_CHECKING:
@@ -55,9 +56,9 @@ class Leaderless:
         why = await self.why()
         answers, self._answers = self._answers, []
         for answer in answers:
-            # The reason goes before the semicolon; after it stands what has become of a write.
-            no_leader, semicolon, rest = answer.response.message.partition(";")
-            message = f"{no_leader}: {why}{semicolon}{rest}"
+            # The reason goes before what has become of a write.
+            no_leader, outcome, rest = answer.response.message.partition(NOTHING_CHANGED)
+            message = f"{no_leader}: {why}{outcome}{rest}"
             self._context.reply(answer.sender, replace(answer.response, message=message))
 
     async def why(self) -> str:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from actors.gateway.data.messages import LocalRequest
 from actors.runtime.actor import ActorDied, MailboxFull, Timeout
 from transport.client.errors import OutcomeUnknown, Overloaded, error_of
-from transport.client.frames import IN_DOUBT
+from transport.frozen_texts import IN_DOUBT
 from transport.protocol import Code, ForStore, Response, decode_payload, encode_payload
 from transport.telemetry import tracing
 

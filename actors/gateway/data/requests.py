@@ -44,6 +44,7 @@ from storage.envelope import (
     is_long_read,
     wrap_queries,
 )
+from transport.frozen_texts import NOTHING_CHANGED
 from transport.limits import PAYLOAD_BYTES_MAX
 from transport.protocol import (
     ATTESTED,
@@ -92,9 +93,9 @@ SMALL_ANSWER_BYTES: Final = 4 << 10
 
 _NO_LEADER_TEXT: Final = "no leader answered in time"
 _TEXTS: Final[dict[str, str]] = {
-    Code.NO_LEADER: f"{_NO_LEADER_TEXT}; nothing was changed",
-    Code.OVERLOADED: "too many requests are in progress; nothing was changed, try again later",
-    Code.TOO_LARGE: "a command over 1 MiB needs a cluster at level 3: upgrade every server; nothing was changed",
+    Code.NO_LEADER: f"{_NO_LEADER_TEXT}{NOTHING_CHANGED}",
+    Code.OVERLOADED: f"too many requests are in progress{NOTHING_CHANGED}, try again later",
+    Code.TOO_LARGE: f"a command over 1 MiB needs a cluster at level 3: upgrade every server{NOTHING_CHANGED}",
     Code.SESSION_EXPIRED: "the session has expired, nothing was applied this time",
 }
 

@@ -15,7 +15,8 @@ const pause = byId("pause");
 let isPaused = false;
 let answeredAt = new Date();
 let gone = null; // Since when there is no answer.
-let server = "the server";
+const UNNAMED = "the server";
+let server = UNNAMED;
 let wake = () => {};
 
 async function run() {
@@ -144,7 +145,7 @@ function notice(level, title, text) {
   byId("notice").dataset.level = level;
   sayOrEmpty(byId("verdict-title"), title);
   sayOrEmpty(byId("verdict-text"), text);
-  document.title = `${title} · ${server === "the server" ? "Quorate" : server}`;
+  document.title = `${title} · ${server === UNNAMED ? "Quorate" : server}`;
 }
 
 // --- this server ---

@@ -17,7 +17,7 @@ from attrs import evolve
 from actors.gossip.config import LOCAL, GossipConfig
 from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
-from actors.gossip.member import REFUSED, Claim
+from actors.gossip.member import Claim
 from actors.gossip.messages import (
     Adopt,
     DropMember,
@@ -33,6 +33,7 @@ from actors.gossip.messages import (
     StoreMember,
 )
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
+from transport.frozen_texts import CONNECTION_REFUSED
 from transport.links.listener import JOIN_KINDS
 from transport.wire import decode_body, encode_body, kind_of
 
@@ -397,4 +398,4 @@ class Net:
 
     def _refuse(self, observer: Host, address: str) -> None:
         if (observer.address, address) not in self.cuts:
-            self.at(self.now + self.travel_s(), observer.call, observer.core.evidence, address, REFUSED)
+            self.at(self.now + self.travel_s(), observer.call, observer.core.evidence, address, CONNECTION_REFUSED)

@@ -6,10 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from actors.raft.core.messages import ServerView
-from actors.reconciler.plan import ENOUGH_VOTERS, STALLED, Planner
+from actors.reconciler.plan import STALLED, Planner
 from actors.reconciler.readiness import Readiness
 from actors.reconciler.stop_plan import Handover
 from tests.unit.actors.reconciler.harness import COMMIT, NOW, Stage, member, policy, server, view
+from transport.frozen_texts import ENOUGH_VOTERS
 
 
 def idle(server_id: str, *, voter: bool = True) -> ServerView:

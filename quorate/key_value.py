@@ -105,13 +105,13 @@ class KeyValue:
 
         For a revision and a lease at once, use `txn`.
         """
-        raw = _checked_put(key, value)
+        raw = checked_put(key, value)
         if revision is not None or lease != 0:
             _check_numbers(revision=0 if revision is None else revision, lease=lease)
             if revision is not None and lease:
                 raise BadRequest("put takes a revision or a lease, not both: use txn")
         command = put(key, raw, lease) if revision is None else put_if(key, raw, revision)
-        return _result(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Changed).revision
+        return result_of(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Changed).revision
 
     async def put_many(self, pairs: Mapping[str, bytes | str], *, timeout_s: float | None = None) -> int:
         """Set 1 to 128 keys at once, all or none of them; returns the revision that they share.
@@ -125,7 +125,7 @@ class KeyValue:
             raise TypeError(f"put_many takes a mapping of keys to values, not {type(pairs).__name__}")
         _check_keys(pairs.keys())
         raw = dict(zip(pairs, _all_bytes(pairs.values()), strict=True))
-        _refuse(puts_error(raw.keys(), raw.values()))
+        refuse(puts_error(raw.keys(), raw.values()))
         command = put_many(raw)
         if len(command) > COMMAND_BYTES_MAX:
             raise TooLarge(
@@ -155,8 +155,8 @@ class KeyValue:
         command = Txn(list(when), list(then), list(otherwise))
         with suppress(TypeError, AttributeError):
             # For arguments of a wrong type the store has a better message.
-            _refuse(txn_error(command))
-        return _result(await self._machine.propose(ForStore(encode(command)), timeout_s=timeout_s), Answered)
+            refuse(txn_error(command))
+        return result_of(await self._machine.propose(ForStore(encode(command)), timeout_s=timeout_s), Answered)
 
     async def get(self, key: str, *, revision: int = 0, timeout_s: float | None = None) -> Found | None:
         """A key with its value and revision, or None if it does not exist.  It sees all earlier writes.
@@ -201,7 +201,7 @@ class KeyValue:
 
         old: the value that the key must have, or None if the key must not exist.
         """
-        raw = _checked_put(key, new)
+        raw = checked_put(key, new)
         try:
             await self._change(cas(key, None if old is None else value_bytes(old), raw), timeout_s)
         except Conflict:
@@ -233,7 +233,7 @@ class KeyValue:
 
         async def ask(start: str, limit: int, revision: int) -> Page:
             query = _listing(prefix, start, limit, revision)
-            return _result(await self._machine.read(ForStore(query), timeout_s=timeout_s), Page)
+            return result_of(await self._machine.read(ForStore(query), timeout_s=timeout_s), Page)
 
         return await _with_next_pages(await ask(start, limit, revision), limit, ask)
 
@@ -259,7 +259,7 @@ class KeyValue:
 
         async def ask(start: str, limit: int, revision: int) -> Page:
             query = list_down(prefix, start, limit, revision, until)
-            return _result(await self._machine.read(ForStore(query), timeout_s=timeout_s), Page)
+            return result_of(await self._machine.read(ForStore(query), timeout_s=timeout_s), Page)
 
         return await _with_next_pages(await ask(start, limit, revision), limit, ask)
 
@@ -276,9 +276,9 @@ class KeyValue:
 
         async def ask(start: str, limit: int, revision: int) -> Page:
             query = _listing(prefix, start, limit, revision)
-            return _result((await self._machine.read_stale(ForStore(query), timeout_s=timeout_s)).answer, Page)
+            return result_of((await self._machine.read_stale(ForStore(query), timeout_s=timeout_s)).answer, Page)
 
-        return Stale(await _with_next_pages(_result(stale.answer, Page), limit, ask), stale.age_s)
+        return Stale(await _with_next_pages(result_of(stale.answer, Page), limit, ask), stale.age_s)
 
     async def watch(self, key: str, *, prefix: bool = False, after: int | None = None) -> Watch:
         """Follow the changes of a key, or of all keys that begin with it (prefix=True).
@@ -303,7 +303,7 @@ class KeyValue:
             await self._check_reached(key, after)
         if after is None:
             after = (await self.list(key, limit=1)).revision
-        return Watch(self._machine, key, is_prefix=prefix, after=after, result=_result)
+        return Watch(self._machine, key, is_prefix=prefix, after=after, result=result_of)
 
     async def _check_reached(self, key: str, revision: int) -> None:
         """Raise BadRequest for a revision that the store has not reached.  Without a leader nothing is checked."""
@@ -320,12 +320,12 @@ class KeyValue:
         """Begin a lease that ends after `ttl_s` unless it is renewed; returns its id.  `Client.lease` renews it."""
         check_ttl(ttl_s)
         command = grant(round(ttl_s * 1000))
-        return _result(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Leased).lease
+        return result_of(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Leased).lease
 
     async def renew(self, lease: int, *, timeout_s: float | None = None) -> None:
         """Restart the TTL of a lease.  Raises NotFound if it has ended."""
         _check_numbers(lease=lease)
-        _result(await self._machine.propose(ForStore(renew(lease)), timeout_s=timeout_s), Leased)
+        result_of(await self._machine.propose(ForStore(renew(lease)), timeout_s=timeout_s), Leased)
 
     async def revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
         """End a lease now, and remove its keys.  Raises NotFound if it has ended."""
@@ -335,10 +335,10 @@ class KeyValue:
     async def lease(self, lease: int, *, timeout_s: float | None = None) -> Leased:
         """How long a lease still lasts, and how many keys it has.  Raises NotFound if it has ended."""
         _check_numbers(lease=lease)
-        return _result(await self._machine.read(ForStore(lease_of(lease)), timeout_s=timeout_s), Leased)
+        return result_of(await self._machine.read(ForStore(lease_of(lease)), timeout_s=timeout_s), Leased)
 
     async def _change(self, command: bytes, timeout_s: float | None) -> int:
-        return _result(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Changed).revision
+        return result_of(await self._machine.propose(ForStore(command), timeout_s=timeout_s), Changed).revision
 
 
 def _listing(prefix: str, start: str, limit: int, revision: int = 0) -> bytes:
@@ -371,7 +371,7 @@ def _size(page: Page) -> int:
 
 def _found(encoded: bytes) -> Found | None:
     try:
-        return _result(encoded, Found)
+        return result_of(encoded, Found)
     except NotFound:
         return None
 
@@ -379,7 +379,7 @@ def _found(encoded: bytes) -> Found | None:
 def check_key(key: str) -> None:
     """Check a key or a prefix.  Raises TypeError, BadRequest or TooLarge."""
     _check_utf8(key)
-    _refuse(length_error(key))
+    refuse(length_error(key))
 
 
 def check_ttl(ttl_s: float) -> None:
@@ -388,19 +388,20 @@ def check_ttl(ttl_s: float) -> None:
         raise ValueError(f"ttl_s must be {TTL_MIN_MS // 1000} to {TTL_MAX_MS // 1000} seconds, not {ttl_s!r}")
 
 
-def _refuse(error: Failed | None) -> None:
+def refuse(error: Failed | None) -> None:
+    """Raise the exception for what a check has found, if it has found anything."""
     if error is not None:
-        raise _error(error)
+        raise exception_of(error)
 
 
-def _checked_put(key: str, value: bytes | str) -> bytes:
+def checked_put(key: str, value: bytes | str) -> bytes:
     """The value as it is stored.  Raises an error if the store would refuse it or the key."""
     if type(key) is not str or not key.isascii():
         _check_utf8(key)
     raw = value if type(value) is bytes else value_bytes(value)
     error = put_error(key, raw)
     if error is not None:
-        raise _error(error)
+        raise exception_of(error)
     return raw
 
 
@@ -445,18 +446,20 @@ def value_bytes(value: bytes | str) -> bytes:
     return value
 
 
-def _result(encoded: bytes, kind: type[T]) -> T:
+def result_of(encoded: bytes, kind: type[T]) -> T:
+    """Decode an answer of the store.  Raises its error, if it is one."""
     try:
         result: KvResult = decode_result(encoded)
     except ValueError:
         raise RequestFailed("the cluster runs another state machine than the key-value store") from None
     if isinstance(result, Failed):
-        raise _error(result)
+        raise exception_of(result)
     assert isinstance(result, kind), "the store answers a command or query with its own kind of result"
     return result
 
 
-def _error(failed: Failed) -> ClientError:
+def exception_of(failed: Failed) -> ClientError:
+    """The exception that a program gets for a refusal of the store."""
     if failed.is_over_quota:
         return StoreFull(STORE_FULL)
     if failed.is_denied:

@@ -123,7 +123,7 @@ class SyncClient(BlockingClient[Client]):
 
     def holder(self, name: str) -> Found | None:
         """The key of a lock's holder, or None.  Its `value` is the holder's, and its `revision` the fencing token."""
-        return _run(holder_of(KeyValue(_Machine(self)), name))
+        return run_at_once(holder_of(KeyValue(_Machine(self)), name))
 
 
 class SyncKeyValue:
@@ -146,11 +146,11 @@ class SyncKeyValue:
         timeout_s: float | None = None,
     ) -> int:
         """Set a key; returns the revision of the change."""
-        return _run(self._kv.put(key, value, revision=revision, lease=lease, timeout_s=timeout_s))
+        return run_at_once(self._kv.put(key, value, revision=revision, lease=lease, timeout_s=timeout_s))
 
     def put_many(self, pairs: Mapping[str, bytes | str], *, timeout_s: float | None = None) -> int:
         """Set 1 to 128 keys at once, all or none of them; returns the revision that they share."""
-        return _run(self._kv.put_many(pairs, timeout_s=timeout_s))
+        return run_at_once(self._kv.put_many(pairs, timeout_s=timeout_s))
 
     def txn(
         self,
@@ -161,23 +161,23 @@ class SyncKeyValue:
         timeout_s: float | None = None,
     ) -> Answered:
         """Do the operations in `then` if every comparison in `when` holds, else those in `otherwise`."""
-        return _run(self._kv.txn(when, then, otherwise, timeout_s=timeout_s))
+        return run_at_once(self._kv.txn(when, then, otherwise, timeout_s=timeout_s))
 
     def get(self, key: str, *, revision: int = 0, timeout_s: float | None = None) -> Found | None:
         """A key with its value and revision, or None if it does not exist."""
-        return _run(self._kv.get(key, revision=revision, timeout_s=timeout_s))
+        return run_at_once(self._kv.get(key, revision=revision, timeout_s=timeout_s))
 
     def get_stale(self, key: str, *, timeout_s: float | None = None) -> Stale[Found | None]:
         """As `get`, from one server's own copy.  It needs no leader, and may be old: `age_s` says how old."""
-        return _run(self._kv.get_stale(key, timeout_s=timeout_s))
+        return run_at_once(self._kv.get_stale(key, timeout_s=timeout_s))
 
     def delete(self, key: str, *, timeout_s: float | None = None) -> bool:
         """Remove a key; False if it did not exist."""
-        return _run(self._kv.delete(key, timeout_s=timeout_s))
+        return run_at_once(self._kv.delete(key, timeout_s=timeout_s))
 
     def cas(self, key: str, old: bytes | str | None, new: bytes | str, *, timeout_s: float | None = None) -> bool:
         """Set a key to `new` if its value is `old`; returns whether it was set.  With `old=None` it must not exist."""
-        return _run(self._kv.cas(key, old, new, timeout_s=timeout_s))
+        return run_at_once(self._kv.cas(key, old, new, timeout_s=timeout_s))
 
     def list(
         self,
@@ -189,7 +189,7 @@ class SyncKeyValue:
         timeout_s: float | None = None,
     ) -> Page:
         """A page of the keys that begin with `prefix`, in order, with their values."""
-        return _run(self._kv.list(prefix, start=start, limit=limit, revision=revision, timeout_s=timeout_s))
+        return run_at_once(self._kv.list(prefix, start=start, limit=limit, revision=revision, timeout_s=timeout_s))
 
     def list_down(
         self,
@@ -202,7 +202,7 @@ class SyncKeyValue:
         timeout_s: float | None = None,
     ) -> Page:
         """As `list`, in descending order: from `start` down, or from the last key."""
-        return _run(
+        return run_at_once(
             self._kv.list_down(prefix, start=start, limit=limit, revision=revision, until=until, timeout_s=timeout_s)
         )
 
@@ -210,7 +210,7 @@ class SyncKeyValue:
         self, prefix: str = "", *, start: str = "", limit: int = 1_000, timeout_s: float | None = None
     ) -> Stale[Page]:
         """As `list`, from one server's own copy.  It needs no leader, and may be old: `age_s` says how old."""
-        return _run(self._kv.list_stale(prefix, start=start, limit=limit, timeout_s=timeout_s))
+        return run_at_once(self._kv.list_stale(prefix, start=start, limit=limit, timeout_s=timeout_s))
 
     def watch(self, key: str, *, prefix: bool = False, after: int | None = None) -> SyncWatch:
         """Follow the changes of a key, or of all keys that begin with it (prefix=True).
@@ -220,23 +220,23 @@ class SyncKeyValue:
 
         after: begin after this revision, not now.
         """
-        return SyncWatch(_run(self._kv.watch(key, prefix=prefix, after=after)))
+        return SyncWatch(run_at_once(self._kv.watch(key, prefix=prefix, after=after)))
 
     def grant(self, ttl_s: float, *, timeout_s: float | None = None) -> int:
         """Begin a lease that ends after `ttl_s` unless it is renewed; returns its id.  `client.lease` renews it."""
-        return _run(self._kv.grant(ttl_s, timeout_s=timeout_s))
+        return run_at_once(self._kv.grant(ttl_s, timeout_s=timeout_s))
 
     def renew(self, lease: int, *, timeout_s: float | None = None) -> None:
         """Restart the TTL of a lease.  Raises NotFound if it has ended."""
-        _run(self._kv.renew(lease, timeout_s=timeout_s))
+        run_at_once(self._kv.renew(lease, timeout_s=timeout_s))
 
     def revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
         """End a lease now, and remove its keys.  Raises NotFound if it has ended."""
-        _run(self._kv.revoke(lease, timeout_s=timeout_s))
+        run_at_once(self._kv.revoke(lease, timeout_s=timeout_s))
 
     def lease(self, lease: int, *, timeout_s: float | None = None) -> Leased:
         """How long a lease still lasts, and how many keys it has.  Raises NotFound if it has ended."""
-        return _run(self._kv.lease(lease, timeout_s=timeout_s))
+        return run_at_once(self._kv.lease(lease, timeout_s=timeout_s))
 
 
 class SyncWatch:
@@ -259,7 +259,7 @@ class SyncWatch:
         """The updates, until the loop is left or the client is closed; the errors are those of `Watch`."""
         updates = aiter(self._watch)
         while True:
-            yield _run(anext(updates))
+            yield run_at_once(anext(updates))
 
 
 class _Held(Generic[H]):
@@ -387,7 +387,7 @@ async def _sleep(seconds: float) -> None:
     time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this
 
 
-def _run(work: Awaitable[T]) -> T:
+def run_at_once(work: Awaitable[T]) -> T:
     """The result of a coroutine that never waits."""
     try:
         work.__await__().__next__()

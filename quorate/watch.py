@@ -80,11 +80,11 @@ class Watch:
         try:
             return await self._ask_once()
         except _TRANSIENT as error:
-            if not self._client.is_open or not _is_transient(error):
+            if not self._client.is_open or not is_transient(error):
                 raise
         async for attempt in AsyncRetrying(
             sleep=self.sleep,
-            retry=retry_if_exception(_is_transient),
+            retry=retry_if_exception(is_transient),
             wait=wait_random_exponential(multiplier=RETRY_FIRST_S, max=RETRY_MAX_S),
             stop=lambda _: not self._client.is_open,
             reraise=True,
@@ -99,6 +99,6 @@ class Watch:
         return answer
 
 
-def _is_transient(error: BaseException) -> bool:
+def is_transient(error: BaseException) -> bool:
     """Whether another attempt may succeed.  A refused key or a replaced cluster does not get better."""
     return isinstance(error, _TRANSIENT) and not isinstance(error, TurnedAway | ClusterReplaced)

@@ -522,6 +522,16 @@ class Node:
             self._exit.set_result(code)
 
 
+def on_recovery(node: Node, tell: Callable[[str, str], None]) -> None:
+    """Have `tell` called with both cluster ids at a recovery.  For `hosted`: a method of `Node` would be public."""
+    node._on_recovered = tell
+
+
+def why_it_gave_up(node: Node) -> str:
+    """Why a supervisor of the node has given up, in one line, or ""."""
+    return node._gave_up
+
+
 def _is_cancelled() -> bool:
     """Whether the present task is being cancelled."""
     task = asyncio.current_task()

@@ -7,7 +7,6 @@ import atexit
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack
-from functools import partial
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ from attrs import asdict, evolve
 from actors.config import NodeConfig
 from quorate.client import Client
 from quorate.hosting.worker import Worker
+from quorate.internals import HostedClient, async_client, hosted_sync_client
 from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
 from transport.address import format_address, parse_address
@@ -67,10 +67,10 @@ class Hosted:
         with ExitStack() as stack:
             stack.callback(_run, self._leave())
             _run(worker.join())
-            client = SyncClient(_address(worker.config), key=worker.config.key_file, timeout_s=self._timeout_s)
-            client._make = partial(_HostedClient, worker, key=client._key, timeout_s=self._timeout_s)
+            config = worker.config
+            client = hosted_sync_client(worker, _address(config), key=config.key_file, timeout_s=self._timeout_s)
             stack.enter_context(client)
-            client._thread()  # It connects now, to know the other hosts before this one's server dies.
+            async_client(client)  # It connects now, to know the other hosts before this one's server dies.
             self._stack = stack.pop_all()
         return client
 
@@ -82,7 +82,8 @@ class Hosted:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(_run_async, self._leave())
             await _run_async(worker.join())
-            client = _HostedClient(worker, key=worker.config.key_file, timeout_s=self._timeout_s)
+            config = worker.config
+            client = HostedClient(worker, _address(config), key=config.key_file, timeout_s=self._timeout_s)
             await stack.enter_async_context(client)
             self._async_stack = stack.pop_all()
         return client
@@ -107,20 +108,6 @@ class Hosted:
     def _end_with_process(self) -> None:
         give_back()  # Locks and leases need the server for their end.
         _run(self._leave())
-
-
-class _HostedClient(Client):
-    """A client whose errors say why this host's server is down, and which follows that server through a recovery."""
-
-    def __init__(self, worker: Worker, **options: Any) -> None:
-        super().__init__(_address(worker.config), **options)
-        self._worker = worker
-
-    def _trouble(self) -> str:
-        return "; ".join(filter(None, (self._worker.failure, super()._trouble())))
-
-    def _successor(self, cluster_id: str) -> str:
-        return self._worker.recovered_as(cluster_id)
 
 
 def _address(config: NodeConfig) -> str:

@@ -14,7 +14,7 @@ from math import inf
 from typing import Final
 
 from actors.config import NodeConfig
-from actors.server.node import Node
+from actors.server.node import Node, on_recovery, why_it_gave_up
 from quorate.hosting.folder import ERROR, RECOVERED, Flag, Folder, Locks
 from quorate.settings.log_setup import configure_logs
 from quorate.settings.trace_setup import exported_traces
@@ -61,7 +61,7 @@ def main(descriptor: int, settings: str) -> None:
 class _Server:
     def __init__(self, config: NodeConfig, locks: Locks) -> None:
         self._node = Node(config)
-        self._node._on_recovered = self._note_recovery
+        on_recovery(self._node, self._note_recovery)
         self._folder = Folder(config.data_dir)
         self._locks = locks
         self._signalled_at = inf
@@ -88,7 +88,7 @@ class _Server:
             self._locks.free(Flag.READY)
             reason = "it was stopped"
             if ends[0].done():
-                reason = f"it gave up: {node._gave_up}" if ends[0].result() else HOSTED_SERVER_LEFT
+                reason = f"it gave up: {why_it_gave_up(node)}" if ends[0].result() else HOSTED_SERVER_LEFT
         _log.info("the server has ended: %s", reason)
         return reason
 

@@ -15,8 +15,9 @@ from weakref import ref
 
 from quorate.client import Client
 from quorate.errors import Compacted
-from quorate.key_value import _result
-from quorate.replicated.client_loop import async_client, submit
+from quorate.internals import async_client
+from quorate.key_value import result_of
+from quorate.replicated.client_loop import submit
 from quorate.replicated.fence import current_guard
 from quorate.replicated.runner import Outcome, runner_of
 from quorate.replicated.stale import read_stale, read_stale_async
@@ -88,7 +89,7 @@ class ClusterBackend:
         if isinstance(self.client, Client):
             raise TypeError("a Client cannot block; write `await method.stale_aio(...)`, or use a SyncClient")
         current_guard()
-        return read_stale(self.client._thread().client, self.prefix, query)
+        return read_stale(async_client(self.client), self.prefix, query)
 
     async def stale_async(self, query: Callable[[Transaction], R]) -> Stale[R]:
         """Run a query on the local copy without blocking the loop."""
@@ -107,7 +108,7 @@ class ClusterBackend:
         starts += [commonprefix(span) for span in read.read_spans + read.counted]  # noqa: RUF071 - keys, not paths
         prefix = commonprefix(starts) or self.prefix  # noqa: RUF071 - keys, not paths
         with suppress(Compacted):
-            async for update in Watch(client, prefix, is_prefix=True, after=outcome.revision, result=_result):
+            async for update in Watch(client, prefix, is_prefix=True, after=outcome.revision, result=result_of):
                 if any(read.has_read(change.key) for change in update.changes):
                     return
 

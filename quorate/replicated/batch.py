@@ -17,10 +17,10 @@ from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol
 
 from quorate.errors import Compacted, Conflict, LeaseLost, StoreFull
-from quorate.key_value import _result
+from quorate.key_value import result_of
 from quorate.replicated.snapshot import Question, Snapshot, fetch_of, is_long_scan
 from quorate.replicated.transaction import Pending, Restart, Transaction, encode_commit
-from quorate.sync_client import _run
+from quorate.sync_client import run_at_once
 from storage.kv.commit_protocol import Commit, Fetched, Retry, Ticket
 from storage.kv.protocol import Changed, encode
 from transport.client.errors import BadRequest, ClientError, Refused, TooLarge
@@ -168,7 +168,7 @@ class Batch:
         """As `settle`, over a link that blocks: a method waits for each row, and is not restarted."""
         self._snapshot.on_miss = self._fetch_now
         try:
-            _run(self.settle())
+            run_at_once(self.settle())
         finally:
             self._snapshot.on_miss = None
 
@@ -295,7 +295,7 @@ class Batch:
         if self._fetch_error or self._calls[0].is_over:
             raise Restart
         try:
-            _run(self._fetch())
+            run_at_once(self._fetch())
         except ClientError as error:
             self._fetch_error = error
             raise Restart from None
@@ -340,7 +340,7 @@ class Batch:
 
 def _decoded(result: bytes, kind: Any) -> Any:
     try:
-        return _result(result, kind)
+        return result_of(result, kind)
     except BadRequest as error:
         if not str(error).startswith(NOT_A_COMMAND):
             raise

@@ -10,17 +10,12 @@ from threading import Condition
 from typing import Any, TypeVar
 
 from quorate.client import Client
-from quorate.sync_client import SyncClient
+from quorate.internals import loop_of, spawn
 from transport.client.blocking import CLOSED
 from transport.client.errors import Unreachable
 from transport.util.greenlets import make_signal, original
 
 T = TypeVar("T")
-
-
-def async_client(client: Client | SyncClient) -> Client:
-    """The client itself, or the one that a SyncClient runs in this process."""
-    return client._thread().client if isinstance(client, SyncClient) else client
 
 
 def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
@@ -30,9 +25,9 @@ def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]]) -> Future
     future._condition = Condition(original("_thread", "RLock")())
 
     def begin() -> None:
-        task = client._spawn(work())
+        task = spawn(client, work())
         task.add_done_callback(end)
-        future.add_done_callback(lambda _: None if task.done() else call_soon(client._loop, task.cancel))
+        future.add_done_callback(lambda _: None if task.done() else call_soon(loop_of(client), task.cancel))
 
     def end(task: asyncio.Task[T]) -> None:
         error = Unreachable(CLOSED) if task.cancelled() else task.exception()
@@ -44,9 +39,9 @@ def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]]) -> Future
             future.set_exception(error)
 
     if client.is_open:
-        call_soon(client._loop, begin)
+        call_soon(loop_of(client), begin)
     # Checked afterwards too: the loop of a client that has just been closed may never call `begin`.
-    if not client.is_open or client._loop.is_closed():
+    if not client.is_open or loop_of(client).is_closed():
         future.cancel()
         raise Unreachable("the client is not connected, or was closed")
     return future

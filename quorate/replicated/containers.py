@@ -34,14 +34,6 @@ class Container:
     def __init__(self) -> None:
         raise TypeError(f"declare a {type(self).__name__} by its annotation alone, as in `seats: Table[str, int]`")
 
-    @classmethod
-    def _open(cls, rows: Rows, key: str, codec: ValueCodec, keys: KeyCodec | None) -> Self:
-        view = object.__new__(cls)
-        view._rows, view._key, view._codec = rows, key, codec
-        if keys is not None:
-            view._keys = keys
-        return view
-
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._key}>"
 
@@ -51,6 +43,20 @@ class Container:
             f"{self._codec.label} cannot be copied or pickled; take dict() of a Table, list() of a Queue, "
             "or the value of a Counter"
         )
+
+
+def open_view(kind: type[Container], rows: Rows, key: str, codec: ValueCodec, keys: KeyCodec | None) -> Container:
+    """A view of the rows at `key`.  Programs cannot make one: they declare it by an annotation."""
+    view = object.__new__(kind)
+    view._rows, view._key, view._codec = rows, key, codec
+    if keys is not None:
+        view._keys = keys
+    return view
+
+
+def is_view_of(view: Container, rows: Rows, key: str) -> bool:
+    """Whether a view shows the rows at `key`, in the same run of a method."""
+    return view._rows is rows and view._key == key
 
 
 class Table(Container, MutableMapping[K, V]):

@@ -16,7 +16,7 @@ from transport.util.text import shortened
 
 
 class Fence:
-    """One turn of a singleton in this process."""
+    """The lock of a singleton, from when this process gets it until the work has to end."""
 
     def __init__(self, name: str, lock: Lock) -> None:
         self.name = name
@@ -38,7 +38,7 @@ FENCE: Final[ContextVar[Fence | None]] = ContextVar("quorate fence", default=Non
 
 
 def current_guard() -> Guard | None:
-    """The guard for a call that is made here; None outside of a singleton.  Raises LeaseLost after its turn."""
+    """The guard for a call that is made here; None outside of a singleton.  Raises LeaseLost without its lock."""
     fence = FENCE.get()
     if fence is None:
         return None
@@ -47,8 +47,8 @@ def current_guard() -> Guard | None:
     return fence.guard
 
 
-def wait_during_turn(future: Future[None]) -> None:
-    """Block until the future is done.  In a singleton, LeaseLost is raised as soon as its turn ends."""
+def wait_while_held(future: Future[None]) -> None:
+    """Block until the future is done.  In a singleton, LeaseLost is raised as soon as it loses or gives up its lock."""
     fence = FENCE.get()
     if fence is None:
         wait_for(future)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, get_args, get_origin
 
-from quorate.replicated.containers import Container, Counter, Queue, Table
+from quorate.replicated.containers import Container, Counter, Queue, Table, is_view_of, open_view
 from quorate.replicated.layout import KeyCodec
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.values import ValueCodec
@@ -57,7 +57,7 @@ class ContainerField(Field):
             raise TypeError(f"{label} is a {kind.__name__}, which starts empty; remove its default")
         if kind is not Counter and len(arguments) != (2 if kind is Table else 1):
             raise TypeError(f"{label} needs its types, as in Table[str, Booking] or Queue[Mail]")
-        self._open = kind._open
+        self._kind = kind
         self._suffix = name if kind is Counter else name + "/"
         self._keys = KeyCodec(arguments[0], label) if kind is Table else None
         self._codec = _value_codec(int if kind is Counter else arguments[-1], label)
@@ -66,13 +66,12 @@ class ContainerField(Field):
         if state is None:
             return self
         rows = self._rows_of(state)
-        view: Container = self._open(rows, rows.prefix + self._suffix, self._codec, self._keys)
-        return view
+        return open_view(self._kind, rows, rows.prefix + self._suffix, self._codec, self._keys)
 
     def __set__(self, state: Any, value: Any) -> None:
         # `self.seats |= more` ends by assigning the table to itself.
         rows = self._rows_of(state)
-        if isinstance(value, Table) and value._rows is rows and value._key == rows.prefix + self._suffix:
+        if isinstance(value, Table) and is_view_of(value, rows, rows.prefix + self._suffix):
             return
         raise AttributeError(f"{self._label} cannot be assigned; change it through its methods")
 

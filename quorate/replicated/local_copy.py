@@ -16,9 +16,10 @@ from math import inf
 from typing import Final, NamedTuple
 
 from quorate.client import Client
-from quorate.key_value import _error
+from quorate.internals import copies_of, spawn
+from quorate.key_value import exception_of
 from quorate.replicated.excerpt import Excerpt
-from quorate.watch import _is_transient
+from quorate.watch import is_transient
 from storage.kv.history import CHANGE_BYTES, KeyChanges
 from storage.kv.keys import key_bytes, prefix_span
 from storage.kv.protocol import LIST_BYTES_MAX, ChangesIn, Failed, encode, watch
@@ -53,14 +54,14 @@ class View(NamedTuple):
 
 
 class LocalCopy:
-    """The copy of the keys with one prefix.  It is in its client's `_copies` for as long as it follows the store."""
+    """The copy of the keys with one prefix.  It is among its client's copies for as long as it follows the store."""
 
     def __init__(self, client: Client, prefix: str, view: View) -> None:
         self.view = view
         self.is_used = True
         self._client = client
         self._prefix = prefix
-        self._copies = client._copies
+        self._copies = copies_of(client)
         self._recent: deque[tuple[KeyChanges, int]] = deque()
         """The latest changes, with their sizes.  They update what a query has fetched while the copy moved on."""
         self._recent_bytes = 0
@@ -69,7 +70,7 @@ class LocalCopy:
         """The bytes that changes have added, as opposed to queries."""
         self._watch: asyncio.Task[None] | None = None
         self._copies[prefix] = self
-        client._spawn(self._follow()).add_done_callback(self._end)
+        spawn(client, self._follow()).add_done_callback(self._end)
 
     def learn(self, fetched: Excerpt) -> None:
         """Keep what a query has fetched, unless the changes since then are unknown."""
@@ -99,7 +100,7 @@ class LocalCopy:
             try:
                 has_changed = await self._catch_up()
             except ClientError as error:
-                if not _is_transient(error):
+                if not is_transient(error):
                     return  # the next query begins anew, and gets the error itself
                 await asyncio.sleep(HEARTBEAT_S)
                 continue
@@ -107,7 +108,7 @@ class LocalCopy:
                 await asyncio.sleep(GATHER_S)
                 continue
             if self._watch is None or self._watch.done():
-                self._watch = self._client._spawn(self._until_changed())
+                self._watch = spawn(self._client, self._until_changed())
             await asyncio.wait([self._watch], timeout=HEARTBEAT_S)
 
     def _end(self, _: object) -> None:
@@ -130,7 +131,7 @@ class LocalCopy:
         answer = _decode_changes(stale.answer)
         if isinstance(answer, Failed):
             if answer.code != "compacted":
-                raise _error(answer)
+                raise exception_of(answer)
             await self._begin_anew()
             return True
         excerpt, fresh_at = self.view.excerpt.copy(), self.view.fresh_at
@@ -169,11 +170,11 @@ class LocalCopy:
 
 async def open_view(client: Client, prefix: str) -> View:
     """The view of a prefix's copy, which is begun if there is room for it."""
-    if prefix not in client._copies:
-        view = await load(client, prefix, FIRST_ROWS if len(client._copies) < COPIES_MAX else 1)
-        if prefix not in client._copies and len(client._copies) < COPIES_MAX:
+    if prefix not in copies_of(client):
+        view = await load(client, prefix, FIRST_ROWS if len(copies_of(client)) < COPIES_MAX else 1)
+        if prefix not in copies_of(client) and len(copies_of(client)) < COPIES_MAX:
             LocalCopy(client, prefix, view)
-    return client._copies[prefix].view if prefix in client._copies else view
+    return copies_of(client)[prefix].view if prefix in copies_of(client) else view
 
 
 async def load(client: Client, prefix: str, limit: int) -> View:

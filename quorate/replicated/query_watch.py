@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final, Generic, TypeVar
 
 from quorate.replicated.backends import LAST_WRITE, Backend, LoopBody
-from quorate.replicated.fence import wait_during_turn
+from quorate.replicated.fence import wait_while_held
 from quorate.replicated.runner import Outcome
 from quorate.replicated.transaction import Transaction
 from quorate.replicated.values import copy_data
-from quorate.watch import _is_transient
+from quorate.watch import is_transient
 from transport.client.errors import ClientError
 
 R = TypeVar("R")
@@ -50,7 +50,7 @@ class QueryWatch(Generic[R]):
                 last.is_spent = body.may_have_written
                 if body.has_unknown_outcome:
                     continue  # If the command was lost, no change will come.
-            wait_during_turn(self._backend.next_change(outcome))
+            wait_while_held(self._backend.next_change(outcome))
 
     async def __aiter__(self) -> AsyncIterator[R]:
         last = _LastAnswer()
@@ -72,7 +72,7 @@ class QueryWatch(Generic[R]):
 
     def _may_retry(self, last: _LastAnswer, error: ClientError) -> bool:
         """Not before the first answer, since the address may be wrong."""
-        return last.answer is not _NOTHING and self._backend.is_open and _is_transient(error)
+        return last.answer is not _NOTHING and self._backend.is_open and is_transient(error)
 
 
 class _LastAnswer:

@@ -16,14 +16,15 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from typing import Any, Final, Generic, NamedTuple, TypeVar
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary
 
 from quorate.client import Client
+from quorate.internals import connection_of, timeout_of
 from quorate.replicated.batch import Batch, Cache, Call, Link, is_in_method
 from quorate.replicated.batch import Guard as Guard
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Transaction
-from quorate.sync_client import SyncClient, _run
+from quorate.sync_client import SyncClient, run_at_once
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Unreachable
 
 T = TypeVar("T")
@@ -117,8 +118,7 @@ def runner_of(client: Client | SyncClient) -> Runner:
     """The runner for the next call. After a fork, or with a new connection, it begins with empty caches."""
     if is_in_method.get():
         raise RuntimeError("a method cannot begin another transaction: call methods through `self`, or afterwards")
-    inner = client._thread().client if isinstance(client, SyncClient) else client
-    connection = os.getpid(), ref(inner._calls)
+    connection = os.getpid(), connection_of(client)
     lanes = _lanes.get(client)
     if lanes is None or lanes.connection != connection:
         lanes = _lanes[client] = _Lanes(connection)
@@ -138,7 +138,7 @@ class Runner:
             raise TypeError("a Client does not block: write `await method.aio(...)`, or use a SyncClient")
         signal = threading.Lock()
         signal.acquire()
-        call = Call(method, guard, client._timeout_s, lambda: _release(signal))
+        call = Call(method, guard, timeout_of(client), lambda: _release(signal))
         link, lane = _BlockingLink(client.read, client.propose), None
         try:
             with lanes.lock:
@@ -146,7 +146,7 @@ class Runner:
                 lane.driver = lane.driver or call
             while not call.is_over:
                 if lane.driver is call:
-                    _run(lane.run_batch(link))
+                    run_at_once(lane.run_batch(link))
                 else:
                     signal.acquire()
         finally:
@@ -155,7 +155,7 @@ class Runner:
                 if lane is not None and lane.driver is call:
                     lane.hand_over()
         if call.is_long:
-            call = Call(method, guard, client._timeout_s, lambda: None)
+            call = Call(method, guard, timeout_of(client), lambda: None)
             Batch(link, Cache(scope), [call]).settle_long()
         return _outcome(call)
 
@@ -165,7 +165,7 @@ class Runner:
         """Call a method from a task. A call that is cancelled after its commit was sent may still take effect."""
         client, loop = self._client, asyncio.get_running_loop()
         over: asyncio.Future[None] = loop.create_future()
-        call = Call(method, guard, client._timeout_s, lambda: None if over.done() else over.set_result(None))
+        call = Call(method, guard, timeout_of(client), lambda: None if over.done() else over.set_result(None))
         with self._lanes.lock:
             lane = self._lanes.join(scope, loop, call)
         if lane.driver is None:
@@ -174,7 +174,7 @@ class Runner:
         try:
             await over
             if call.is_long:
-                call = Call(method, guard, client._timeout_s, lambda: None)
+                call = Call(method, guard, timeout_of(client), lambda: None)
                 await asyncio.to_thread(Batch(_link_for_thread(client, loop), Cache(scope), [call]).settle_long)
         finally:
             call.is_over = True
@@ -237,7 +237,7 @@ def _link_for_thread(client: Client | SyncClient, loop: asyncio.AbstractEventLoo
 
     def wait(request: Coroutine[Any, Any, bytes]) -> bytes:
         try:
-            return asyncio.run_coroutine_threadsafe(request, loop).result(2 * client._timeout_s + 1)
+            return asyncio.run_coroutine_threadsafe(request, loop).result(2 * timeout_of(client) + 1)
         except (TimeoutError, RuntimeError, CancelledError):
             raise OutcomeUnknown("the event loop of this call has stopped: it may have been applied or not") from None
 

@@ -19,9 +19,10 @@ from typing import Final, Self
 
 from quorate.client import Client
 from quorate.errors import LeaseLost
+from quorate.internals import async_client, loop_of
 from quorate.key_value import check_key, check_ttl
 from quorate.lock import check_name
-from quorate.replicated.client_loop import async_client, call_soon, submit, wait_for
+from quorate.replicated.client_loop import call_soon, submit, wait_for
 from quorate.replicated.fence import FENCE, Fence
 from quorate.sync_client import SyncClient
 from transport.client.errors import ClientError, Unreachable
@@ -31,7 +32,7 @@ from transport.util.greenlets import thread_starter
 RESTART_S: Final = 1.0
 
 _ENDINGS: Final = (LeaseLost, Unreachable, CancelledError, asyncio.CancelledError)
-"""How work usually ends when its turn is over."""
+"""How work usually ends when this process loses or gives up the lock."""
 
 _log = logger("quorate.singleton")
 
@@ -42,14 +43,15 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
         async with singleton(client, "mailer", send_mail):
             await serve()
 
-    With a SyncClient, `with` and `start` work too.  Entering does not wait for this process's turn.
+    With a SyncClient, `with` and `start` work too.  The process that holds the lock `name` runs the work.
+    Entering does not wait for that lock.
 
     work: a function or a coroutine function.  If it raises, the error is logged, and it starts again, here or
-    elsewhere.  If it returns, this process keeps the turn.
+    elsewhere.  If it returns, this process keeps the lock.
     ttl_s: if this process dies, another one takes over after this time.
 
-    Commands of replicated objects that `work` calls take effect only during its turn.  At the end of the turn a
-    coroutine is cancelled, and a function gets LeaseLost from its next call of a replicated object.
+    Commands of replicated objects that `work` calls take effect only while this process holds the lock.  When it loses
+    the lock or stops, a coroutine is cancelled, and a function gets LeaseLost from its next call of such an object.
     """
 
     def __init__(
@@ -93,7 +95,7 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
         return self
 
     def stop(self) -> None:
-        """End the work, wait for it for up to `ttl_s`, and pass the turn on."""
+        """End the work, wait for it for up to `ttl_s`, and release the lock."""
         if not isinstance(self._client, SyncClient):
             raise TypeError("with a Client, a singleton stops at the end of its `async with`")
         atexit.unregister(self.stop)
@@ -107,7 +109,7 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
         self._start_thread = thread_starter()
         client, stopping = async_client(self._client), asyncio.Event()
         self._ended = submit(client, partial(self._serve, client, home, stopping))
-        self._ask_to_stop = partial(call_soon, client._loop, stopping.set)
+        self._ask_to_stop = partial(call_soon, loop_of(client), stopping.set)
         self._pid = os.getpid()
 
     def _end(self) -> Future[None] | None:
@@ -120,11 +122,11 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
 
     async def _serve(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> None:
         async with asyncio.TaskGroup() as group:
-            turns = group.create_task(self._take_turns(client, home))
+            contending = group.create_task(self._contend(client, home))
             await stopping.wait()
-            turns.cancel()
+            contending.cancel()
 
-    async def _take_turns(self, client: Client, home: asyncio.AbstractEventLoop | None) -> None:
+    async def _contend(self, client: Client, home: asyncio.AbstractEventLoop | None) -> None:
         holder = f"{socket.gethostname()}:{os.getpid()}"
         task = asyncio.current_task()
         assert task is not None
@@ -145,7 +147,7 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
             await asyncio.sleep(RESTART_S)
 
     async def _supervise(self, client: Client, run: _Run) -> None:
-        """Wait until the work fails or the turn ends.  The lock is kept while the work cleans up."""
+        """Wait until the work fails or has to end.  The lock is kept while the work cleans up."""
         try:
             await run.has_failed.wait()
         finally:

@@ -15,7 +15,8 @@ from typing import Final, TypeVar
 
 from quorate.client import Client
 from quorate.errors import Compacted
-from quorate.key_value import _result
+from quorate.internals import copies_of
+from quorate.key_value import result_of
 from quorate.replicated.client_loop import submit, wait_for
 from quorate.replicated.excerpt import Excerpt, Miss
 from quorate.replicated.local_copy import View, load, open_view
@@ -45,7 +46,7 @@ async def read_stale_async(client: Client, prefix: str, query: Callable[[Transac
 
 
 def _read_locally(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R] | None:
-    copy = client._copies.get(prefix)
+    copy = copies_of(client).get(prefix)
     if copy is None:
         return None
     copy.is_used = True
@@ -57,7 +58,7 @@ def _read_locally(client: Client, prefix: str, query: Callable[[Transaction], R]
 
 
 def _read_fetching(client: Client, prefix: str, query: Callable[[Transaction], R]) -> Stale[R]:
-    copy = client._copies.get(prefix)
+    copy = copies_of(client).get(prefix)
     view: View = copy.view if copy else wait_for(submit(client, partial(open_view, client, prefix)))
     restarts = 0
     while True:
@@ -115,9 +116,9 @@ class _FetchingSource:
             raise _FetchFailed(error) from None
 
     async def _fetch_and_keep(self, request: Fetch) -> Fetched:
-        fetched = _result((await self._client.read_stale(ForStore(encode(request)))).answer, Fetched)
+        fetched = result_of((await self._client.read_stale(ForStore(encode(request)))).answer, Fetched)
         self._last = excerpt_of(request, fetched)
-        if copy := self._client._copies.get(self._prefix):
+        if copy := copies_of(self._client).get(self._prefix):
             copy.learn(self._last)
         return fetched
 

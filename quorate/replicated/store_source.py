@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import islice
 
-from quorate.key_value import _result
+from quorate.key_value import result_of
 from quorate.replicated.transaction import Transaction, encode_commit
 from storage.kv.commit_protocol import Rows
 from storage.kv.keys import key_bytes, key_text
@@ -41,4 +41,4 @@ class StoreSource:
         if not transaction.has_writes:
             return self.store.revision
         transaction.keep()
-        return _result(self.store.apply(encode_commit([transaction], self, self.store.revision)), Changed).revision
+        return result_of(self.store.apply(encode_commit([transaction], self, self.store.revision)), Changed).revision

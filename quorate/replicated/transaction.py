@@ -12,7 +12,7 @@ from heapq import merge
 from itertools import tee
 from typing import Final, Protocol, TypeAlias
 
-from quorate.key_value import _checked_put, _error, _refuse, check_key
+from quorate.key_value import check_key, checked_put, exception_of, refuse
 from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, Write
 from storage.kv.commits import added, commit_error
 from storage.kv.keys import KEY_BYTES_MAX
@@ -161,7 +161,7 @@ class Transaction:
 
     def put(self, key: str, value: bytes) -> None:
         """Set a key."""
-        self._set(key, _checked_put(key, value))
+        self._set(key, checked_put(key, value))
 
     def delete(self, key: str) -> None:
         """Remove a key, if it exists."""
@@ -267,7 +267,7 @@ def encode_commit(runs: Sequence[Transaction], source: Source, revision: int, ti
     for key, prefix in pending.appended.items():
         if isinstance(value := commit.writes.pop(key, None), bytes):
             commit.appends.append((prefix, value))
-    _refuse(commit_error(commit))
+    refuse(commit_error(commit))
     command = encode(commit)
     if len(command) > COMMAND_BYTES_MAX:
         raise TooLarge(
@@ -291,5 +291,5 @@ def _joined(spans: list[Range]) -> list[Range]:
 def _sum(key: str, value: bytes | None, amount: int) -> bytes:
     total = added(key, value, amount)
     if isinstance(total, Failed):
-        raise _error(total)
+        raise exception_of(total)
     return total

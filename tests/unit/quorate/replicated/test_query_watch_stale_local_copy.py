@@ -11,8 +11,8 @@ from uuid import uuid4
 import pytest
 
 from quorate import Client, SyncClient, Unreachable, query
+from quorate.internals import async_client, copies_of
 from quorate.replicated import local_copy, stale
-from quorate.replicated.client_loop import async_client
 from quorate.testing import Servers, quorate_servers
 from tests.support.bank import Bank
 from tests.support.waiting import wait_until
@@ -116,7 +116,7 @@ def test_copies_stay_within_their_limits(client: SyncClient, monkeypatch: pytest
         bank.set(dict.fromkeys(range(300), 1))
         assert [bank.total.stale().answer for _ in range(3)] == [300] * 3
 
-    copies = async_client(client)._copies.values()
+    copies = copies_of(async_client(client)).values()
     assert len(copies) == 2
     wait_until("they share the room", lambda: sum(copy.view.excerpt.size for copy in copies) <= 20_000)
     monkeypatch.setattr(local_copy, "IDLE_S", 0)
@@ -133,5 +133,5 @@ def test_a_copy_does_not_grow_with_a_table(client: SyncClient, monkeypatch: pyte
     bank.set(dict.fromkeys(range(300), 1))
     wait_until("the copy counts 300", lambda: bank.count.stale().answer == 300)
 
-    (copy,) = async_client(client)._copies.values()
+    (copy,) = copies_of(async_client(client)).values()
     assert copy.view.excerpt.size < 3_000

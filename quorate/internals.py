@@ -1,0 +1,81 @@
+"""What replicated classes and `hosted` need of a client beyond its public calls.
+
+These are functions, not methods, so that a client gains no public name.  replicated/ and hosting/ reach a client's
+private names only through this module, which is not for programs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+from weakref import ref
+
+from quorate.client import Client
+from quorate.sync_client import SyncClient
+
+T = TypeVar("T")
+
+
+def async_client(client: Client | SyncClient) -> Client:
+    """The client itself, or the one that a SyncClient runs in this process.  The first use starts that one."""
+    return client._thread().client if isinstance(client, SyncClient) else client
+
+
+def timeout_of(client: Client | SyncClient) -> float:
+    """The seconds that a call may take, unless it has a timeout of its own."""
+    return client._timeout_s
+
+
+def connection_of(client: Client | SyncClient) -> object:
+    """A value that stays equal until the client connects anew.  It keeps nothing alive."""
+    return ref(async_client(client)._calls)
+
+
+def loop_of(client: Client) -> asyncio.AbstractEventLoop:
+    """The event loop on which the client was opened."""
+    return client._loop
+
+
+def spawn(client: Client, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Start a task that closing the client cancels.  Call it on the client's loop."""
+    return client._spawn(work)
+
+
+def copies_of(client: Client) -> dict[str, Any]:
+    """The client's local copies of replicated objects, by prefix (replicated/local_copy.py)."""
+    return client._copies
+
+
+class OwnServer(Protocol):
+    """What a host knows of its own server without asking it."""
+
+    @property
+    def failure(self) -> str:
+        """Why the server is down, or ""."""
+
+    def recovered_as(self, cluster_id: str) -> str:
+        """The id of the cluster that a recovery has made of this one, or ""."""
+
+
+class HostedClient(Client):
+    """A client whose errors say why this host's server is down, and which follows that server through a recovery."""
+
+    def __init__(self, server: OwnServer, address: str, **options: Any) -> None:
+        super().__init__(address, **options)
+        self._own_server = server
+
+    def _trouble(self) -> str:
+        return "; ".join(filter(None, (self._own_server.failure, super()._trouble())))
+
+    def _successor(self, cluster_id: str) -> str:
+        return self._own_server.recovered_as(cluster_id)
+
+
+def hosted_sync_client(server: OwnServer, address: str, *, key: Path | None, timeout_s: float) -> SyncClient:
+    """A SyncClient that runs a `HostedClient`.  Its pickle is a plain SyncClient."""
+    client = SyncClient(address, key=key, timeout_s=timeout_s)
+    client._make = partial(HostedClient, server, address, key=client._key, timeout_s=timeout_s)
+    return client

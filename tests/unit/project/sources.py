@@ -45,9 +45,9 @@ def name(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
-def imports(path: Path) -> Iterator[tuple[str, int]]:
-    """Every absolute import that happens when the code runs, as (dotted name, line); not those for type checkers."""
-    for node in _runtime_nodes(tree(path)):
+def imports(path: Path, *, for_types: bool = False) -> Iterator[tuple[str, int]]:
+    """Every absolute import, as (dotted name, line).  for_types: also those that only type checkers follow."""
+    for node in (ast.walk if for_types else _runtime_nodes)(tree(path)):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield alias.name, node.lineno

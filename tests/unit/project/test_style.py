@@ -14,9 +14,17 @@ from tests.unit.project.sources import PACKAGES, ROOT, imports, mentioning, name
 ARROWS = {
     "transport": set[str](),
     "storage": {"transport"},
-    "actors": {"storage", "transport", "quorate"},
+    "actors": {"storage", "transport"},
+    "quorate": {"actors", "storage", "transport"},
     "commands": {"actors", "storage", "transport", "quorate"},
 }
+# `python -m quorate` needs this file to be in the library. It only starts the command line, and nothing imports it.
+ENTRY_POINT = ("quorate/__main__.py", "cli.main")
+
+# The folders that use no private name of another module. quorate/internals.py has what they need of the clients.
+BUILT_ON_CLIENTS = ("quorate/hosting/", "quorate/replicated/")
+# Underscores that are not ours: the standard library's, and the prefix that keeps our names apart from a user's fields.
+NOT_PRIVATE = re.compile(r"_condition|_exit|_getframe|_replace|_quorate_\w+|__\w+__|[^_].*")
 
 # What a core must not import: time, randomness and the world come in as arguments.
 WORLD = {"aiohttp", "asyncio", "random", "socket", "sqlite3", "subprocess", "threading", "time", "zmq"}
@@ -104,19 +112,80 @@ def test_loggers_are_named_by_area() -> None:
 
 
 @pytest.mark.parametrize("package", ARROWS)
-def test_arrows_point_one_way(package: str) -> None:
-    """cli -> commands -> actors -> storage -> transport: nothing below knows what is above it."""
-    ours = {*PACKAGES, "cli", "quorate", "scripts", "tests"}
+def test_a_package_imports_only_those_below_it(package: str) -> None:
+    """cli -> commands -> quorate -> actors -> storage -> transport, also for type checkers."""
+    ours = {*PACKAGES, "bench", "cli", "examples", "quorate", "scripts", "tests"}
     allowed = {package, *ARROWS[package]}
     against = [
         f"{name(path)}:{line} imports {module}"
         for path in sources()
         if path.relative_to(ROOT).parts[0] == package
-        for module, line in imports(path)
-        if top(module) in ours - allowed
+        for module, line in imports(path, for_types=True)
+        if (top(module) in ours - allowed and (name(path), module) != ENTRY_POINT)
+        or module.startswith("quorate.__main__")
     ]
 
     assert against == []
+
+
+def is_own(node: ast.expr) -> bool:
+    """Whether an expression is `self` or `cls`."""
+    return isinstance(node, ast.Name) and node.id in ("self", "cls")
+
+
+def members(scope: ast.AST) -> set[str]:
+    """The methods and attributes that the classes in a module, or one class, define."""
+    found = set()
+    for node in ast.walk(scope):
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store) and is_own(node.value):
+            found.add(node.attr)
+        for line in node.body if isinstance(node, ast.ClassDef) else ():
+            if isinstance(line, ast.FunctionDef | ast.AsyncFunctionDef):
+                found.add(line.name)
+            targets = line.targets if isinstance(line, ast.Assign) else [getattr(line, "target", None)]
+            found.update(target.id for target in targets if isinstance(target, ast.Name))
+    return found
+
+
+def foreign_private_names(module: ast.Module) -> list[str]:
+    """The private names that a module uses and does not define.
+
+    A method may use those of its own class on any object, and on `self` also those of the module's other classes.
+    """
+    in_module, used = members(module), []
+    for statement in module.body:
+        in_reach = members(statement) if isinstance(statement, ast.ClassDef) else in_module
+        for node in ast.walk(statement):
+            if isinstance(node, ast.ImportFrom):
+                used += [alias.name for alias in node.names]
+            elif isinstance(node, ast.Attribute) and node.attr not in (in_module if is_own(node.value) else in_reach):
+                used.append(node.attr)
+            elif isinstance(node, ast.ClassDef) and {"Client", "SyncClient"} & set(map(ast.unparse, node.bases)):
+                used += members(node)  # any of them may override one of the client's
+    return [one for one in used if not NOT_PRIVATE.fullmatch(one)]
+
+
+def test_replicated_and_hosting_use_no_private_name_of_another_module() -> None:
+    """So a client can be changed with one look at quorate/internals.py."""
+    paths = [path for path in sources() if name(path).startswith(BUILT_ON_CLIENTS)]
+
+    assert paths
+    assert [f"{name(path)}: {one}" for path in paths for one in foreign_private_names(tree(path))] == []
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "from quorate.key_value import _x",
+        "def f(client): client._x = 1",
+        "class A(B):\n def f(self): return self._x",
+        "class A(Client):\n def _x(self): ...",
+        "class A:\n def f(self): self._x = 1\nclass B:\n def f(self, client): return client._x",
+    ],
+)
+def test_the_check_finds_each_way_to_a_private_name(source: str) -> None:
+    """Also where a class of the module has an attribute of the same name."""
+    assert foreign_private_names(ast.parse(source)) == ["_x"]
 
 
 def cores() -> list[Path]:

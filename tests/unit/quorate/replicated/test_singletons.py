@@ -1,4 +1,4 @@
-"""A singleton's work runs in one place at a time, and cannot write after its turn."""
+"""A singleton's work runs in one place at a time, and cannot write without its lock."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ async def test_the_next_coroutine_begins_after_the_first_has_cleaned_up(quorate_
             events.put_nowait(f"{name} ends")
 
     async with Client(*quorate_servers.addresses, timeout_s=30) as client:
-        first = await singleton(client, "turns", lambda: work("a")).__aenter__()
+        first = await singleton(client, "shared", lambda: work("a")).__aenter__()
         assert await events.get() == "a begins"
-        async with singleton(client, "turns", partial(work, "b")):
+        async with singleton(client, "shared", partial(work, "b")):
             await first.__aexit__()
             assert [await events.get(), await events.get()] == ["a ends", "b begins"]
 
         assert events.get_nowait() == "b ends"
-        assert await client.holder("turns") is None
+        assert await client.holder("shared") is None
 
 
 def test_a_function_starts_again_after_an_error_and_is_woken_at_the_end(

@@ -19,7 +19,7 @@ from click.core import ParameterSource
 from msgspec import convert
 
 from actors.gossip.member import Status
-from actors.raft.core.configuration import HISTORIES_FROM_LEVEL
+from actors.raft.core.configuration import EPOCHS_FROM_LEVEL
 from actors.raft.core.witnesses import describe
 from actors.raft.recovery import Peer, Recovery, RecoveryError, Standing, names, plan_recovery
 from commands.common.printing import plain, say_lines
@@ -241,7 +241,7 @@ def _plan(stopped: Stopped, recovery: Recovery) -> str:
 
 
 def _revisions(level: int) -> str:
-    if level >= HISTORIES_FROM_LEVEL:
+    if level >= EPOCHS_FROM_LEVEL:
         return f"go on from the leader's clock, which must be right; here it is {datetime.now(UTC):%Y-%m-%d %H:%M} UTC"
     return (
         f"and lease ids may repeat, since the cluster is at level {level}: stop its clients, and see docs/recovery.md"

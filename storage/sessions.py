@@ -262,11 +262,11 @@ class SessionMachine(StateMachine):
             self._inner.keyspace.leases.seed_ids(seed)
 
     def recovered(self, wall_us: int) -> None:
-        """Begin a new history of a key-value store, whose latest changes may be lost."""
+        """Begin a new epoch of a key-value store, whose latest changes may be lost."""
         if isinstance(self._inner, KeyValueStore):
             self._note_use()
             keys = self._inner.keyspace
-            keys.begin_history(wall_us, keys.revision)
+            keys.begin_epoch(wall_us, keys.revision)
             keys.renumber_locks()
             for lease in keys.leases:
                 if lease.ends_ms > keys.time_ms:

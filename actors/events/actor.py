@@ -18,7 +18,7 @@ from msgspec.structs import asdict, replace
 from actors.events.coalescing import MemberCoalescer, UserCoalescer, Window
 from actors.events.event_json import EventJson, json_of, restart_json
 from actors.events.handlers import QUERY, USER, Handler, Job, member_job, query_job, self_environment, user_job
-from actors.events.member_events import MemberEvent, MemberHistory
+from actors.events.member_events import KnownMembers, MemberEvent
 from actors.events.messages import Decided, EventsStatusRequest, FollowQuery, WatchEvents
 from actors.events.runner import Outcome, Runner
 from actors.events.stream import Feed
@@ -74,7 +74,7 @@ class EventsActor(Actor):
         self._wall_clock = wall_clock
         self._replies: dict[int, Feed] = {}
         """The replies to this server's queries, by the id of the query."""
-        self._history = MemberHistory()
+        self._known_members = KnownMembers()
         self._coalesced_members = MemberCoalescer()
         self._coalesced_users = UserCoalescer()
         self._runner = Runner(lambda coro: context.spawn(coro, name="handler"), self._on_handler_end)
@@ -93,11 +93,11 @@ class EventsActor(Actor):
     def _on_view(self, msg: MembersView, sender: Sender) -> None:
         """Take gossip's answer after the start.  The first incarnation publishes an event for each member."""
         # Without those that gossip has told of meanwhile, which is newer.
-        for member in [member for member in msg.members if not self._history.knows(member.id)]:
+        for member in [member for member in msg.members if not self._known_members.knows(member.id)]:
             if self.context.incarnation == 1:
                 self._member_changed(member, forgotten=False)
             else:
-                self._history.change(member, forgotten=False)
+                self._known_members.change(member, forgotten=False)
 
     @handles(MemberChanged)
     def _on_member(self, msg: MemberChanged, sender: Sender) -> None:
@@ -192,7 +192,7 @@ class EventsActor(Actor):
     def _member_changed(self, member: Member, *, forgotten: bool) -> None:
         if member.id == self._identity.id:
             self._tags = member.tags
-        event = self._history.change(member, forgotten=forgotten)
+        event = self._known_members.change(member, forgotten=forgotten)
         if event is None:
             return
         self._publish({"event": event.value, "member": asdict(member)})

@@ -27,7 +27,7 @@ class MemberEvent(StrEnum):
 _GONE = {Status.FAILED.value: MemberEvent.FAILED, Status.LEFT.value: MemberEvent.LEAVE}
 
 
-class MemberHistory:
+class KnownMembers:
     """The last event and the details of each member."""
 
     def __init__(self) -> None:

@@ -176,7 +176,7 @@ class Shared:
         self.user_broadcasts = UserBroadcasts(self.roster, config)
         self.awareness = Awareness(config.health_max)
         self.coordinates = Coordinates(rng)
-        self.histories: defaultdict[str, deque[Step]] = defaultdict(partial(deque, maxlen=STEPS_PER_MEMBER))
+        self.timelines: defaultdict[str, deque[Step]] = defaultdict(partial(deque, maxlen=STEPS_PER_MEMBER))
         """Why each member is what it is: the last steps that led to its status, for `members --why`."""
         self.turned_away = TurnedAway()
         self.out: list[Effect] = []
@@ -213,7 +213,7 @@ class Shared:
 
         The core acts on it at the end of the same call (`Swim._follow_up`).
         """
-        steps = self.histories.get(claim.id)
+        steps = self.timelines.get(claim.id)
         reason = steps[-1].detail if steps else ""
         self.out.append(MemberChanged(self.roster.view(claim, now), old_status, forgotten, reason))
         if not forgotten and claim.id != self.roster.own_id:
@@ -225,7 +225,7 @@ class Shared:
         return changes
 
     def record(self, now: float, member_id: str, event: str, detail: str = "", *, by: str = "") -> None:
-        self.histories[member_id].append(Step(now, event, by, detail))
+        self.timelines[member_id].append(Step(now, event, by, detail))
 
     def take(self) -> list[Effect]:
         taken, self.out = self.out, []

@@ -389,12 +389,12 @@ BETWEEN_SERVERS: Final[tuple[type, ...]] = (
 
 @message("gossip.members")
 class MembersRequest(Struct, frozen=True, forbid_unknown_fields=True):
-    """Asks for the members (answered by MembersView).  why: a name or an id whose history is wanted too."""
+    """Asks for the members (answered by MembersView).  why: a name or an id whose timeline is wanted too."""
 
     why: str = ""
 
 
-class HistoryEntry(Struct, frozen=True):
+class TimelineEntry(Struct, frozen=True):
     """One step of how a member came to its status."""
 
     age_s: float
@@ -405,11 +405,11 @@ class HistoryEntry(Struct, frozen=True):
 
 @message("gossip.members_view")
 class MembersView(Struct, frozen=True):
-    """All members by name, this server included, and the histories that were asked for, oldest entry first."""
+    """All members by name, this server included, and the timelines that were asked for, oldest entry first."""
 
     members: list[Member]
     local: str
-    why: dict[str, list[HistoryEntry]] = field(default_factory=dict)
+    why: dict[str, list[TimelineEntry]] = field(default_factory=dict)
     pruned: list[Member] = field(default_factory=list)
     """Those that `force-leave --prune` had forgotten not long ago: no members, but Raft may still count them."""
     other_clusters: list[str] = field(default_factory=list)

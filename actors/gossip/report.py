@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from attrs import frozen
 
 from actors.gossip.member import Status
-from actors.gossip.messages import HistoryEntry
+from actors.gossip.messages import TimelineEntry
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -56,8 +56,8 @@ class Report:
     def _views(self, now: float, claims: Iterable[Claim]) -> list[Member]:
         return [self._roster.view(claim, self._shared.time(now)) for claim in claims]
 
-    def why(self, now: float, name: str) -> dict[str, list[HistoryEntry]]:
-        return {claim.id: self._history(now, claim.id) for claim in self._roster.named(name)}
+    def why(self, now: float, name: str) -> dict[str, list[TimelineEntry]]:
+        return {claim.id: self._timeline(now, claim.id) for claim in self._roster.named(name)}
 
     def rtt(self, start: str, to: str) -> dict[str, Any]:
         """The estimated round trip between two members, by name or id; `to`: "" for this server."""
@@ -120,11 +120,11 @@ class Report:
         coordinates = self._shared.coordinates
         return coordinates.own if member_id == self._roster.own_id else coordinates.of(member_id)
 
-    def _history(self, now: float, member_id: str) -> list[HistoryEntry]:
+    def _timeline(self, now: float, member_id: str) -> list[TimelineEntry]:
         now, name_of = self._shared.time(now), self._roster.name_of
         return [
-            HistoryEntry(round(now - step.at, 3), step.event, name_of(step.by or self._roster.own_id), step.detail)
-            for step in self._shared.histories.get(member_id, ())
+            TimelineEntry(round(now - step.at, 3), step.event, name_of(step.by or self._roster.own_id), step.detail)
+            for step in self._shared.timelines.get(member_id, ())
         ]
 
 

@@ -268,7 +268,7 @@ class MemberStates:
         self._roster.remove(claim.id)
         self._end_suspicion(claim.id)
         self._shared.broadcasts.drop(claim.id)
-        self._shared.histories.pop(claim.id, None)
+        self._shared.timelines.pop(claim.id, None)
         self._shared.coordinates.forget(claim.id)
         self._shared.out.append(DropMember(claim.id))
 

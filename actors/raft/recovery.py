@@ -5,12 +5,12 @@ Whether to recover at all only an operator can know (commands/recover.py). Rules
 1. The log is kept whole, and one entry is added: the new configuration. So the recovery commits entries that were not
    committed before (as Consul's RecoverCluster does).
 2. The cluster id is another one. The servers that are not named may be alive after all, and a majority: under the old
-   id they would go on with another history. So they cannot meet. It is made of the old id and the new configuration,
+   id they would go on with a different log. So they cannot meet. It is made of the old id and the new configuration,
    so that several survivors, recovered one by one with the same names, come to the same one; with other names they
-   come to different clusters, and never to one with two histories.
+   come to different clusters, and never to one with two logs.
 3. The entry's term is above every term that anybody can have reached, and in the order of the last entries: of
    several survivors the one whose log is furthest is elected, as if there had been an election among them before.
-4. From level 3 on the configuration is marked as recovered, and the first leader begins a new history of the store
+4. From level 3 on the configuration is marked as recovered, and the first leader begins a new epoch of the store
    (actors/raft/core/membership_changes.py). That takes the time, which cannot be in this entry: survivors must write
    the same bytes.
 
@@ -28,7 +28,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from actors.raft.core.configuration import (
-    HISTORIES_FROM_LEVEL,
+    EPOCHS_FROM_LEVEL,
     ChangeRefusedError,
     Configuration,
     ConfigurationLog,
@@ -80,7 +80,7 @@ def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str],
             f"this is the directory of {own.name}: name it among the servers, or run this in another one's"
         )
     new = replace(configuration, servers=_chosen(configuration, survivors))
-    new = replace(new, recovered=new.level >= HISTORIES_FROM_LEVEL)
+    new = replace(new, recovered=new.level >= EPOCHS_FROM_LEVEL)
     # One survivor's log may hold a dispute that another's lacks.
     agreed = replace(new, dispute=None).encode()
     last_term = loaded.entries[-1][2] if loaded.entries else loaded.anchor_term

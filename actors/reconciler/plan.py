@@ -125,7 +125,7 @@ def has_answered(server: ServerView, within_s: float) -> bool:
 
 
 @define
-class History:
+class Observations:
     """When the leader first observed each condition, by server id, in seconds of its clock."""
 
     leading_since: float
@@ -153,19 +153,19 @@ class Cluster:
     now: float
     members: Mapping[str, Member]
     view: RaftView
-    history: History
+    observed: Observations
     stopping: Container[str]
 
     def remember(self) -> None:
-        history, now, servers = self.history, self.now, self.view.servers
-        history.healthy_since = {s.id: history.healthy_since.get(s.id, now) for s in servers if not self.why_ill(s)}
-        history.unknown_since = {
-            s.id: history.unknown_since.get(s.id, now) for s in servers if s.id not in self.members
+        observed, now, servers = self.observed, self.now, self.view.servers
+        observed.healthy_since = {s.id: observed.healthy_since.get(s.id, now) for s in servers if not self.why_ill(s)}
+        observed.unknown_since = {
+            s.id: observed.unknown_since.get(s.id, now) for s in servers if s.id not in self.members
         }
-        history.failing_since = {s.id: history.failing_since.get(s.id, now) for s in servers if self.is_failing(s)}
-        history.stopping_since = {s.id: history.stopping_since.get(s.id, now) for s in self.stopping_voters}
-        history.stalls.update(self._life(s) for s in servers if not s.voter and s.id in history.stalled_voters)
-        history.stalled_voters = {voter.id for voter in self.voters if voter.is_stalled}
+        observed.failing_since = {s.id: observed.failing_since.get(s.id, now) for s in servers if self.is_failing(s)}
+        observed.stopping_since = {s.id: observed.stopping_since.get(s.id, now) for s in self.stopping_voters}
+        observed.stalls.update(self._life(s) for s in servers if not s.voter and s.id in observed.stalled_voters)
+        observed.stalled_voters = {voter.id for voter in self.voters if voter.is_stalled}
 
     # --- one server ---
 
@@ -213,7 +213,7 @@ class Cluster:
 
     def is_stale(self, server: ServerView) -> bool:
         """Whether neither gossip nor Raft has heard of it for long."""
-        since = self.history.unknown_since.get(server.id)
+        since = self.observed.unknown_since.get(server.id)
         stale_s = self.policy.stale_s
         if since is None or self.is_local(server) or self.now - since < stale_s:
             return False
@@ -226,7 +226,7 @@ class Cluster:
     def is_lost(self, server: ServerView) -> bool:
         """Whether it should give up its vote.  One that answers again may be ready before gossip knows of it."""
         lost_s = self.policy.lost_s
-        failing_s = self.now - self.history.failing_since.get(server.id, self.now)
+        failing_s = self.now - self.observed.failing_since.get(server.id, self.now)
         return self.is_failing(server) and (
             failing_s >= lost_s or self.is_stale(server) or self.has_failed(server, lost_s)
         )
@@ -240,7 +240,7 @@ class Cluster:
         ill = self.why_ill(server) or ("suspected" if self.status(server.id) == Status.SUSPECT else "")
         if ill:
             return Waiting(f"waiting: {ill}")
-        stable_s = self.now - self.history.healthy_since.get(server.id, self.now)
+        stable_s = self.now - self.observed.healthy_since.get(server.id, self.now)
         if stable_s < (needed_s := self._stable_s(server)):
             return Waiting(f"waiting: stable for {stable_s:.1f} of {needed_s:g} s")
         return ""
@@ -271,7 +271,7 @@ class Cluster:
 
     def doubtful_voters(self, standby: ServerView) -> list[ServerView]:
         """The voters that are not up, or have not answered since this standby came: it may be their replacement."""
-        since = self.history.healthy_since[standby.id]
+        since = self.observed.healthy_since[standby.id]
         return [voter for voter in self.voters if not self._has_answered(voter, since)]
 
     def why_needed(self, server: ServerView) -> str:
@@ -297,7 +297,7 @@ class Cluster:
 
         A voter that was killed just before the stop still seems to be up.
         """
-        since = self.history.stopping_since.get(server.id)
+        since = self.observed.stopping_since.get(server.id)
         if since is None or self.is_local(server):
             return False
         rest = [voter for voter in self.voters if voter.id != server.id]
@@ -319,7 +319,7 @@ class Cluster:
         That is a server which gains a vote, and a majority of the new voters.  A move between zones is in no hurry,
         and waits for them all.
         """
-        within_s = max(self.now - self.history.probing_since, 0.0) + self.policy.heard_s
+        within_s = max(self.now - self.observed.probing_since, 0.0) + self.policy.heard_s
         after = [server for server in self.view.servers if server.voter != (server.id == change.id)]
         up = [*filter(self.is_up, after)]
         unproven = [server for server in up if server.stored_s_ago > within_s]
@@ -338,10 +338,10 @@ class Cluster:
         return self.is_local(server) or (self.is_up(server) and has_answered(server, self.now - since))
 
     def _stable_s(self, server: ServerView) -> float:
-        is_fresh = self.now - self.history.leading_since < FRESH_LEADER_FACTOR * self.policy.stable_s
+        is_fresh = self.now - self.observed.leading_since < FRESH_LEADER_FACTOR * self.policy.stable_s
         if is_fresh or self.stopping_voters or len(self.voters) < STABILITY_WAIVED_BELOW_VOTERS:
             return 0.0
-        relapses = max(self.history.stalls[self._life(server)] - 1, 0)
+        relapses = max(self.observed.stalls[self._life(server)] - 1, 0)
         return min(self.policy.stable_s * float(RELAPSE_FACTOR ** min(relapses, 10)), _HOUR_S)
 
     def _life(self, server: ServerView) -> tuple[str, int]:
@@ -373,7 +373,7 @@ class Planner:
     """Plans for one leadership; the next one gets a new planner."""
 
     policy: Policy
-    _history: History | None = None
+    _observed: Observations | None = None
     _refused: dict[Configure, str] = field(factory=dict)
     """Changes that are due and that Raft has refused, with its reason, in the order of the latest refusals."""
 
@@ -404,8 +404,8 @@ class Planner:
         return str(self._cluster(now, members, view).why_needed(server))
 
     def _cluster(self, now: float, members: Iterable[Member], view: RaftView, stopping: Container[str] = ()) -> Cluster:
-        self._history = self._history or History(now)
-        return Cluster(self.policy, now, {member.id: member for member in members}, view, self._history, stopping)
+        self._observed = self._observed or Observations(now)
+        return Cluster(self.policy, now, {member.id: member for member in members}, view, self._observed, stopping)
 
     def _still_due(self, due: Container[Configure], base_index: int) -> dict[Configure, str]:
         """The refused changes, as changes of the present configuration."""
@@ -435,8 +435,8 @@ def _hold_unproven(cluster: Cluster, due: dict[Configure, str], reasons: dict[st
     """Take all changes of the votes out of `due` if the first one depends on unproven disks; returns whether it did."""
     changes = [*filter(cluster.changes_votes, due)]
     unproven = cluster.unproven(changes[0]) if changes else []
-    history = cluster.history
-    history.probing_since = min(history.probing_since, cluster.now) if unproven else inf
+    observed = cluster.observed
+    observed.probing_since = min(observed.probing_since, cluster.now) if unproven else inf
     if unproven:
         for change in changes:
             del due[change]

@@ -77,7 +77,7 @@ class Escalate(Struct, frozen=True):
 Decision = Restart | Escalate
 
 
-class _CrashHistory(Struct):
+class _CrashStreak(Struct):
     in_a_row: int = 0
     last_crash: float = -inf
 
@@ -90,7 +90,7 @@ class RestartPolicy:
         self.limits = limits
         self._children = tuple(children)
         self._crashes: deque[float] = deque()
-        self._histories = {child: _CrashHistory() for child in children}
+        self._streaks = {child: _CrashStreak() for child in children}
         self._rng = rng
         self._backoff = wait_exponential(
             multiplier=limits.first_delay_s, exp_base=limits.delay_growth, max=limits.delay_max_s
@@ -112,18 +112,18 @@ class RestartPolicy:
             return Escalate(
                 f"{len(self._crashes)} crashes within {self.limits.period_s:g} s, the last one of {child}: {error}"
             )
-        return Restart(self.affected(child), self._delay_s(self._histories[child], now), len(self._crashes))
+        return Restart(self.affected(child), self._delay_s(self._streaks[child], now), len(self._crashes))
 
     def killed(self, child: str) -> Restart:
         """Decide after the end of an incarnation that did not crash."""
         return Restart(self.affected(child), 0.0, len(self._crashes))
 
-    def _delay_s(self, history: _CrashHistory, now: float) -> float:
-        if now - history.last_crash > self.limits.calm_s:
-            history.in_a_row = 0
-        history.in_a_row += 1
-        history.last_crash = now
-        self._attempt.attempt_number = history.in_a_row
+    def _delay_s(self, streak: _CrashStreak, now: float) -> float:
+        if now - streak.last_crash > self.limits.calm_s:
+            streak.in_a_row = 0
+        streak.in_a_row += 1
+        streak.last_crash = now
+        self._attempt.attempt_number = streak.in_a_row
         # tenacity's own jitter would draw from the random numbers of the process.
         return self._backoff(self._attempt) * self._rng.uniform(0.5, 1.0)
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from actors.etcd.store_client import result_of
 from commands.backups.backup_source import Progress, Source
-from commands.backups.restore_keys import HAS_KEYS, Survey, check_cluster, new_history
+from commands.backups.restore_keys import HAS_KEYS, Survey, check_cluster, new_epoch
 from commands.common.remote import Remote
 from quorate.errors import Conflict, StoreFull
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
@@ -85,12 +85,12 @@ async def _restore(remote: Remote, wanted: BinaryIO, present: BinaryIO | None, *
 
 
 async def _raise_revision(client: Client, head: Head) -> None:
-    """Go on above the backup.  From level 3 on, also above all that its history can have reached, and compact."""
+    """Go on above the backup.  From level 3 on, also above all that its epoch can have reached, and compact."""
     raised = await client.propose(ForStore(encode(RaiseRevision(head.revision))))
     if (await client.call("status")).get("level", 1) < STAGING_LEVEL:
         return
     with suppress(EtcdError):  # a program may keep these commands from its store
-        _, first = new_history(head, result_of(raised).revision)
+        _, first = new_epoch(head, result_of(raised).revision)
         # In one request, so that no write comes between them.  Loading no keys drops the past.
         steps = RaiseRevision(first), LoadRequest(after=first, revision=first + 1, kvs=[])
         await asyncio.gather(*(client.propose(ForStore(encode(step))) for step in steps))

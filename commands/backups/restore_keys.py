@@ -102,7 +102,7 @@ def restore_keys(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool,
                 raise BackupError(HAS_KEYS)
             check_cluster(survey.head.cluster_id, status["cluster_id"], count)
         mode: Mode = "replace" if replace else "overwrite" if force else "add"
-        now_us, first = new_history(survey.head, alive.header.revision)
+        now_us, first = new_epoch(survey.head, alive.header.revision)
         plan = StorePlan(mode, now_us, first, first + len(survey.places))
         # Each part, even an empty one, also takes some of the store's leased keys into the draft.
         total = max(survey.parts, count // PART_KEYS_MAX if replace and alive.leases else 0)
@@ -127,14 +127,14 @@ def check_cluster(of_backup: str, of_store: str, keys: int) -> None:
         )
 
 
-def new_history(head: Head, revision: int) -> tuple[int, int]:
+def new_epoch(head: Head, revision: int) -> tuple[int, int]:
     """The wall time in microseconds, and the first revision of a restore into a store that is at `revision`."""
     now_us, trial = time.time_ns() // 1000, Keyspace()
     if now_us not in PLAUSIBLE_US:
         raise BackupError(f"this machine's clock says {time.strftime('%F')}, and revisions go on from it: set it right")
     if head.made_at > now_us / 1e6 + CLOCK_SKEW_S:  # no refusal: the wrong clock may be the backup's
         say("the backup is dated after this machine's clock: if that is slow, set it and restore again", err=True)
-    trial.begin_history(now_us, max(revision, head.revision))
+    trial.begin_epoch(now_us, max(revision, head.revision))
     return now_us, trial.revision
 
 

@@ -7,7 +7,7 @@ from contextlib import closing
 from typing import BinaryIO
 
 from commands.backups.backup_source import state_page
-from commands.backups.restore_keys import new_history
+from commands.backups.restore_keys import new_epoch
 from commands.backups.restore_upload import Cluster, current_status
 from commands.common.remote import Remote
 from storage.backup.file_format import BackupError, BackupReader, Head
@@ -33,8 +33,8 @@ def restore_state(remote: Remote, file: BinaryIO, checked: BackupReader, *, forc
         may_replace = replace and (force or status["cluster_id"] == head.cluster_id)
         if not may_replace:  # also here, so that a mistaken command does not end another restore
             _check_empty(cluster, head, status["cluster_id"], replace=replace)
-        # A subclass of the store begins a new history, and needs the time for that.
-        plan = StorePlan("replace", new_history(head, 0)[0], 0, 0) if status.get("has_keys") else None
+        # A subclass of the store begins a new epoch, and needs the time for that.
+        plan = StorePlan("replace", new_epoch(head, 0)[0], 0, 0) if status.get("has_keys") else None
         begin = Begin(upload, head.app, checked.parts, head.time_ms, plan)
         with cluster.uploading(begin, revision=head.revision, force=force, replace=replace):
             if not may_replace:  # the servers notice every write after the beginning

@@ -121,7 +121,7 @@ class Draft:
         store.records, store.loaded_bytes = self._records, self._size
         store.history = History(retention=store.history.retention)
         store.revision = self._plan.last_revision
-        store.begin_history(self._plan.wall_us)
+        store.begin_epoch(self._plan.wall_us)
         return deleted
 
     def _refusal(self, leases: list[int]) -> str:

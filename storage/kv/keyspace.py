@@ -23,7 +23,7 @@ CHECKED_KEYS_MAX = 262_144
 PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
 """The years 2026 to 2199, in microseconds since 1970. All are well below 2**53, and so exact in JavaScript."""
 LOST_REVISIONS_MAX: Final = 1 << 32
-"""How far a lost history is taken to have gone on, if the clock cannot tell."""
+"""How far a lost epoch is taken to have gone on, if the clock cannot tell."""
 
 
 class Sweep(NamedTuple):
@@ -121,11 +121,11 @@ class Keyspace:
         self.revision = self.compacted = revision
         self.loaded_bytes, self.history = self.size, History(revision, retention=self.history.retention)
 
-    def begin_history(self, wall_us: int, reached: int = 0) -> None:
-        """Go on above every revision of a lost history, with the past compacted and with other lease ids.
+    def begin_epoch(self, wall_us: int, reached: int = 0) -> None:
+        """Go on above every revision of a lost epoch, with the past compacted and with other lease ids.
 
-        The new revision is the wall time in microseconds. No store makes a million revisions a second, so no history
-        that began earlier has got there. reached: the last revision that is known of the lost history.
+        The new revision is the wall time in microseconds. No store makes a million revisions a second, so no epoch
+        that began earlier has got there. reached: the last revision that is known of the lost epoch.
         """
         revision = wall_us if wall_us in PLAUSIBLE_US else PLAUSIBLE_US.start
         if revision <= reached:
@@ -137,7 +137,7 @@ class Keyspace:
     def renumber_locks(self) -> None:
         """Give the keys of locks new revisions, in their old order.
 
-        A lost history may have passed a lock on. The guards of all its holders would hold again with the old revisions.
+        A lost epoch may have passed a lock on. The guards of all its holders would hold again with the old revisions.
         """
         keys = (key for key, lease in self.leases.of_key.items() if is_lock(key, lease.id))
         locks = [key_value(key, record) for key in keys if (record := self.records.get(key))]

@@ -23,7 +23,7 @@ ENDED_KEYS_MAX = 4_096
 """How many keys of ended leases are removed at a time, in a cluster of level 2 (storage/levels.py)."""
 
 _FIRST_IDS = range(1 << 44, (1 << 52) - (1 << 44))
-"""Where the ids of a history may begin: above those of earlier releases, which count from 1, and so far below 2**52
+"""Where the ids of an epoch may begin: above those of earlier releases, which count from 1, and so far below 2**52
 that they stay exact in JavaScript after etcd's API has added 2**52."""
 
 _FEW_KEYS = 32
@@ -52,7 +52,7 @@ class Lease:
     ends_ms: int
     keys: dict[bytes, None] = field(factory=dict)
     is_retired: bool = False
-    """Whether it is of a lost history, and cannot be renewed."""
+    """Whether it is of a lost epoch, and cannot be renewed."""
     owner: Rights | None = None
     _outside: dict[tuple[bytes, ...], int] | None = field(default=None, init=False, eq=False)
     """How many keys are outside some prefixes, so that a large lease is not searched for each put."""
@@ -107,7 +107,7 @@ class Leases:
         return self._leases.get(lease_id)
 
     def seed_ids(self, seed: str) -> None:
-        """Count ids from a place that the seed and the last id choose, far from those of any other history."""
+        """Count ids from a place that the seed and the last id choose, far from those of any other epoch."""
         digest = blake2b(f"{self.last_id} {seed}".encode(), digest_size=16).digest()
         self.last_id = _FIRST_IDS[int.from_bytes(digest) % (_FIRST_IDS.stop - _FIRST_IDS.start)]
 
@@ -137,7 +137,7 @@ class Leases:
         self._find_next()
 
     def retire(self, lease: Lease, now_ms: int) -> None:
-        """Let a lease of a lost history last for one more TTL, and refuse its renewal.
+        """Let a lease of a lost epoch last for one more TTL, and refuse its renewal.
 
         Its holder may rely on a renewal that was lost, so it must not end sooner. The holder may also rely on keys that
         were lost, such as a lock's, and only a refused renewal tells it.

@@ -1,7 +1,7 @@
 """Holders and watchers of both APIs live through proclaims, kills, compaction, bulk deletes, restores and recovery.
 
 A lock has at most one valid holder, tokens only rise, and no lease id repeats. Each watcher is told every change once,
-and gets an error only when the store begins another history. The story is in lifetime/acts.py.
+and gets an error only when the store begins another epoch. The story is in lifetime/acts.py.
 """
 
 from __future__ import annotations

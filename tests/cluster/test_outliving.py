@@ -103,7 +103,7 @@ def test_founders_and_then_two_survivors_share_a_history(cluster: Cluster) -> No
 
 
 @pytest.mark.long
-def test_an_upgraded_cluster_begins_a_history_on_demand(cluster: Cluster, level_2: tuple[str, str]) -> None:
+def test_an_upgraded_cluster_begins_an_epoch_on_demand(cluster: Cluster, level_2: tuple[str, str]) -> None:
     """A recovery at level 2 warns. The upgrade changes only the lease ids, and a restore makes up for the rest."""
     server = cluster.add()
     today, server.program = server.program, level_2

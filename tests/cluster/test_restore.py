@@ -130,7 +130,7 @@ def test_a_tenants_restored_queue_keeps_its_order_from_level_4_on(cluster, earli
 
 
 @pytest.mark.long
-def test_a_subclass_of_the_store_begins_a_new_history_too(cluster, tmp_path):
+def test_a_subclass_of_the_store_begins_a_new_epoch_too(cluster, tmp_path):
     """Its keys arrive as ordinary writes, since its `apply` has to see them."""
     server = cluster.add("--app", "tests.cluster.fakes:Shop")
     server.start()

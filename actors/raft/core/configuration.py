@@ -1,4 +1,4 @@
-"""The configuration: which servers take part in Raft, what one change makes of it, and its history in the log.
+"""The configuration: which servers take part in Raft, what one change makes of it, and its versions in the log.
 
 The snapshot and the log alone say which configuration is in force: it takes effect when its entry is appended, falls
 back when the entry is truncated, and *applying* its entry changes nothing (docs/raft.md, row 13). An entry holds the
@@ -17,7 +17,7 @@ from storage.disk.log_table import Entry
 from transport.util.decoding import decoder
 
 SERVERS_MAX = 64
-HISTORIES_FROM_LEVEL = 3
+EPOCHS_FROM_LEVEL = 3
 
 
 class ChangeRefusedError(Exception):
@@ -64,7 +64,7 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
     level: int = 1
     """Which commands and fields are in use (storage/levels.py)."""
     recovered: bool = False
-    """Whether `recover` has made it, and no leader has begun a new history since (actors/raft/recovery.py)."""
+    """Whether `recover` has made it, and no leader has begun a new epoch since (actors/raft/recovery.py)."""
     dispute: Dispute | None = None
     """From level 4 on. It is here to outlast restarts and leaders, and to reach new servers."""
 
@@ -139,7 +139,7 @@ class Beginning(Configuration, frozen=True):
     lease_seed: str = ""
     """Chooses the cluster's lease ids."""
     recovered_us: int | None = None
-    """The wall time at which a new history begins after a recovery."""
+    """The wall time at which a new epoch begins after a recovery."""
 
 
 decode_beginning = decoder(Beginning)
@@ -171,12 +171,12 @@ class ConfigurationLog:
     """The index of the entry that holds ``latest``."""
 
     def __init__(self) -> None:
-        self._history = [(self.latest_index, self.latest)]
+        self._versions = [(self.latest_index, self.latest)]
         """Oldest first."""
 
     def at(self, index: int) -> Configuration:
         """The configuration in force at ``index``: what a snapshot of that index must carry."""
-        return next((c for i, c in reversed(self._history) if i <= index), self._history[0][1])
+        return next((c for i, c in reversed(self._versions) if i <= index), self._versions[0][1])
 
     def append(self, entries: Iterable[Entry]) -> bool:
         """Note the configurations among appended entries; returns whether there was one."""
@@ -184,26 +184,26 @@ class ConfigurationLog:
         for data, index, _ in entries:
             if data.startswith(CONFIGURATION):
                 found = True
-                self._use([*self._history, (index, Configuration.decode(configuration_of(data)))])
+                self._use([*self._versions, (index, Configuration.decode(configuration_of(data)))])
         return found
 
     def truncate_from(self, index: int) -> bool:
         """Forget configurations at ``index`` and later; returns whether one was in force."""
         if self.latest_index < index:
             return False
-        self._use([item for item in self._history if item[0] < index])
+        self._use([item for item in self._versions if item[0] < index])
         return True
 
     def compact(self, index: int) -> None:
         """Keep only what is needed for ``at(i)`` with i >= index."""
         base = self.at(index)
-        base_index = next((i for i, c in reversed(self._history) if i <= index), index)
-        self._use([(base_index, base)] + [item for item in self._history if item[0] > index])
+        base_index = next((i for i, c in reversed(self._versions) if i <= index), index)
+        self._use([(base_index, base)] + [item for item in self._versions if item[0] > index])
 
     def restart(self, index: int, configuration: Configuration) -> None:
         """Begin anew at a snapshot."""
         self._use([(index, configuration)])
 
-    def _use(self, history: list[tuple[int, Configuration]]) -> None:
-        self._history = history
-        self.latest_index, self.latest = history[-1]
+    def _use(self, versions: list[tuple[int, Configuration]]) -> None:
+        self._versions = versions
+        self.latest_index, self.latest = versions[-1]

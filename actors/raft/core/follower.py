@@ -77,7 +77,7 @@ class Follower:
             state.outbox.send(leader, reply)
 
     def takes_snapshot(self, leader: str, chunk: SnapshotChunk) -> bool:
-        """Whether a leader's snapshot is of the history that is committed here, as far as can be told."""
+        """Whether a leader's snapshot follows from the entries that are committed here, as far as can be told."""
         state = self._state
         if leader in state.divergence.leaders:
             return False

@@ -13,7 +13,7 @@ The reconciler says which change is wanted; here is whether it may be made now. 
    A lone founder above level 1 says it too: a server that joins later has to apply the whole log at that level.
 5. The cluster's level is part of the configuration, so that no server can come in while it is raised. It is raised as
    soon as every server has said in this leadership that it knows the next one, and never goes back (storage/levels.py).
-6. The entry that brings level 3 seeds the lease ids. After a recovery the first leader begins a new history, in the
+6. The entry that brings level 3 seeds the lease ids. After a recovery the first leader begins a new epoch, in the
    place of its no-op: so no command and no linearizable read comes before it. The servers stay the same, as in rule 4.
 """
 
@@ -23,7 +23,7 @@ from math import inf
 from msgspec.structs import replace
 
 from actors.raft.core.configuration import (
-    HISTORIES_FROM_LEVEL,
+    EPOCHS_FROM_LEVEL,
     Beginning,
     ChangeRefusedError,
     Configuration,
@@ -106,7 +106,7 @@ class MembershipChanges:
 
     def _raised(self, before: int, level: int) -> Configuration:
         # A server's id is random.
-        seed = f"{self._state.self_id} {self.wall_us()}" if before < HISTORIES_FROM_LEVEL <= level else ""
+        seed = f"{self._state.self_id} {self.wall_us()}" if before < EPOCHS_FROM_LEVEL <= level else ""
         return replace(self._beginning(level), lease_seed=seed)
 
     def _beginning(self, level: int) -> Beginning:

@@ -214,7 +214,7 @@ class Lifetime:
             contender.may_fail = True
 
     async def _go_on_from(self, keys: dict[str, bytes]) -> None:
-        """A newcomer gets the lock in the new history, and keeps it while the programs of the lost one end."""
+        """A newcomer gets the lock in the new epoch, and keeps it while the programs of the lost one end."""
         self._keys = dict(keys)
         await self._lock.check_guards()
         survivors, self._queue, self._deposed = [*self._deposed, *self._queue], [], []
@@ -230,7 +230,7 @@ class Lifetime:
         await self._release()
         for survivor in survivors:
             await until(f"{survivor} has had the lock, or an error", survivor.task.done)
-        await self._settle(is_same_history=False)
+        await self._settle(is_same_epoch=False)
 
     async def _make_way(self, newcomer: Contender, survivors: list[Contender]) -> None:
         """The first in the queue lets go. If no program uses its key any more, a revoke stands for the lease's hour."""
@@ -332,8 +332,8 @@ class Lifetime:
         await self._settle()
         self._mirrors.pop(mirror).cancel()
 
-    async def _settle(self, *, is_same_history: bool = True) -> None:
-        """Write a mark, and check each watcher when it has got there. Only another history excuses an error."""
+    async def _settle(self, *, is_same_epoch: bool = True) -> None:
+        """Write a mark, and check each watcher when it has got there. Only another epoch excuses an error."""
         await self._put(f"{BUSY}mark", f"{QUIET}mark")
         for mirror in self._mirrors:
             mark = f"{mirror.prefix}mark"
@@ -341,7 +341,7 @@ class Lifetime:
             assert stored == {key: value for key, value in self._keys.items() if key.startswith(mirror.prefix)}
             await until(f"{mirror} is told the mark", lambda: mirror.copy.get(mark) == stored[mark])  # noqa: B023
             assert mirror.copy == stored, f"{mirror} is wrong about {[*mirror.copy.items() ^ stored.items()][:5]}"
-            if is_same_history:
+            if is_same_epoch:
                 mirror.check(self._made)
             mirror.forget()
         self._made.clear()

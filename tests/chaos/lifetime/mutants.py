@@ -36,8 +36,8 @@ def _count_on(keys: Keyspace, wall_us: int, reached: int = 0) -> None:
 
 MUTANTS = {
     "lease_ids_count_from_one": Mutant("a lease id repeats", {"storage.kv.leases.Leases.seed_ids": lambda *_: None}),
-    "revisions_ignore_the_lost_history": Mutant(
-        "a token does not rise|a revision falls", {"storage.kv.keyspace.Keyspace.begin_history": _count_on}
+    "revisions_ignore_the_lost_epoch": Mutant(
+        "a token does not rise|a revision falls", {"storage.kv.keyspace.Keyspace.begin_epoch": _count_on}
     ),
     "recovered_locks_keep_their_tokens": Mutant(
         "two holders", {"storage.kv.keyspace.Keyspace.renumber_locks": lambda _: None}

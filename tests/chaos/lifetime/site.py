@@ -32,7 +32,7 @@ class RefusalError(Exception):
 
 
 class Site:
-    """client: of the present cluster. is_open: clear while the operator puts another history in place."""
+    """client: of the present cluster. is_open: clear while the operator puts another epoch in place."""
 
     client: Client
 
@@ -108,7 +108,7 @@ class Site:
 
 
 def reason_of(error: Exception) -> str:
-    """An error as text. One that only says to try again later is no reason to give a program of a lost history."""
+    """An error as text. One that only says to try again later is no reason to give a program of a lost epoch."""
     assert type(error) not in (NoLeader, OutcomeUnknown, Unreachable), f"a program is not told why: {error!r}"
     return repr(error)
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from actors.events.member_events import MemberEvent, MemberHistory
+from actors.events.member_events import KnownMembers, MemberEvent
 from tests.unit.actors.events.harness import member
 
 JOIN, LEAVE, FAILED, UPDATE, REAP = MemberEvent
@@ -27,7 +27,7 @@ JOIN, LEAVE, FAILED, UPDATE, REAP = MemberEvent
 )
 def test_what_a_change_is_called(statuses: str, events: list[MemberEvent]) -> None:
     """Serf's words: a suspicion and an announcement are no events; each event is told once."""
-    known = MemberHistory()
+    known = KnownMembers()
     told = [known.change(member("a", status), forgotten=status == "forgotten") for status in statuses.split()]
 
     assert [event for event in told if event is not None] == events
@@ -35,7 +35,7 @@ def test_what_a_change_is_called(statuses: str, events: list[MemberEvent]) -> No
 
 def test_an_update_is_a_change_of_name_address_or_tags() -> None:
     """Of a member that is there; a failed one that comes back with other tags has joined."""
-    known = MemberHistory()
+    known = KnownMembers()
     first = member("a", role="db")
     assert known.change(first, forgotten=False) is JOIN
     assert known.change(replace(first, incarnation=9), forgotten=False) is None

@@ -18,12 +18,12 @@ from actors.gossip.messages import (
     ChangeTags,
     ForceLeave,
     GossipStatusRequest,
-    HistoryEntry,
     JoinPeers,
     MembersRequest,
     MembersView,
     RttRequest,
     RttsRequest,
+    TimelineEntry,
 )
 from actors.identity import Identity
 from actors.leaving import LeaveError
@@ -156,7 +156,7 @@ class Gossip(Actor):
             Member("two", "two", TWO, "suspect", {"zone": "b"}, 4, 2, 1.5),
             Member("one", "one", ONE, "alive", {}, 3, 1),
         ]
-        why = {"two": [HistoryEntry(1.5, "suspect", "one", "no answer to a probe")]} if msg.why == "two" else {}
+        why = {"two": [TimelineEntry(1.5, "suspect", "one", "no answer to a probe")]} if msg.why == "two" else {}
         return MembersView(members, "one", why)
 
     @handles(ChangeTags)

@@ -46,8 +46,8 @@ def test_a_commit_loses_once_what_it_read_has_changed(store: KeyValueStore, read
 
 
 def test_reads_from_before_a_restore_do_not_hold(store: KeyValueStore) -> None:
-    """A restored record's old revision says nothing about the lost history."""
-    store.keyspace.begin_history(0)
+    """A restored record's old revision says nothing about the lost epoch."""
+    store.keyspace.begin_epoch(0)
     assert apply(store, Commit(7, present=["t/a"], writes={"out": 1})) == Retry()
 
 

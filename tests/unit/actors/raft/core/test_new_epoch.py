@@ -1,4 +1,4 @@
-"""A cluster seeds its lease ids once, and begins one new history after a recovery."""
+"""A cluster seeds its lease ids once, and begins one new epoch after a recovery."""
 
 from msgspec.structs import replace
 
@@ -26,7 +26,7 @@ def founded(level: int, *, recovered: bool = False) -> Stage:
     return stage
 
 
-def test_only_the_first_leader_after_a_recovery_begins_a_history() -> None:
+def test_only_the_first_leader_after_a_recovery_begins_an_epoch() -> None:
     """Neither the next configuration nor the next leader repeats it."""
     stage = founded(LEVEL, recovered=True)
     stage["s0"].core.changes.wall_us = lambda: 77

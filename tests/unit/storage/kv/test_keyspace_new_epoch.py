@@ -38,9 +38,9 @@ def granted(store: KeyValueStore) -> int:
 def test_one_state_begins_two_histories() -> None:
     """As when one backup is restored twice."""
     first, second = new_store(), new_store()
-    first.keyspace.begin_history(NOW_US, 1)
+    first.keyspace.begin_epoch(NOW_US, 1)
     first.apply_puts([PUT] * 5_000)
-    second.keyspace.begin_history(NOW_US + 10_000, 1)
+    second.keyspace.begin_epoch(NOW_US + 10_000, 1)
 
     assert first.revision < second.revision < 2**53
     assert len({granted(store) for store in (first, second, new_store()) for _ in range(100)}) == 300
@@ -52,14 +52,14 @@ def test_one_state_begins_two_histories() -> None:
 def test_revisions_rise_with_a_wrong_clock(wall_us: int, reached: int) -> None:
     """They also stay exact in JavaScript."""
     store = new_store()
-    store.keyspace.begin_history(wall_us, reached)
+    store.keyspace.begin_epoch(wall_us, reached)
 
     assert reached + 10**9 < store.revision < 2**53
 
 
 @pytest.mark.parametrize("seen", [1, 500])
 def test_the_past_is_compacted(seen: int) -> None:
-    """Both what this store has seen, and what only the lost history had."""
+    """Both what this store has seen, and what only the lost epoch had."""
     store = new_store()
     SessionMachine(store).recovered(NOW_US)
     store.apply(PUT)
@@ -91,7 +91,7 @@ def test_a_lease_lasts_one_more_ttl_and_is_not_renewed() -> None:
 
 @pytest.mark.parametrize("level", [1, 3])
 def test_locks_keep_their_order_and_lose_their_tokens(level: int) -> None:
-    """The waiter may have followed the holder in the lost history. Other leased keys keep their revisions."""
+    """The waiter may have followed the holder in the lost epoch. Other leased keys keep their revisions."""
     store = new_store(level)
     waiter, holder = granted(store), granted(store)
     leases = {f"lock/a/{holder:x}": holder, f"lock/a/{waiter:016x}": waiter, "service": holder}

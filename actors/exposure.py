@@ -30,7 +30,7 @@ def refusals(config: NodeConfig) -> Iterator[str]:
     if config.secure and config.key_file is None:
         yield "--secure needs --key FILE, the same file on every server: `keys generate` makes one"
     for api, address in _apis(config):
-        if _is_exposed(config, address, _guards_apis(config), config.insecure_http):
+        if _is_exposed(config, address, _authenticates_apis(config), config.insecure_http):
             yield (
                 f"refusing to serve {api} on {address}: everybody in the network could read and write; "
                 "give --http-tokens FILE (`tokens generate` makes one), --tls-client-ca FILE (client certificates "
@@ -56,7 +56,7 @@ def unprotected(config: NodeConfig) -> Iterator[str]:
     """A line for the port and one for each API, where they ask for no key or token."""
     if config.key_file is None:
         yield f"{_whom(config.bind)} can command the server at {config.bind}: --key prevents that"
-    for api, address in () if _guards_apis(config) else _apis(config):
+    for api, address in () if _authenticates_apis(config) else _apis(config):
         # A proxy lets others in, and only the operator knows whom.
         sites = " or ".join([*config.http_hosts, *([config.etcd_url] if config.etcd_url and api != "HTTP" else [])])
         whom = f"everybody who reaches {sites}" if sites else _whom(address)
@@ -80,7 +80,7 @@ def warn_of_exposure(config: NodeConfig) -> None:
                 _log.warning("%s can be changed by other users: chmod go-w %s", path, path)
 
 
-def _guards_apis(config: NodeConfig) -> bool:
+def _authenticates_apis(config: NodeConfig) -> bool:
     return config.secure or config.http_tokens is not None or config.tls_client_ca is not None
 
 

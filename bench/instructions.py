@@ -22,8 +22,8 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from bench.adapters.guarded_server import ROOT, GuardedServer, guarded_server, write_users
 from bench.adapters.port_clients import PORTS, Connection, ask, wait_until_ready
+from bench.adapters.secured_server import ROOT, SecuredServer, secured_server, write_users
 from bench.harness.ports import Ports
 from bench.side_by_side import checkout_of
 
@@ -49,7 +49,7 @@ runpy.run_path("cli.py", run_name="__main__")
 disk look slow, so the server is told to commit as on a fast one."""
 
 
-def counts(servers: list[GuardedServer]) -> list[int]:
+def counts(servers: list[SecuredServer]) -> list[int]:
     """The instructions of each server so far."""
     for server in servers:
         os.kill(server.pid, signal.SIGURG)
@@ -63,7 +63,7 @@ def counts(servers: list[GuardedServer]) -> list[int]:
     return found
 
 
-def measure(servers: list[GuardedServer], work: Callable[[], None]) -> tuple[list[int], float]:
+def measure(servers: list[SecuredServer], work: Callable[[], None]) -> tuple[list[int], float]:
     """The instructions of each server during some work, and its seconds."""
     before, began = counts(servers), time.monotonic()
     work()
@@ -78,7 +78,7 @@ def make_calls(connections: list[Connection], kind: str, calls: int) -> None:
             ask(one, one.put(key, b"x" * 100) if kind == "put" else one.get(key))
 
 
-def compare(servers: list[GuardedServer], calls: int, ports: list[str]) -> float:
+def compare(servers: list[SecuredServer], calls: int, ports: list[str]) -> float:
     """Print the table, and return the largest rise in percent."""
     counts(servers)
     idle, idle_s = measure(servers, partial(time.sleep, 5))
@@ -116,7 +116,7 @@ def main() -> None:
         for checkout in (checkout_of(options.commit, folder), ROOT):
             packages = ["actors", "commands", "quorate", "storage", "transport"]
             subprocess.run([sys.executable, "-m", "compileall", "-q", *packages], cwd=checkout, check=True)
-            servers.append(stack.enter_context(guarded_server(folder, ports, program=program, checkout=checkout)))
+            servers.append(stack.enter_context(secured_server(folder, ports, program=program, checkout=checkout)))
         for server in servers:
             wait_until_ready(server, voters=1, timeout_s=600)
         sys.exit(compare(servers, options.calls, options.ports) > options.limit)

@@ -26,7 +26,6 @@ from typing import Any, Final, Literal
 
 from attrs import frozen
 
-from bench.adapters.guarded_server import GuardedServer, guarded_server, write_users
 from bench.adapters.port_clients import (
     BROKEN,
     PORTS,
@@ -39,6 +38,7 @@ from bench.adapters.port_clients import (
     spelling,
     wait_until_ready,
 )
+from bench.adapters.secured_server import SecuredServer, secured_server, write_users
 from bench.harness.ports import Ports
 from bench.harness.usage import cpu_s, forget_peak_rss, peak_rss_mb
 
@@ -110,7 +110,7 @@ MISBEHAVIOURS: Final = {
 }
 
 
-def misbehave(server: GuardedServer, port: str, name: str, pipe: Pipe) -> None:
+def misbehave(server: SecuredServer, port: str, name: str, pipe: Pipe) -> None:
     """Go on until this process is killed.  First tell the pipe what is wrong with the call alone, or ""."""
     how, connect = MISBEHAVIOURS[name], PORTS[port]
     first = connect(server, how.user)
@@ -145,7 +145,7 @@ def misbehave(server: GuardedServer, port: str, name: str, pipe: Pipe) -> None:
 
 
 @contextmanager
-def misbehaving(server: GuardedServer, port: str, name: str) -> Iterator[None]:
+def misbehaving(server: SecuredServer, port: str, name: str) -> Iterator[None]:
     """Run the client in a process of its own, so that it does not slow the measurement."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["bench.adapters.port_clients"])
@@ -161,7 +161,7 @@ def misbehaving(server: GuardedServer, port: str, name: str) -> Iterator[None]:
         process.join()
 
 
-def work_steadily(server: GuardedServer, port: str, prefix: str, seconds: float, puts: list[Put]) -> None:
+def work_steadily(server: SecuredServer, port: str, prefix: str, seconds: float, puts: list[Put]) -> None:
     """Put, get and watch, and note the time of each put.  Raises one of BROKEN at a refusal or a missing change."""
     after, heard = report(server, "/v1/kv?prefix=none")["revision"], bytearray()
     written: list[str] = []
@@ -192,14 +192,14 @@ def work_steadily(server: GuardedServer, port: str, prefix: str, seconds: float,
 
 
 @contextmanager
-def cluster() -> Iterator[list[GuardedServer]]:
+def cluster() -> Iterator[list[SecuredServer]]:
     """Three servers with large keys.  The first has founded the cluster, and leads it."""
     with TemporaryDirectory(prefix="quorate-neighbours-") as name, ExitStack() as stack:
         folder, ports = Path(name), Ports()
         write_users(folder)
-        first = stack.enter_context(guarded_server(folder, ports, program=CAPPED))
+        first = stack.enter_context(secured_server(folder, ports, program=CAPPED))
         others = [
-            stack.enter_context(guarded_server(folder, ports, "--peer", first.address, program=CAPPED))
+            stack.enter_context(secured_server(folder, ports, "--peer", first.address, program=CAPPED))
             for _ in range(2)
         ]
         for server in (first, *others):
@@ -210,7 +210,7 @@ def cluster() -> Iterator[list[GuardedServer]]:
         yield [first, *others]
 
 
-def run_row(servers: list[GuardedServer], row: str, seconds: float) -> bool:
+def run_row(servers: list[SecuredServer], row: str, seconds: float) -> bool:
     """Print one row, and return whether nobody was harmed."""
     port, name = row.split("/")
     before = [report(server, "/v1/status") for server in servers]
@@ -262,7 +262,7 @@ def main() -> None:
     sys.exit(misses > 0)
 
 
-def _settles(server: GuardedServer) -> bool:
+def _settles(server: SecuredServer) -> bool:
     """Wait until a server is idle: the work that one row has left must not count for the next."""
     for _ in range(200):
         before = cpu_s(server.pid)

@@ -250,11 +250,11 @@ def _start_guardian(
     # If this process is killed, the lease lasts at least two thirds of its time: it is renewed after each third.
     orphan_s = min(END_WAIT_S, ttl_s / 2)
     settings = (os.getpid(), errno_fd, END_WAIT_S, orphan_s)
-    guard = [sys.executable, "-I", "-S", lock_guardian.__file__, *map(str, settings)]
+    guardian = [sys.executable, "-I", "-S", lock_guardian.__file__, *map(str, settings)]
     before = signal.pthread_sigmask(signal.SIG_BLOCK, lock_guardian.HEARD)
     try:
         # Not asyncio's subprocess: it warns when Ctrl-C has ended the process before `terminate` is called.
-        return subprocess.Popen([*guard, *command], env=os.environ | variables, pass_fds=[errno_fd])
+        return subprocess.Popen([*guardian, *command], env=os.environ | variables, pass_fds=[errno_fd])
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 

@@ -2,7 +2,7 @@
 
 - actor.py: the actor that starts and stops it
 - ports.py: its ports
-- guard.py: who may use them
+- access.py: who may use them
 - commands.py: its commands
 - views.py: a server's answers as text, also for the command line
 """

@@ -25,7 +25,7 @@ from aiomonitor import Monitor, monitor_cli
 from aiomonitor.context import command_done, current_monitor
 from aiomonitor.termui.commands import auto_async_command_done, custom_help_option, do_signal, print_fail
 
-from actors.console.guard import SECRET, install
+from actors.console.access import SECRET, install
 from actors.console.views import actors_view, dead_letters_view, list_view, members_view, peers_view, status_view
 from actors.runtime.actor import AskError
 from transport.address import Address

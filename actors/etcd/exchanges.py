@@ -12,7 +12,7 @@ from aiohttp import web
 
 from actors.http.api import ask_for_body
 from actors.http.callers import drop_unread
-from actors.http.guard import Head
+from actors.http.checks import Head
 from actors.http.sending import PART_BYTES, Output, respond
 
 if TYPE_CHECKING:

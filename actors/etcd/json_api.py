@@ -1,7 +1,7 @@
 """etcd's methods as JSON, and /version, /health and /metrics.
 
 A call is a POST of its request.  The body of a stream may have several requests, one after the other, and its responses
-are lines {"result": …}.  Every request passes the checks of HTTP first (actors/http/guard.py).
+are lines {"result": …}.  Every request passes the checks of HTTP first (actors/http/checks.py).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from actors.etcd.methods import METHODS, Kind, Method, Needs
 from actors.etcd.store_client import LongRange
 from actors.gateway.admission.budget import FREE_BYTES
 from actors.http.actor import ABOUT_THE_SERVER, Connections
-from actors.http.guard import ApiError, check_request
+from actors.http.checks import ApiError, check_request
 from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX
 from actors.http.metrics import CONTENT_TYPE, UNMATCHED, HttpCounts, exposition
 from actors.http.sending import PART_BYTES

@@ -5,7 +5,7 @@
 - port.py: the check whether HTTP can listen
 - tls.py, certificates.py, x509.py: TLS on a connection, its files, and their fields
 - openapi.py: the OpenAPI document, which also names the parameters of each route
-- guard.py, callers.py: the checks that each request passes
+- checks.py, callers.py: the checks that each request passes
 - preconditions.py: If-Match and If-None-Match
 - watch.py: watches as server-sent events
 - sending.py: responses within the memory budget

@@ -24,7 +24,7 @@ from msgspec import Struct
 from actors.gateway.admission.admission import Admission
 from actors.gateway.data.messages import Finish
 from actors.http.app import make_app
-from actors.http.guard import request_log
+from actors.http.checks import request_log
 from actors.http.limits import CONNECTIONS_MAX, IDLE_S, READ_BYTES
 from actors.http.port import why_not_served
 from actors.http.watch import ended_stream, is_event_source

@@ -23,7 +23,7 @@ from actors.gateway.admission.permissions import EVERY_KEY
 from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.gateway.data.watches import WATCH
 from actors.http.callers import CALLER
-from actors.http.guard import ApiError
+from actors.http.checks import ApiError
 from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX
 from actors.http.metrics import CONTENT_TYPE, HttpCounts, exposition
 from actors.http.openapi import DOCUMENT, INTEGER_MAX, TTL_S

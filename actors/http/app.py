@@ -1,6 +1,6 @@
 """The HTTP application: its routes, and what every request passes on its way to a handler (api.py).
 
-A request is counted, checked (guard.py, callers.py) and searched for parameters and headers its path does not take.
+A request is counted, checked (checks.py, callers.py) and searched for parameters and headers its path does not take.
 The parameters of each path stand in the OpenAPI document.  Every error is answered as JSON.
 """
 
@@ -15,7 +15,7 @@ from aiohttp.typedefs import Handler, Middleware
 from actors.gateway.admission.admission import Admission, Caller, Denied
 from actors.http.api import HttpApi, continue_later, json_response
 from actors.http.callers import CALLER, admit, drop_unread, error_of
-from actors.http.guard import ApiError, check_request
+from actors.http.checks import ApiError, check_request
 from actors.http.metrics import HttpCounts
 from actors.http.openapi import PATHS
 from actors.http.page_files import add_page
@@ -67,7 +67,7 @@ def make_app(
 ) -> web.Application:
     """The application that serves the API at `bound` by asking `gateway`.
 
-    admission: None admits every request.  names: further ones that requests may be meant for (guard.py).
+    admission: None admits every request.  names: further ones that requests may be meant for (checks.py).
     """
     admission = admission or Admission()
     counts = HttpCounts()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from aiohttp import web
 
 from actors.gateway.admission.admission import Caller, Denied, Reason
-from actors.http.guard import ApiError
+from actors.http.checks import ApiError
 from transport.protocol import Code
 
 if TYPE_CHECKING:

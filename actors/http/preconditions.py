@@ -13,7 +13,7 @@ from typing import Final
 from aiohttp import web
 from attrs import frozen
 
-from actors.http.guard import ApiError
+from actors.http.checks import ApiError
 from storage.kv import protocol as store
 from transport.protocol import Code
 from transport.util.text import shortened

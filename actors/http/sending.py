@@ -13,7 +13,7 @@ from aiohttp.typedefs import Handler
 from actors.gateway.admission.budget import FREE_BYTES
 from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.http.callers import CALLER
-from actors.http.guard import ApiError
+from actors.http.checks import ApiError
 from transport.liveness import bytes_moved
 from transport.protocol import Code
 

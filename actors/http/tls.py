@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from actors.http.certificates import Certificates, reason_of
-from actors.http.guard import request_log
+from actors.http.checks import request_log
 from actors.http.x509 import Certificate
 
 _RECORD_BYTES: Final = 16 << 10

@@ -23,7 +23,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from actors.http.callers import CALLER
-from actors.http.guard import ApiError
+from actors.http.checks import ApiError
 from actors.http.sending import Output, reserve
 from storage.kv.json_codec import update_report
 from storage.kv.protocol import Changes, Failed, KvResult, watch

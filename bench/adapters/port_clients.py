@@ -22,7 +22,7 @@ from msgspec import json
 
 from actors.etcd.grpc.schema import messages_of
 from actors.etcd.methods import METHODS
-from bench.adapters.guarded_server import GuardedServer, token_of
+from bench.adapters.secured_server import SecuredServer, token_of
 from bench.harness.ports import HOST
 from storage.kv import etcd_protocol as etcd
 from storage.kv import protocol as kv
@@ -42,7 +42,7 @@ class Native:
 
     calls_max = 1_000
 
-    def __init__(self, server: GuardedServer, user: str) -> None:
+    def __init__(self, server: SecuredServer, user: str) -> None:
         self._key = keys.load(server.folder / f"{user}.key")
         self._ids = count(1)
         context: zmq.SyncContext = zmq.Context.instance()
@@ -140,7 +140,7 @@ class _Http1:
 class Http(_Http1):
     """Quorate's HTTP API."""
 
-    def __init__(self, server: GuardedServer, user: str) -> None:
+    def __init__(self, server: SecuredServer, user: str) -> None:
         super().__init__(server.http, user)
 
     def follow(self, prefix: str, after: int) -> Iterator[bytes]:
@@ -215,7 +215,7 @@ def _span(prefix: str) -> dict[str, Any]:
 class Json(_Http1, _EtcdCalls):
     """etcd's API as JSON."""
 
-    def __init__(self, server: GuardedServer, user: str) -> None:
+    def __init__(self, server: SecuredServer, user: str) -> None:
         super().__init__(server.etcd, user)
 
     def call(self, method: str, **fields: Any) -> Call:
@@ -231,7 +231,7 @@ class Grpc(_EtcdCalls):
 
     calls_max = 1_000
 
-    def __init__(self, server: GuardedServer, user: str) -> None:
+    def __init__(self, server: SecuredServer, user: str) -> None:
         self._socket = socket.create_connection((HOST, server.etcd), TIMEOUT_S)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._headers = [(":method", "POST"), (":scheme", "http"), (":authority", HOST)]
@@ -308,14 +308,14 @@ def spelling(connection: Connection, key: str) -> bytes:
     return b64encode(key.encode()) if isinstance(connection, Json) else key.encode()
 
 
-def report(server: GuardedServer, path: str) -> Any:
+def report(server: SecuredServer, path: str) -> Any:
     """The JSON at a path of the HTTP API."""
     with closing(Http(server, "admin")) as connection:
         ask(connection, (f"GET {path}", b""))
         return json.decode(connection.body)
 
 
-def wait_until_ready(server: GuardedServer, voters: int, timeout_s: float) -> None:
+def wait_until_ready(server: SecuredServer, voters: int, timeout_s: float) -> None:
     """Wait until its cluster has so many voters, and it answers by etcd's API."""
     deadline = time.monotonic() + timeout_s
     while server.is_running() and time.monotonic() < deadline:

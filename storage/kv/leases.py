@@ -225,7 +225,7 @@ def _locks_last(lease: Lease) -> Iterator[bytes]:
     """A lease's keys in an order in which a lock's next holder finds none of the others.
 
     The key of a lock or an election ends with its lease. A lock of another make is written before the keys that it
-    guards, so the newest keys come first.
+    protects, so the newest keys come first.
     """
     endings = b"/%x" % lease.id, b"/%016x" % lease.id
     yield from (key for key in reversed(lease.keys) if not key.endswith(endings))

@@ -23,7 +23,7 @@ from actors.gateway.data.requests import GatewayCore
 from storage.kv import lease_rights
 from storage.kv.protocol import encode
 from tests.support.certificates import append, crl, travel
-from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Guarded, Http, Json, JsonHttp2, Native, Refusal
+from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Http, Json, JsonHttp2, Native, Refusal, Secured
 from tests.support.waiting import DEADLINE_S, PERIOD_S
 from transport.liveness import bytes_moved
 from transport.telemetry import audit
@@ -578,7 +578,7 @@ async def a_watch_ends_when_its_certificate_is_revoked_or_expires(server, connec
 @pytest.mark.parametrize(("story", "door", "settings"), RULES)
 async def test_every_rule_holds_at_every_port(tmp_path, caplog, story, door, settings):
     """No rule is kept by way of a crash."""
-    server = Guarded(tmp_path)
+    server = Secured(tmp_path)
     async with server.stack, asyncio.timeout(DEADLINE_S):
         await server.start(**settings)
         await story(server, partial(server.connect, door))

@@ -77,7 +77,7 @@ async def api(serve):
 
 
 @pytest.fixture
-async def guarded(serve, tmp_path):
+async def secured(serve, tmp_path):
     """Each token's secret is its name."""
     entries = [
         f'[[token]]\nname="{name}"\nsha256="{sha256(name.encode()).hexdigest()}"\nrole="{role}"\nprefixes=["{prefix}"]'
@@ -308,7 +308,7 @@ async def test_beyond_the_limit_of_connections_only_health_is_answered(serve, mo
         assert (await api.http.get("/health?serializable=true")).status == 200
 
 
-async def test_what_the_docs_say_a_token_allows(guarded):
+async def test_what_the_docs_say_a_token_allows(secured):
     """Each cell of the table is tried."""
     for call, caller, allowed in rows("What a token allows in etcd's API"):
         path, _, key = call.partition(" ")
@@ -320,7 +320,7 @@ async def test_what_the_docs_say_a_token_allows(guarded):
             "election/leader": {"name": key.encode()},
             "lease/revoke": {"ID": key},
         }.get(path, span)
-        answer = str(await guarded(path, caller if caller in TOKENS else "", **request))
+        answer = str(await secured(path, caller if caller in TOKENS else "", **request))
         assert ("permission denied" in answer or "user name is empty" in answer) == (allowed == "no"), (call, caller)
 
 
@@ -334,30 +334,30 @@ async def test_a_secure_server_without_tokens_answers_nobody(serve, tmp_path):
     assert (await api.http.get("/metrics")).status == 400
 
 
-async def test_a_token_for_a_prefix_has_its_own_leases(guarded):
+async def test_a_token_for_a_prefix_has_its_own_leases(secured):
     """It can neither end nor read one with keys of others."""
-    assert (await guarded("auth/authenticate", name="write", password="shop/"))["code"] == 3
-    shop = (await guarded("auth/authenticate", name="shop/", password="shop/"))["token"]
-    own, other = await guarded.lease(shop), await guarded.lease("write")
-    await guarded("kv/put", "write", key=b"till", lease=other)
+    assert (await secured("auth/authenticate", name="write", password="shop/"))["code"] == 3
+    shop = (await secured("auth/authenticate", name="shop/", password="shop/"))["token"]
+    own, other = await secured.lease(shop), await secured.lease("write")
+    await secured("kv/put", "write", key=b"till", lease=other)
 
-    assert "header" in await guarded("kv/put", shop, key=b"shop/a", lease=own)
+    assert "header" in await secured("kv/put", shop, key=b"shop/a", lease=own)
     for path in ("lease/keepalive", "lease/timetolive", "lease/revoke"):
-        assert (await guarded(path, shop, ID=other))["code"] == 7
-        assert "header" in await guarded(path, shop, ID=own, keys=True)
-    assert (await guarded("kv/range", shop, key=b"shop/", range_end=b"\0"))["code"] == 7
-    assert (await guarded("auth/role/get", shop, role="shop/"))["perm"][0]["range_end"] == "c2hvcDA="
+        assert (await secured(path, shop, ID=other))["code"] == 7
+        assert "header" in await secured(path, shop, ID=own, keys=True)
+    assert (await secured("kv/range", shop, key=b"shop/", range_end=b"\0"))["code"] == 7
+    assert (await secured("auth/role/get", shop, role="shop/"))["perm"][0]["range_end"] == "c2hvcDA="
 
 
-async def test_a_watch_ends_when_its_token_is_taken_back(guarded, tmp_path):
+async def test_a_watch_ends_when_its_token_is_taken_back(secured, tmp_path):
     """The next change is not sent."""
-    async with await guarded.post("watch", {"create_request": {"key": b"a"}}, "read") as stream:
+    async with await secured.post("watch", {"create_request": {"key": b"a"}}, "read") as stream:
         assert (await line(stream))["created"]
         (tmp_path / "tokens").write_text("")
         async with asyncio.timeout(DEADLINE_S):
-            while guarded.node.tokens.grants:  # noqa: ASYNC110
+            while secured.node.tokens.grants:  # noqa: ASYNC110
                 await asyncio.sleep(PERIOD_S)
-        await KeyValue(guarded.node).put("a", "1")
+        await KeyValue(secured.node).put("a", "1")
         assert (await line(stream))["error"]["grpc_code"] == 16
 
 

@@ -14,7 +14,7 @@ from actors.etcd.backend import Backend
 from actors.raft.apply.backups import VIEWS_MAX
 from quorate import Client
 from storage.backup.file_format import BackupError, BackupReader
-from tests.support.doors import Grpc, Guarded, Json, Refusal
+from tests.support.doors import Grpc, Json, Refusal, Secured
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster
@@ -26,7 +26,7 @@ VALUES = {f"big/{number}": bytes([number]) * 600_000 for number in range(5)} | {
 @pytest.fixture
 async def server(tmp_path):
     """A server whose backup has three pages."""
-    server = Guarded(tmp_path)
+    server = Secured(tmp_path)
     async with server.stack, asyncio.timeout(DEADLINE_S):
         await server.start()
         for key, value in VALUES.items():

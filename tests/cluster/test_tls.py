@@ -201,7 +201,7 @@ def test_files_from_windows_and_one_file_for_all(tmp_path):
     assert not Certificates(both, both, None).error
 
 
-def test_only_client_certificates_guard_a_port():
+def test_tls_secures_a_port_only_with_client_certificates():
     """Encryption alone keeps nobody out."""
     with pytest.raises(ConfigError, match="needs both"):
         NodeConfig("d", tls_client_ca="ca").check()

@@ -93,12 +93,12 @@ def transfer(state: State, source: int, target: int) -> object:
     return balance, state.accounts[str(target)]
 
 
-def switch_duty(state: State, guard: int, _: int) -> object:
-    """Leave or return. Write skew would let both guards of a pair leave."""
-    if state.off_duty.get(str(guard ^ 1)):
+def switch_duty(state: State, doctor: int, _: int) -> object:
+    """Leave or return. Write skew would let both doctors of a pair leave."""
+    if state.off_duty.get(str(doctor ^ 1)):
         raise DeclinedError
-    state.off_duty[str(guard)] = 1 - state.off_duty.get(str(guard), 0)
-    return state.off_duty[str(guard)]
+    state.off_duty[str(doctor)] = 1 - state.off_duty.get(str(doctor), 0)
+    return state.off_duty[str(doctor)]
 
 
 def book(state: State, seat: int, who: int) -> None:

@@ -1,4 +1,4 @@
-"""A guarded server inside the test, and one small client for each of its four APIs.
+"""A secured server inside the test, and one small client for each of its four APIs.
 
 All clients have the same methods, and raise `Refusal` with the same words: "unknown", "forbidden", "rate", "in doubt".
 """
@@ -39,7 +39,7 @@ class Refusal(Exception):  # noqa: N818
     """The server has refused or ended a call."""
 
 
-class Guarded:
+class Secured:
     """A node with a cluster key and tokens.  Each token's secret is its name."""
 
     def __init__(self, folder):

@@ -18,7 +18,7 @@ from actors.etcd.grpc.http2 import Http2, Stream
 from actors.etcd.grpc.limits import CALLS_PER_CONNECTION_MAX, CONTROL_FRAMES_PER_S
 from actors.gateway.admission.memory import Reservation
 from actors.gateway.admission.pacing import SHARE_PERCENT, UNPACED_BYTES_MAX, DecodeThrottle
-from actors.http.guard import request_log
+from actors.http.checks import request_log
 from actors.http.limits import IDLE_S
 from storage.kv.etcd_protocol import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, EtcdError
 from transport.links.port import peer_host

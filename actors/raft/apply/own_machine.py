@@ -1,4 +1,4 @@
-"""Guards around a program's own state machine: a command may end the process, and a factory may reuse its object."""
+"""Precautions for a program's own state machine: a command may end the process, and a factory may reuse its object."""
 
 import os
 from collections.abc import Callable, Iterable

@@ -79,8 +79,8 @@ def test_what_a_start_says(settings: dict[str, Any], doors: list[str]) -> None:
     assert all(door in line for door, line in zip(doors, said, strict=True))
 
 
-def test_one_more_server_is_guarded_as_this_one() -> None:
-    """Without one of its guards it would serve the same store to others."""
+def test_one_more_server_is_secured_like_this_one() -> None:
+    """Without one of these options it would serve the same store to others."""
     for settings in (
         KEY | TOKENS | {"secure": True},
         PORT | HTTP | {"insecure": True},

@@ -31,7 +31,7 @@ subprocess.Popen(me).wait()
 """
 
 
-def guarded(parent: str, end_s: float, orphan_s: float, *command: str) -> list[str]:
+def guardian_line(parent: str, end_s: float, orphan_s: float, *command: str) -> list[str]:
     """The line that starts a guardian which says on stderr why a command cannot be run."""
     return [sys.executable, "-I", "-S", lock_guardian.__file__, parent, "2", str(end_s), str(orphan_s), *command]
 
@@ -40,7 +40,7 @@ def guarded(parent: str, end_s: float, orphan_s: float, *command: str) -> list[s
 def test_who_does_not_mind_is_killed_when_the_time_is_over(*, is_killed: bool) -> None:
     """That of the guardian's word, or the shorter one when the process that holds the lock was killed."""
     end_s, orphan_s = (HELD_S, 0.1) if is_killed else (0.1, HELD_S)
-    line = guarded("PARENT", end_s, orphan_s, "sh", "-c", STUBBORN)
+    line = guardian_line("PARENT", end_s, orphan_s, "sh", "-c", STUBBORN)
     with subprocess.Popen(
         [sys.executable, "-c", PARENT, *line], stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True
     ) as holder:
@@ -65,20 +65,20 @@ def test_who_does_not_mind_is_killed_when_the_time_is_over(*, is_killed: bool) -
 def test_the_time_to_end_goes_on_while_the_machine_sleeps(tmp_path: Path) -> None:
     """Others have not slept, and may have the lock: who does not mind is killed soon after."""
     machine = Sleeper(tmp_path)
-    line = guarded(str(os.getpid()), DAY_S, DAY_S, "sh", "-c", STUBBORN)
+    line = guardian_line(str(os.getpid()), DAY_S, DAY_S, "sh", "-c", STUBBORN)
     with subprocess.Popen(
         line, stdout=subprocess.PIPE, env=environment(machine.environment), start_new_session=True
-    ) as guard:
+    ) as guardian:
         try:
-            assert guard.stdout is not None
-            guard.stdout.readline()
-            guard.terminate()
-            assert guard.stdout.readline() == b"told\n"
+            assert guardian.stdout is not None
+            guardian.stdout.readline()
+            guardian.terminate()
+            assert guardian.stdout.readline() == b"told\n"
             machine.sleep(2 * DAY_S)
-            assert guard.communicate(timeout=DEADLINE_S)[0] == b""
+            assert guardian.communicate(timeout=DEADLINE_S)[0] == b""
         finally:
             with suppress(ProcessLookupError):
-                os.killpg(guard.pid, signal.SIGKILL)
+                os.killpg(guardian.pid, signal.SIGKILL)
 
 
 def children(process: int) -> list[int]:
@@ -90,13 +90,13 @@ def children(process: int) -> list[int]:
 @pytest.mark.parametrize(("script", "code"), [("exit 7", 7), ("kill -KILL $$", 137), ("kill -TERM $$", 143)])
 def test_the_exit_code_is_that_of_the_command(script: str, code: int) -> None:
     """As a shell would have it."""
-    line = guarded(str(os.getpid()), HELD_S, HELD_S, "sh", "-c", script)
+    line = guardian_line(str(os.getpid()), HELD_S, HELD_S, "sh", "-c", script)
     assert subprocess.run(line, check=False, timeout=DEADLINE_S).returncode == code
 
 
 def test_what_a_killed_command_has_started_ends_too() -> None:
     """Its work is not done, and would go on beside the next holder of the lock."""
-    line = guarded(str(os.getpid()), HELD_S, HELD_S, "sh", "-c", "setsid sleep 600 & echo $!; kill -KILL $$")
+    line = guardian_line(str(os.getpid()), HELD_S, HELD_S, "sh", "-c", "setsid sleep 600 & echo $!; kill -KILL $$")
     # To the end of all that have its output.
     ended = subprocess.run(line, capture_output=True, check=False, timeout=DEADLINE_S)
     assert ended.returncode == 128 + signal.SIGKILL
@@ -106,6 +106,6 @@ def test_what_a_killed_command_has_started_ends_too() -> None:
 
 def test_a_command_has_the_signals_as_they_were() -> None:
     """What the guardian waits for is not kept from the command, and a pipe whose reader has gone ends it."""
-    line = guarded(str(os.getpid()), HELD_S, HELD_S, "grep", "Sig[BI]", "/proc/self/status")
+    line = guardian_line(str(os.getpid()), HELD_S, HELD_S, "grep", "Sig[BI]", "/proc/self/status")
     here = subprocess.run(["grep", "Sig[BI]", "/proc/self/status"], capture_output=True, check=True).stdout
     assert subprocess.run(line, check=True, capture_output=True, timeout=DEADLINE_S).stdout == here

@@ -14,7 +14,7 @@ import pytest
 from multidict import CIMultiDict
 
 from actors.gateway.admission.tokens import Grant, Tokens
-from actors.http.guard import ApiError, check_request
+from actors.http.checks import ApiError, check_request
 from actors.http.preconditions import Preconditions, Tags
 from storage.kv.protocol import get, list_keys
 from tests.unit.actors.http.fakes import served

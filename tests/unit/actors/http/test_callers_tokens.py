@@ -46,7 +46,7 @@ TOKENS = Tokens([grant(ALL, "write"), grant(READER, "read"), grant(SHOP, "write"
 
 
 @pytest.fixture
-async def guarded() -> AsyncIterator[Http]:
+async def secured() -> AsyncIterator[Http]:
     """The API that asks for tokens."""
     gateway = Gateway()
     gateway.store.at_cluster_level(3)
@@ -61,18 +61,18 @@ def bearer(token: str) -> dict[str, str]:
     return {"Authorization": f"Bearer {token}"}
 
 
-async def test_every_route_but_the_open_ones_asks_for_a_token(guarded: Http) -> None:
+async def test_every_route_but_the_open_ones_asks_for_a_token(secured: Http) -> None:
     """Paths that are none, too; and an unknown token, another scheme and an empty header are no token."""
     operations = [(method, path) for path, item in PATHS.items() for method in item if method != "parameters"]
     for method, path in [*operations, ("get", "/no/such/path"), ("post", "/v1/kv/a")]:
         if path in OPEN:
             continue
         for headers in ({}, bearer("x"), bearer(""), {"Authorization": f"Basic {ALL}"}, {"Authorization": ALL}):
-            status, body = await guarded(method.upper(), path.replace("{key}", "a"), headers=headers)
+            status, body = await secured(method.upper(), path.replace("{key}", "a"), headers=headers)
             assert (status, body["error"]) == (401, "unauthorized"), (method, path, headers)
-    assert guarded.gateway.requests == []
-    assert (await guarded("GET", "/health"))[0] == 200
-    assert (await guarded.headers("GET", "/v1/status"))["WWW-Authenticate"] == "Bearer"
+    assert secured.gateway.requests == []
+    assert (await secured("GET", "/health"))[0] == 200
+    assert (await secured.headers("GET", "/v1/status"))["WWW-Authenticate"] == "Bearer"
 
 
 @pytest.mark.parametrize(
@@ -100,15 +100,15 @@ async def test_every_route_but_the_open_ones_asks_for_a_token(guarded: Http) -> 
         (SHOP, "GET", "/v1/members", 200),
     ],
 )
-async def test_a_role_and_prefixes(guarded: Http, token: str, method: str, path: str, status: int) -> None:
+async def test_a_role_and_prefixes(secured: Http, token: str, method: str, path: str, status: int) -> None:
     """The refusal names the token and says what it is for."""
-    answered, body = await guarded(method, path, headers=bearer(token))
+    answered, body = await secured(method, path, headers=bearer(token))
     assert answered == status
     if status == 403:
         assert token in body["message"]
 
 
-async def test_every_request_asks_for_what_the_table_says(guarded: Http) -> None:
+async def test_every_request_asks_for_what_the_table_says(secured: Http) -> None:
     """That of docs/access.md, which has every route."""
     tokens = {"no token": "", "read": READER, "write": ALL, "shop/": SHOP}
     routes, wrong = set(), []
@@ -117,7 +117,7 @@ async def test_every_request_asks_for_what_the_table_says(guarded: Http) -> None
         body = {"then": [{"op": "put", "key": "shop/a", "value": "1"}]} if method == "POST" else None
         limit = "&timeout=0.1" if "?" in path else "?timeout=0.1"
         headers = bearer(tokens[caller]) if caller != "no token" else {}
-        status = await guarded.status_of(method, path + limit, json=body, headers=headers)
+        status = await secured.status_of(method, path + limit, json=body, headers=headers)
         if (status in (401, 403)) != (cell == "no") or status == 400:
             wrong.append((request, caller, status))
         route = re.sub("(?<=kv/)(shop/a|till)$", "{key}", path.partition("?")[0])
@@ -126,32 +126,32 @@ async def test_every_request_asks_for_what_the_table_says(guarded: Http) -> None
     assert routes >= {(method, path) for path, item in PATHS.items() for method in item if method != "parameters"}
 
 
-async def test_command_lines_are_for_those_who_may_write_everything(guarded: Http) -> None:
+async def test_command_lines_are_for_those_who_may_write_everything(secured: Http) -> None:
     """They may have passwords in them."""
-    shown = [(await guarded("GET", "/v1/info", headers=bearer(token)))[1]["event_handlers"] for token in (READER, SHOP)]
+    shown = [(await secured("GET", "/v1/info", headers=bearer(token)))[1]["event_handlers"] for token in (READER, SHOP)]
     assert shown == [{"runs": 3}] * 2
-    assert "commands" in (await guarded("GET", "/v1/info", headers=bearer(ALL)))[1]["event_handlers"]
+    assert "commands" in (await secured("GET", "/v1/info", headers=bearer(ALL)))[1]["event_handlers"]
 
 
 @pytest.mark.parametrize(("token", "seen"), [(SHOP, 1), (READER, 3), (ALL, 3)])
-async def test_payloads_are_for_those_who_may_read_everything(guarded: Http, token: str, seen: int) -> None:
+async def test_payloads_are_for_those_who_may_read_everything(secured: Http, token: str, seen: int) -> None:
     """Those of user events and queries have no prefix."""
-    events = (await guarded("GET", "/v1/events", headers=bearer(token)))[1]["entries"]
+    events = (await secured("GET", "/v1/events", headers=bearer(token)))[1]["entries"]
     assert [event["event"] for event in events] == ["user", "query", "member-join"][-seen:]
 
 
 @pytest.mark.parametrize("where", ["when", "then", "otherwise"])
-async def test_every_key_of_a_transaction_counts(guarded: Http, where: str) -> None:
+async def test_every_key_of_a_transaction_counts(secured: Http, where: str) -> None:
     """For keys that are compared or read, too.  A token that may only read can send none."""
     parts: dict[str, list[dict[str, Any]]] = {
         "when": [{"key": "shop/a", "revision": 0}],
         "then": [{"op": "put", "key": "shop/a", "value": "1"}],
         "otherwise": [{"op": "get", "key": "shop/a"}],
     }
-    assert (await guarded("POST", "/v1/txn", json=parts, headers=bearer(SHOP)))[0] == 200
-    assert (await guarded("POST", "/v1/txn", json=parts, headers=bearer(READER)))[0] == 403
+    assert (await secured("POST", "/v1/txn", json=parts, headers=bearer(SHOP)))[0] == 200
+    assert (await secured("POST", "/v1/txn", json=parts, headers=bearer(READER)))[0] == 403
     parts[where][0]["key"] = "other"
-    assert (await guarded("POST", "/v1/txn", json=parts, headers=bearer(SHOP)))[0] == 403
+    assert (await secured("POST", "/v1/txn", json=parts, headers=bearer(SHOP)))[0] == 403
 
 
 def test_a_token_is_made_once_and_its_hash_kept(tmp_path: Path) -> None:

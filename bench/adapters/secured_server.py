@@ -43,7 +43,7 @@ def write_users(folder: Path) -> None:
 
 
 @define
-class GuardedServer:
+class SecuredServer:
     """Where a server is.  folder: has the files of `write_users`."""
 
     folder: Path
@@ -59,13 +59,13 @@ class GuardedServer:
 
 
 @contextmanager
-def guarded_server(
+def secured_server(
     folder: Path,
     ports: Ports,
     *options: str,
     program: Sequence[str] = (sys.executable, "cli.py"),
     checkout: Path = ROOT,
-) -> Iterator[GuardedServer]:
+) -> Iterator[SecuredServer]:
     """Start a server, and kill it in the end."""
     port = ports.base(range(3))
     own, http, etcd = (f"{HOST}:{port + step}" for step in range(3))
@@ -74,6 +74,6 @@ def guarded_server(
     log = folder / f"{port}.log"
     with log.open("w") as output, subprocess.Popen(command, cwd=checkout, stdout=output, stderr=output) as process:
         try:
-            yield GuardedServer(folder, own, port + 1, port + 2, log, process.pid)
+            yield SecuredServer(folder, own, port + 1, port + 2, log, process.pid)
         finally:
             process.kill()

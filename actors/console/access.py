@@ -1,4 +1,4 @@
-"""Guards the console: only people at this machine may use it, and no web page in their browser.
+"""Access to the console: only people at this machine may use it, and no web page in their browser.
 
 - The web page answers to loopback names alone, refuses requests from pages of other sites, and asks for its secret.
   The command `web` shows an address with the secret; a cookie keeps it from then on.
@@ -17,7 +17,7 @@ from aiohttp.typedefs import Handler, Middleware
 from aiomonitor.webui.app import init_webui  # type: ignore[import-untyped]
 from prompt_toolkit.contrib.telnet.server import TelnetConnection, TelnetServer
 
-from actors.http.guard import ApiError, check_request
+from actors.http.checks import ApiError, check_request
 from transport.address import Address
 
 SECRET: Final = "secret"

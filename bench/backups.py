@@ -44,11 +44,11 @@ async def write(address: str, firsts: Iterator[int], value: bytes) -> int:
     """Put a batch of keys from each number on, as fast as the cluster takes them; returns how many."""
     async with Client(address, timeout_s=60.0) as client:
 
-        async def in_turn() -> int:
+        async def one_by_one() -> int:
             batches = ({f"key-{first + n:09}": value for n in range(BATCH)} for first in firsts)
             return BATCH * len([await client.kv.put_many(batch) for batch in batches])
 
-        return sum(await asyncio.gather(*(in_turn() for _ in range(8))))
+        return sum(await asyncio.gather(*(one_by_one() for _ in range(8))))
 
 
 async def timed(address: str, *words: str | Path) -> float:

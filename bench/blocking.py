@@ -2,7 +2,7 @@
 
     python -m bench.blocking [--out docs/results]
 
-Each has three servers of its own, and they take turns as in side_by_side.py.
+Each has three servers of its own, and they alternate as in side_by_side.py.
 """
 
 from __future__ import annotations

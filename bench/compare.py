@@ -3,7 +3,7 @@
     python -m bench.compare [--loads put-1,put-512x16,get-64] [--systems quorate,etcd] [--repeats 5] [--seconds 3]
                             [--idle-seconds 30] [--out docs/results]
 
-The systems take turns, each as three server processes that are started anew, and nothing of the others runs meanwhile;
+The systems alternate, each as three server processes that are started anew, and nothing of the others runs meanwhile;
 so a slow time of the machine hits all of them, and none pays for another's heartbeats.  Prints tables; with --out it
 also writes benchmarks.json and benchmarks.svg, and puts the figures into docs/performance.md and the README (pages.py).
 Absolute figures move with the machine; what counts are the ratios within one run.

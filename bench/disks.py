@@ -1,7 +1,7 @@
 """Quorate and etcd on slow disks: python -m bench.disks [--rounds 5] [--out docs/results]
 
 Every sync of every server is delayed (harness/slow_disk.py), which takes a C compiler.  Both systems get the same calls
-of etcd's gRPC API, in short turns, so a slow time of the machine hits both.
+of etcd's gRPC API, in short alternating rounds, so a slow time of the machine hits both.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class OnSlowDisks(EtcdCluster):
         self._disks = [SlowDisk(program, folder.with_suffix(f".disk{index}")) for index in range(SERVERS)]
         super().__init__(folder, ports)
 
-    def take_turn(self, seconds: float) -> Round:
+    def run_round(self, seconds: float) -> Round:
         """Measure each row once."""
         self._delay(SLOW_SYNC_S)
         puts = self.run(Load(Kind.PUT, 64), seconds)
@@ -88,7 +88,7 @@ def compare(result: DisksResult, folder: Path, rounds: int) -> None:
     systems = [QuorateOnSlowDisks(folder / "quorate", ports, program), OnSlowDisks(folder / "etcd", ports, program)]
     with running(systems):
         for system in systems * rounds:
-            measured = system.take_turn(result.seconds)
+            measured = system.run_round(result.seconds)
             result.rounds.setdefault(system.name, []).append(measured)
             print(f"{system.name:<8} {measured}", file=sys.stderr)
 
@@ -98,7 +98,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition(":")[0])
     parser.add_argument("--out", type=Path, help="the folder of the result and its page")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=2.0, help="of each turn")
+    parser.add_argument("--seconds", type=float, default=2.0, help="of each round")
     options = parser.parse_args()
     require(COMPARE)
     began, machine = datetime.now(UTC).isoformat(timespec="seconds"), look(Path(tempfile.gettempdir()))

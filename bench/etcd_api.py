@@ -1,7 +1,7 @@
 """etcd's API on Quorate and on etcd, by gRPC and by JSON: python -m bench.etcd_api [--out docs/results]
 
-Both get the same requests from the same client, and are held to their answers.  They take short turns, so a slow time
-of the machine hits both.
+Both get the same requests from the same client, and are held to their answers.  They alternate in short rounds, so a
+slow time of the machine hits both.
 """
 
 from __future__ import annotations
@@ -100,17 +100,17 @@ def compare(result: EtcdApiResult, folder: Path, apis: Sequence[Api], loads: Seq
         for name, api, _, system in product(loads, apis, range(result.repeats), systems):
             load, system.api = parse_load(name, [*Kind]), api
             if api is Api.GRPC or load.kind is not Kind.TXN:
-                measured = _turn(system, load, result.seconds)
+                measured = _round(system, load, result.seconds)
                 result.runs.setdefault(api, {}).setdefault(name, {}).setdefault(system.name, []).append(measured)
                 print(f"{api} {name:<8} {system.name:<8} {measured}", file=sys.stderr)
 
 
-def _turn(system: EtcdCluster, load: Load, seconds: float) -> Measured:
+def _round(system: EtcdCluster, load: Load, seconds: float) -> Measured:
     if system.api is Api.GRPC:
         return measure(system, load, seconds)
     seconds *= 2 if load.in_flight > 64 else 1  # its connections take a good part of a second to open
     measured = measure(system, load, seconds)
-    # The calls in flight when the warm-up ends are answered within the turn.  h2load's sample leaves them out, which
+    # The calls in flight when the warm-up ends are answered within the round.  h2load's sample leaves them out, which
     # would cost the slower system more.
     return replace(measured, sample=replace(measured.sample, rate=measured.sample.rate + load.in_flight / seconds))
 
@@ -122,7 +122,7 @@ def main() -> None:
     parser.add_argument("--apis", nargs="+", type=Api, choices=[*Api], default=[*Api])
     parser.add_argument("--loads", nargs="+", choices=LOADS, default=LOADS)
     parser.add_argument("--repeats", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=1.0, help="of each turn")
+    parser.add_argument("--seconds", type=float, default=1.0, help="of each round")
     options = parser.parse_args()
     require(COMPARE)
     began, machine = datetime.now(UTC).isoformat(timespec="seconds"), look(Path(tempfile.gettempdir()))

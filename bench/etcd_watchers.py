@@ -2,7 +2,7 @@
 
 All watchers follow one key by gRPC, and each stream has a connection of its own.  A put of 100 bytes is made when all
 have the one before, and each watcher must get each version once.  The figure is the leader's processor time for a put
-and its events.  The two systems take short turns, so a slow time of the machine hits both.
+and its events.  The two systems alternate in short rounds, so a slow time of the machine hits both.
 """
 
 from __future__ import annotations
@@ -88,13 +88,13 @@ async def event_ms(address: str, pid: int, key: bytes, streams: int) -> float:
 
 
 def compare(result: EtcdWatchersResult, folder: Path) -> None:
-    """Add the turns of both systems to a result."""
+    """Add the rounds of both systems to a result."""
     ports = Ports()
     systems = [QuorateAsEtcd(folder / "quorate", ports), EtcdCluster(folder / "etcd", ports)]
     with running(systems):
-        for streams, turn, system in product(STREAMS, range(result.repeats), systems):
+        for streams, repeat, system in product(STREAMS, range(result.repeats), systems):
             row, leader = f"an event for {WATCHERS:,} watchers on {streams} streams", system.leader()
-            key = f"watched/{streams}/{turn}".encode()
+            key = f"watched/{streams}/{repeat}".encode()
             used_ms = asyncio.run(event_ms(system.addresses[leader], system.pids[leader], key, streams))
             if system.leader() != leader:
                 raise SampleError("another server leads now than before")

@@ -1,4 +1,4 @@
-"""How long a cluster takes no write after its leader died or froze: Quorate and etcd in turns, in one run.
+"""How long a cluster takes no write after its leader died or froze: Quorate and etcd alternate in one run.
 
     python -m bench.failover [--runs 20] [--how kill,pause] [--seed 1] [--out docs/results]
 
@@ -105,7 +105,7 @@ async def _first_write(store: Store) -> tuple[str, float]:
 def measure_failovers(
     clusters: Sequence[Cluster], how: Sequence[str], runs: int, rng: random.Random
 ) -> dict[str, dict[str, list[float]]]:
-    """Let every cluster fail over so often, in turns."""
+    """Let every cluster fail over so often, alternately."""
     seconds: dict[str, dict[str, list[float]]] = {way: {cluster.name: [] for cluster in clusters} for way in how}
     for run, way, cluster in itertools.product(range(1, runs + 1), how, clusters):
         took = asyncio.run(fail_over(cluster, SIGNALS[way], rng.uniform(*CALM_S)))

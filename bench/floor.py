@@ -5,7 +5,7 @@
 A caller, a leader and a follower are processes with one ZeroMQ socket to each other, read from asyncio's loop as the
 links are.  The leader sends what it is asked for to the follower, both write it to a raft.db of their own, and the
 answer goes back the same way.  There is no Raft, no actor, no session, no codec: what a lone put takes beyond this is
-what those cost.  Prints medians without and with the writes, in turns.
+what those cost.  Prints medians without and with the writes, alternately.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
     python -m bench.instructions [--calls 200] [--limit 3] COMMIT [--ports native http]
 
-Each side is one server with keys and tokens.  They get their calls in turn, one at a time, and what their timers cost
-meanwhile is subtracted.  It exits with 1 if this checkout is over the limit.
+Each side is one server with keys and tokens.  They get their calls alternately, one at a time, and what their timers
+cost meanwhile is subtracted.  It exits with 1 if this checkout is over the limit.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ class Put:
 class Misbehaviour:
     """A call that a client makes many times at once.
 
-    is_refused: the answer to it alone; None if unchecked.  turns: its row takes so many times --seconds.
+    is_refused: the answer to it alone; None if unchecked.  rounds: its row takes so many times --seconds.
     """
 
     call: Callable[[Any], Call]
@@ -72,7 +72,7 @@ class Misbehaviour:
     is_refused: bool | None = False
     user: str = "reader"
     ports: tuple[str, ...] = tuple(PORTS)
-    turns: int = 1
+    rounds: int = 1
 
 
 MISBEHAVIOURS: Final = {
@@ -104,9 +104,9 @@ MISBEHAVIOURS: Final = {
     "forbidden-calls": Misbehaviour(lambda port: port.forbidden(), 64, "repeated", True),
     # These are last, since they leave the history full.  They take long enough for several snapshots.
     "medium-writes": Misbehaviour(
-        lambda port: port.put("shop/body", LARGE[:200_000]), 64, "repeated", user="writer", turns=3
+        lambda port: port.put("shop/body", LARGE[:200_000]), 64, "repeated", user="writer", rounds=3
     ),
-    "large-writes": Misbehaviour(lambda port: port.put("shop/body", LARGE), 16, "repeated", user="writer", turns=5),
+    "large-writes": Misbehaviour(lambda port: port.put("shop/body", LARGE), 16, "repeated", user="writer", rounds=5),
 }
 
 
@@ -220,7 +220,7 @@ def run_row(servers: list[SecuredServer], row: str, seconds: float) -> bool:
     puts: list[Put] = []
     try:
         with misbehaving(leader, port, name):
-            work_steadily(leader, port, f"till/{row}/", seconds * MISBEHAVIOURS[name].turns, puts)
+            work_steadily(leader, port, f"till/{row}/", seconds * MISBEHAVIOURS[name].rounds, puts)
         if [report(server, "/v1/status")["term"] for server in servers] != [status["term"] for status in before]:
             misses.append("an election")
     except BROKEN as error:

@@ -149,7 +149,7 @@ def of_failovers(result: FailoverResult) -> str:
     machine = result.machine
     conditions = (
         f"Quorate {machine.quorate} ({machine.commit}), etcd {result.etcd}, Python {machine.python}; {result.began}. "
-        f"{machine}. {result.runs} runs of each, in turns: median (least to most)."
+        f"{machine}. {result.runs} runs of each, alternately: median (least to most)."
     )
     return f"{conditions}\n\n{failover_table(result)}"
 

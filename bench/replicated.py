@@ -120,7 +120,7 @@ def _cluster_of(load: Calls) -> tuple[str, int]:
 
 
 def compare(rows: list[Row], rounds: int, seconds: float) -> ReplicatedResult:
-    """Measure the loads of these rows in turns."""
+    """Measure the loads of these rows alternately."""
     runs: dict[Load, list[Run]] = {load: [] for row in rows for load in (row.load, *row.baselines)}
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-replicated-")))

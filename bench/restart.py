@@ -31,11 +31,11 @@ async def fill(cluster: WatchedCluster, puts: int) -> None:
     numbers = iter(range(puts))
     async with Client(*cluster.addresses) as client:
 
-        async def put_in_turn() -> None:
+        async def put_one_by_one() -> None:
             for number in numbers:
                 await client.kv.put(f"key-{number:09}", VALUE, timeout_s=PUT_TIMEOUT_S)
 
-        await asyncio.gather(*(put_in_turn() for _ in range(IN_FLIGHT)))
+        await asyncio.gather(*(put_one_by_one() for _ in range(IN_FLIGHT)))
 
 
 async def restarted(cluster: WatchedCluster, indexes: Sequence[int]) -> float:

@@ -3,7 +3,7 @@
     python -m bench.serf [--sizes 3,10,30] [--repeats 5,5,3] [--idle-seconds 40] [--idle-only] [--seed 1]
                          [--out docs/results]
 
-Both with their LAN profile and defaults otherwise, on loopback without a key.  They take turns, each started anew for
+Both with their LAN profile and defaults otherwise, on loopback without a key.  They alternate, each started anew for
 each repeat, and nothing of the other runs meanwhile.  Prints tables; with --out it also writes membership.json and its
 picture, and puts the figures into docs/performance.md and the README (pages.py).
 
@@ -65,7 +65,7 @@ class SerfComparison:
     told_again: list[str] = field(factory=list)
 
     def run(self) -> None:
-        """Measure everything, the systems in turns."""
+        """Measure everything; the systems alternate."""
         for size, repeats in self.repeats.items():
             for repeat in range(1, repeats + 1):
                 for make in SYSTEMS if repeat % 2 else reversed(SYSTEMS):

@@ -2,8 +2,8 @@
 
     python -m bench.side_by_side [--loads put-1,get-1] [--rounds 14] [--seconds 0.4] after=. before=HEAD etcd
 
-All clusters run the whole time, and take turns of less than a second, so a slow time of the machine hits all of them.
-A side is a folder or a commit.  All run on this Python, and the first is compared with each other one.
+All clusters run the whole time, and alternate in rounds of less than a second, so a slow time of the machine hits all
+of them. A side is a folder or a commit.  All run on this Python, and the first is compared with each other one.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from bench.harness.machine import look
 from bench.harness.ports import Ports
 from bench.harness.usage import cpu_s
 from bench.needs import COMPARE, require
-from bench.reports.side_by_side import SidesResult, Turn, table
+from bench.reports.side_by_side import SideRound, SidesResult, table
 from bench.workloads.loads import Kind, Load, parse_load
 
 SERVERS: Final = 3
@@ -43,7 +43,7 @@ class Side(Protocol):
     def stop(self) -> None:
         """End them."""
 
-    def turn(self, load: Load, seconds: float) -> Turn:
+    def run_round(self, load: Load, seconds: float) -> SideRound:
         """Carry out a load."""
 
 
@@ -82,7 +82,7 @@ class CheckoutSide:
             self._client.communicate()
         self._cluster("down")
 
-    def turn(self, load: Load, seconds: float) -> Turn:
+    def run_round(self, load: Load, seconds: float) -> SideRound:
         """Carry out a load."""
         assert self._client is not None
         assert self._client.stdin is not None
@@ -91,7 +91,7 @@ class CheckoutSide:
         self._client.stdin.flush()
         answer = json.loads(self._read())
         used_s = sum(cpu_s(pid) for pid in self._pids) - before
-        return Turn(answer["done"] / answer["seconds"], used_s / answer["done"] * 1e6)
+        return SideRound(answer["done"] / answer["seconds"], used_s / answer["done"] * 1e6)
 
     def _read(self) -> str:
         assert self._client is not None
@@ -123,26 +123,26 @@ class EtcdSide:
         """End them."""
         self._cluster.stop()
 
-    def turn(self, load: Load, seconds: float) -> Turn:
+    def run_round(self, load: Load, seconds: float) -> SideRound:
         """Carry out a load."""
         before = sum(cpu_s(pid) for pid in self._cluster.pids)
         sample = self._cluster.run(load, seconds)
-        return Turn(sample.rate, (sum(cpu_s(pid) for pid in self._cluster.pids) - before) / sample.done * 1e6)
+        return SideRound(sample.rate, (sum(cpu_s(pid) for pid in self._cluster.pids) - before) / sample.done * 1e6)
 
 
 def compare(sides: Sequence[Side], loads: Sequence[Load], rounds: int, seconds: float) -> SidesResult:
-    """Start all clusters and let them take turns."""
+    """Start all clusters and let them alternate."""
     began, machine = datetime.now(UTC).isoformat(timespec="seconds"), look(Path(tempfile.gettempdir()))
-    turns: dict[str, dict[str, list[Turn]]] = {load.name: {} for load in loads}
+    by_load: dict[str, dict[str, list[SideRound]]] = {load.name: {} for load in loads}
     with running(sides):
         # Gets come first: etcd 3.4 spends more on gets after a burst of puts.
         for load in sorted(loads, key=lambda load: load.kind is Kind.PUT):
             for side in sides:
-                side.turn(load, seconds)  # warms up
+                side.run_round(load, seconds)  # warms up
             for round_ in range(rounds):
                 for side in reversed(sides) if round_ % 2 else sides:
-                    turns[load.name].setdefault(side.name, []).append(side.turn(load, seconds))
-    return SidesResult(began, machine, rounds, seconds, turns)
+                    by_load[load.name].setdefault(side.name, []).append(side.run_round(load, seconds))
+    return SidesResult(began, machine, rounds, seconds, by_load)
 
 
 def checkout_of(source: str, folder: Path) -> Path:
@@ -161,7 +161,7 @@ def arguments(docstring: str | None) -> argparse.ArgumentParser:
     """The options of every comparison side by side."""
     parser = argparse.ArgumentParser(description=(docstring or "").partition("\n")[0])
     parser.add_argument("--rounds", type=int, default=14)
-    parser.add_argument("--seconds", type=float, default=0.4, help="of each turn")
+    parser.add_argument("--seconds", type=float, default=0.4, help="of each round")
     return parser
 
 

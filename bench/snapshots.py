@@ -109,11 +109,11 @@ class Story:
     async def _fill(self, keys: int) -> None:
         numbers = iter(range(keys))
 
-        async def put_in_turn() -> None:
+        async def put_one_by_one() -> None:
             for number in numbers:
                 await self._client.kv.put(key(number), VALUE, timeout_s=PUT_TIMEOUT_S)
 
-        await asyncio.gather(*(put_in_turn() for _ in range(FILL_IN_FLIGHT)))
+        await asyncio.gather(*(put_one_by_one() for _ in range(FILL_IN_FLIGHT)))
 
     async def _quiet(self) -> None:
         part = self._begin("nothing but the puts", range(VOTERS))

@@ -375,7 +375,7 @@ SECTIONS: Final = {
         Limit("calls of gRPC on one connection", _count, f"{_GRPC} CALLS_PER_CONNECTION_MAX", "the client waits"),
         Limit("calls of gRPC at one server", _count, f"{_GRPC} CALLS_MAX", "turned away"),
         Limit(
-            "calls of gRPC at which no new watch, lock or election is accepted",
+            "open gRPC calls at which new watches, locks and elections are refused",
             _count,
             f"{_GRPC} WAITING_CALLS_MAX",
             "turned away",

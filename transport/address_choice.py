@@ -186,7 +186,7 @@ class Route:
             self._pause_s = min(2 * self._pause_s, _PAUSE_MAX_S)
             return
         if answer.at in self._tried:
-            self._tried.clear()  # it is the turn of all again
+            self._tried.clear()  # a new round over all addresses begins
         self._use(answer.at)
         self._timer = self.loop.call_later(max(self._patience_s, answer.handshake_s), self.went_down)
         self._patience_s = min(2 * self._patience_s, _PATIENCE_MAX_S)

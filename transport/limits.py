@@ -67,7 +67,7 @@ class LinkLimits:
     sessions_max: int = 4_096
     """Incoming sessions whose sequence is followed."""
     batch_frames: int = 256
-    """Frames read in one go before other work of the event loop gets its turn."""
+    """Frames read in one go before other work of the event loop may run."""
 
     reconnect_ms: int = 100
     reconnect_max_ms: int = 2_000

@@ -1,6 +1,6 @@
 """What the services ask of their server.  Every failure is raised as an `EtcdError`.
 
-1. The commands of one turn of the event loop go to the gateway as one request, and so do the queries.
+1. The commands of one iteration of the event loop go to the gateway as one request, and so do the queries.
 2. etcd's clients do not number their writes, so this server does, in sessions of its own (storage/sessions.py).  The
    gateway can then send a write again to a new leader, and it is still applied once.
 3. Writes of different sizes share no request and no session, or a small one would queue with a bulk load

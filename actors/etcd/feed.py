@@ -39,7 +39,7 @@ HELD_BYTES_MAX: Final = 16 << 20
 
 _POLL_S: Final = 2.0
 _RETRY_S: Final = 0.1
-_WAKES_PER_TURN: Final = 64
+_WAKES_PER_YIELD: Final = 64
 
 _decode: Decode[KeyChanges | Refusal] = decoder(KeyChanges | Refusal)
 _last = attrgetter("last")
@@ -182,7 +182,7 @@ class Feed:
                 streams, self.waiting = [*self.waiting], set()
                 for number, stream in enumerate(streams, 1):
                     stream.wake()
-                    if number % _WAKES_PER_TURN == 0:
+                    if number % _WAKES_PER_YIELD == 0:
                         await asyncio.sleep(0)
         except Exception as error:  # each call reports it
             for stream in {watcher.stream for group in self._all_groups() for watcher in group.watchers}:
@@ -214,7 +214,7 @@ class Feed:
         added = 0
         for span, changes in self._spans.by_span(found.changes).items():
             for options, group in self._groups[span].items():
-                if added > HELD_BYTES_MAX:  # thousands of ranges may overlap, and this turn has to end
+                if added > HELD_BYTES_MAX:  # thousands of ranges may overlap, and this must not block the event loop
                     self._leave_behind(group, changes[0].revision, changes[-1].revision)
                     continue
                 same = options, *map(id, changes)

@@ -19,7 +19,7 @@ from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import PREFIX_BYTES, Call, GrpcConnection
 from actors.etcd.grpc_codec import Codec
 from actors.etcd.grpc_direct import METHOD_NAMES, DirectCalls
-from actors.etcd.json_api import LATE, PAIRS_PER_TURN, SHORT_BYTES_MAX, JsonApi, metadata, reply_to
+from actors.etcd.json_api import LATE, PAIRS_PER_YIELD, SHORT_BYTES_MAX, JsonApi, metadata, reply_to
 from actors.etcd.json_http2 import Http2Exchange
 from actors.etcd.methods import METHODS, Kind, Method, Needs
 from actors.etcd.services import WAITING, Services
@@ -255,11 +255,11 @@ def _size(prefix: bytes, bytes_max: int) -> int:
 
 
 async def _encode(codec: Codec, response: Any) -> bytes:
-    """Encode a response.  A long range takes several turns of the event loop."""
-    if type(response) is not RangeResponse or len(response.kvs) <= PAIRS_PER_TURN:
+    """Encode a response.  A long range takes several iterations of the event loop."""
+    if type(response) is not RangeResponse or len(response.kvs) <= PAIRS_PER_YIELD:
         return codec.encode(response)
     parts = []
-    for start in range(0, len(response.kvs), PAIRS_PER_TURN):
-        parts.append(codec.encode(replace(response, kvs=response.kvs[start : start + PAIRS_PER_TURN])))
+    for start in range(0, len(response.kvs), PAIRS_PER_YIELD):
+        parts.append(codec.encode(replace(response, kvs=response.kvs[start : start + PAIRS_PER_YIELD])))
         await asyncio.sleep(0)
     return b"".join(parts)

@@ -48,7 +48,7 @@ BODY_BYTES_MAX: Final = COMMAND_BYTES_MAX * 3 // 2
 """The largest command in base64, and room for names."""
 SHORT_BYTES_MAX: Final = 16 << 10
 """The size limit of a request in a stream, and of one that needs no token."""
-PAIRS_PER_TURN: Final = 1_000
+PAIRS_PER_YIELD: Final = 1_000
 
 _STATUS: Final = {
     errors.INVALID_ARGUMENT: 400,
@@ -213,12 +213,12 @@ def _error(status: int, code: int, message: str, headers: dict[str, str] | None 
 
 
 async def _encode(response: Any) -> bytes:
-    """A response as JSON.  A long range takes several turns of the event loop."""
-    if type(response) is not RangeResponse or len(response.kvs) <= PAIRS_PER_TURN:
+    """A response as JSON.  A long range takes several iterations of the event loop."""
+    if type(response) is not RangeResponse or len(response.kvs) <= PAIRS_PER_YIELD:
         return dumps(plain(response))
     parts = []
-    for start in range(0, len(response.kvs), PAIRS_PER_TURN):
-        parts.append(Raw(dumps([*map(plain, response.kvs[start : start + PAIRS_PER_TURN])])[1:-1]))
+    for start in range(0, len(response.kvs), PAIRS_PER_YIELD):
+        parts.append(Raw(dumps([*map(plain, response.kvs[start : start + PAIRS_PER_YIELD])])[1:-1]))
         await asyncio.sleep(0)
     return dumps(plain(replace(response, kvs=[])) | {"kvs": parts})
 

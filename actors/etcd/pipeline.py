@@ -15,8 +15,8 @@ from actors.gateway.admission.budget import Slots
 Request = TypeVar("Request")
 Result = TypeVar("Result")
 
-_PER_TURN: Final = 256
-"""Requests that one stream begins, and results that it yields, before others have a turn."""
+_ITEMS_PER_YIELD: Final = 256
+"""Requests that one stream begins, and results that it yields, before it lets other tasks run."""
 _STREAMS: Final = 4
 """It takes so many streams to fill all slots.  One whose client reads nothing leaves room for its others."""
 
@@ -43,7 +43,7 @@ class Pipeline:
                     await has_ended.wait()
                 begun.append(asyncio.create_task(handle(request)))
                 has_begun.set()
-                if (number := number + 1) % _PER_TURN == 0:
+                if (number := number + 1) % _ITEMS_PER_YIELD == 0:
                     await asyncio.sleep(0)
 
         reading = asyncio.create_task(read())
@@ -60,7 +60,7 @@ class Pipeline:
                 if begun:
                     self._slots.release(client)
                 has_ended.set()
-                if (number := number + 1) % _PER_TURN == 0:
+                if (number := number + 1) % _ITEMS_PER_YIELD == 0:
                     await asyncio.sleep(0)
             reading.result()
         finally:

@@ -84,7 +84,7 @@ class Snapshots:
             raise EtcdError(*_BEHIND) from None
 
     async def _page(self, caller: Caller, view: int, start: str) -> BackupPage:
-        caller.answer.release()  # so that the client's other calls get their turn
+        caller.answer.release()  # so that the client's other calls can go on
         await caller.answer.wait(PAGE_BYTES_MAX + PIECE_BYTES)
         try:
             return convert(await self._backend.ask("backup", {"view": view, "start": start}), BackupPage)

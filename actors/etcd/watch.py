@@ -4,8 +4,8 @@
    beginning.  So progress can be named between two rounds, however busy the watchers are.
 2. A watcher that is behind, or whose news find no room in the client's memory, takes its next step in a task.  The
    stream's other watchers go on meanwhile.
-3. No queue grows for a slow client.  A step that has to wait with large news drops them, and reads them again when its
-   turn has come.  If the store's history has moved on by then, the watcher is told "compacted".
+3. No queue grows for a slow client.  A step that has to wait with large news drops them, and reads them again when it
+   may send.  If the store's history has moved on by then, the watcher is told "compacted".
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _PROGRESS_REQUESTS_MAX: Final = 1_024
 """A stream forgets the oldest ones when more cannot be answered yet."""
 _FANOUT_BYTES: Final = 48 << 10
 _FANOUT_MAX: Final = 256
-"""A stream sends so many responses, or so many bytes of small ones, before others have a turn."""
+"""A stream sends so many responses, or so many bytes of small ones, before it lets other tasks run."""
 
 
 class Watches:
@@ -94,10 +94,10 @@ class _Stream:
         self._room_for = partial(room_for, is_json=caller.is_json)
 
         self._steps: dict[Watcher, asyncio.Task[None]] = {}
-        self._turn = asyncio.Lock()
+        self._send_lock = asyncio.Lock()
         """Held by the step whose large news are being sent."""
         self._queued = 0
-        """Steps that have the turn, or wait for it."""
+        """Steps that hold the lock, or wait for it."""
 
         self._progress_requests: deque[int] = deque(maxlen=_PROGRESS_REQUESTS_MAX)
         """For each one that is not answered, the cluster's revision when it came."""
@@ -330,7 +330,7 @@ class _Stream:
             news = None
         self._queued += 1
         try:
-            async with self._turn:
+            async with self._send_lock:
                 with self._caller.answer as room:
                     if news is None or not room.take(size):
                         news = None

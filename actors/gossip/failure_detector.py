@@ -115,7 +115,7 @@ class Prober:
             self._states.accuse(now, stranger.target, ADDRESS_TAKEN)
 
     def greet(self, now: float, target: Claim) -> None:
-        """Ping out of turn, without awaiting an ack.  A suspect learns of the suspicion, or its link fails."""
+        """Send an extra ping, without awaiting an ack.  A suspect learns of the suspicion, or its link fails."""
         claims = self._shared.broadcasts.take(now, first=(target.id,))
         self._shared.send(target.address, Ping(self._shared.sequence(), target.id, claims))
 

@@ -49,7 +49,7 @@ ASKED_ATTEMPTS = 3
 AT_ONCE = 8
 RECENT_MAX = 16
 """So many failed members are looked for at the full pace: those that failed last."""
-TURN_S = 5.0
+SHARED_ATTEMPT_S = 5.0
 """All other failed members share one attempt in this time.  An autoscaler leaves hundreds, and each takes a link."""
 REASON_CHARS_MAX = 500
 
@@ -91,7 +91,7 @@ class Joiner:
         """When the next attempt begins, or the one under way is given up; by address."""
         self._recent: dict[str, float] = {}
         """When the members that failed last did so, by address."""
-        self._next_turn_at = -inf
+        self._next_shared_at = -inf
         self.is_stopped = False
 
     # --- addresses ---
@@ -286,7 +286,7 @@ class Joiner:
 
     def _consider(self, now: float, target: JoinTarget) -> None:
         if self._is_needed(target):
-            self._attempt_in_turn(now, target)
+            self._attempt_if_allowed(now, target)
         elif target.is_peer:
             self._deadlines.set(target.address, now + self._config.join_retry_max_s)
         else:
@@ -298,7 +298,7 @@ class Joiner:
         if len(self._recent) > RECENT_MAX:
             del self._recent[min(self._recent, key=self._recent.__getitem__)]
 
-    def _attempt_in_turn(self, now: float, target: JoinTarget) -> None:
+    def _attempt_if_allowed(self, now: float, target: JoinTarget) -> None:
         expected = self._roster.get(target.member_id)
         if target.is_peer or target.asked or expected is None or expected.is_live:
             self._attempt(now, target)
@@ -307,8 +307,8 @@ class Joiner:
         self._rank(now, target)
         if target.address in self._recent:
             self._attempt(now, target)
-        elif now >= self._next_turn_at:
-            self._next_turn_at = now + TURN_S
+        elif now >= self._next_shared_at:
+            self._next_shared_at = now + SHARED_ATTEMPT_S
             self._attempt(now, target)
         else:
             self._deadlines.set(target.address, now + self._config.join_retry_max_s * (0.5 + self._shared.rng.random()))

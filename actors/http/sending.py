@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from actors.gateway.admission.memory import Reservation
 
 PART_BYTES: Final = 64 << 10
-_PARTS_PER_TURN: Final = 16
+_PARTS_PER_YIELD: Final = 16
 
 
 class Output:
@@ -61,7 +61,7 @@ class Output:
         await self._response.prepare(self._request)
         for number, start in enumerate(range(0, len(data), PART_BYTES), 1):
             await self._response.write(data[start : start + PART_BYTES])
-            if number % _PARTS_PER_TURN == 0:
+            if number % _PARTS_PER_YIELD == 0:
                 await asyncio.sleep(0)
 
 

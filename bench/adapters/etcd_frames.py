@@ -13,7 +13,7 @@ from enum import StrEnum
 from bench.workloads.loads import KEY, VALUE, Kind, Load, batch_keys
 
 SPREAD_KEYS = [f"key/{number:04}" for number in range(200)]
-"""The keys that a client takes in turn, unless it sends the same bytes."""
+"""The keys that a client cycles through, unless it sends the same bytes."""
 
 _LENGTH_DELIMITED = 2
 _MOD_REVISION_IS_POSITIVE = b"\x08\x01\x10\x02", b"\x30\x00"

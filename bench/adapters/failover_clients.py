@@ -40,7 +40,7 @@ class QuorateStore:
 
 
 class EtcdStore:
-    """etcd's JSON gateway, on the servers that stay, in turns."""
+    """etcd's JSON gateway, on the servers that stay, round-robin."""
 
     def __init__(self, session: aiohttp.ClientSession, addresses: list[str]) -> None:
         self._session = session

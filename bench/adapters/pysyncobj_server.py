@@ -69,11 +69,11 @@ class Server:
         """Serve until the process is ended."""
         self._engine._poller.subscribe(self._router.getsockopt(zmq.FD), lambda *_: self._take(), _READABLE)
         # Between applying and polling: an answer made in a tick does not wait for the next event.
-        self._engine.addOnTickCallback(self._turn)
+        self._engine.addOnTickCallback(self._on_tick)
         while True:
             self._engine.doTick(self._configuration.tick_s)
 
-    def _turn(self) -> None:
+    def _on_tick(self) -> None:
         for client, answers in self._answers.items():
             self._router.send_multipart([client, self._encode(AnswerFrame(answers))])
         self._answers = {}

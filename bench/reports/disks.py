@@ -11,7 +11,7 @@ from bench.reports.compare import ETCD, QUORATE
 
 
 class Round(msgspec.Struct, frozen=True):
-    """One system's turn at each row.  terms: how many began during the stall, and soon after it."""
+    """One system's round at each row.  terms: how many began during the stall, and soon after it."""
 
     puts_per_s: float
     stale_get_ms: float
@@ -33,8 +33,8 @@ def table(result: DisksResult) -> str:
     machine, ours, theirs = result.machine, result.rounds[QUORATE], result.rounds[ETCD]
     conditions = (
         f"Quorate {machine.quorate} ({machine.commit}), etcd {result.etcd}, Python {machine.python}; {result.began}. "
-        f"{machine}. Three servers each, h2load asks the leader by gRPC. Medians of {len(ours)} turns of "
-        f"{result.seconds:g} s; ratios are of one turn each: median (least to most)."
+        f"{machine}. Three servers each, h2load asks the leader by gRPC. Medians of {len(ours)} rounds of "
+        f"{result.seconds:g} s; ratios are of one round each: median (least to most)."
     )
 
     def row(what: str, field: str, form: str) -> str:

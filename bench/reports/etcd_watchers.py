@@ -11,7 +11,7 @@ from bench.reports.compare import ETCD, QUORATE, spread
 
 
 class EtcdWatchersResult(msgspec.Struct):
-    """cpu_ms: the leader's processor time in each turn, by row and system."""
+    """cpu_ms: the leader's processor time in each round, by row and system."""
 
     began: str
     machine: Machine
@@ -25,8 +25,8 @@ def table(result: EtcdWatchersResult) -> str:
     machine = result.machine
     conditions = (
         f"Quorate {machine.quorate} ({machine.commit}), etcd {result.etcd}, Python {machine.python}; {result.began}. "
-        f"{machine}. Three servers each; the client asks the leader by gRPC. Medians of {result.repeats} turns; a "
-        "ratio below 1 is in Quorate's favour, and is of one turn each: median (least to most)."
+        f"{machine}. Three servers each; the client asks the leader by gRPC. Medians of {result.repeats} rounds; a "
+        "ratio below 1 is in Quorate's favour, and is of one round each: median (least to most)."
     )
     lines = [conditions, "", "| the leader's CPU for | Quorate, ms | etcd, ms | ratio |", "|---|---|---|---|"]
     for row, runs in result.cpu_ms.items():

@@ -39,8 +39,8 @@ from tests.linearizability.operation import Operation
 from tests.linearizability.problem import Problem
 from tests.linearizability.zones import ImpossibleError, Zones
 
-TURN_STEPS = 2_000
-TURN_GROWTH = 1.4
+ROUND_STEPS = 2_000
+ROUND_GROWTH = 1.4
 RETREAT = 8
 """By how many choices a search goes back first; twice as many each time it has got no farther."""
 
@@ -98,10 +98,10 @@ class Search:
         except ImpossibleError:
             return None
         path = [self._node(0, 0, self._problem.initial, (), None)]
-        turn_steps, retreat, farthest = float(TURN_STEPS), RETREAT, 0
+        round_steps, retreat, farthest = float(ROUND_STEPS), RETREAT, 0
         for turn in count():
             self._taste = Random(turn) if turn else None
-            path = self._descend(path, self.steps + int(turn_steps))
+            path = self._descend(path, self.steps + int(round_steps))
             if not path:
                 return None
             if path[-1].done == self._all:
@@ -111,7 +111,7 @@ class Search:
             farthest = max(farthest, ordered)
             if retreat >= len(path):
                 # Whatever leads nowhere was decided at the start.
-                retreat, farthest, turn_steps = RETREAT, 0, turn_steps * TURN_GROWTH
+                retreat, farthest, round_steps = RETREAT, 0, round_steps * ROUND_GROWTH
                 kept = 1
             else:
                 kept = len(path) - retreat

@@ -161,7 +161,7 @@ class SimHolder:
                 self._simulation.judge.ledger.listed(page, _PREFIX)
                 first = min(page.items, key=lambda one: one.revision, default=None)
                 self._note(HOLDER, LOCK, (), began, first.revision if first else None)
-                if first is not None and self._is_turn(first):
+                if first is not None and self._is_first(first):
                     self._simulation.judge.ledger.acquired(_PREFIX, self._token, page.revision)
                     self._simulation.count("lock: acquired")
                     return True
@@ -169,7 +169,7 @@ class SimHolder:
                     return False
             yield from self._think()
 
-    def _is_turn(self, first: Found) -> bool:
+    def _is_first(self, first: Found) -> bool:
         """Whether the oldest key of the queue is this one's."""
         return first.revision == self._token
 

@@ -53,7 +53,7 @@ def _ahead(clock: LogClock, now: float) -> int:
 
 BROKEN: dict[str, tuple[type, str, Any, Invariant]] = {
     "tokens are given twice": (KeyValueStore, "_end", _count_goes_back, Invariant.STATE_MACHINE_SAFETY),
-    "any comer has the lock": (SimHolder, "_is_turn", lambda *_: True, Invariant.LOCKS),
+    "any comer has the lock": (SimHolder, "_is_first", lambda *_: True, Invariant.LOCKS),
     "any token is good": (KeyValueStore, "_holds", lambda *_: True, Invariant.LOCKS),
     "a renewal is nothing": (Leases, "renew", lambda *_: None, Invariant.LEASES),
     "a lease ends before its time": (KeyValueStore, "advance", _ends_too_soon, Invariant.LEASES),

@@ -53,7 +53,7 @@ class Load:
         self._rng = random.Random(f"{seed}-load")
         self._folder = folder
         self._numbers = count(1)
-        self._turns = cycle(servers)
+        self._rotation = cycle(servers)
         self._past: deque[tuple[int, str]] = deque(maxlen=PAST_REMEMBERED)
         """Revisions, and what was written at each."""
 
@@ -169,7 +169,7 @@ class Load:
 
     async def _make_a_snapshot(self) -> None:
         """At one server after the other."""
-        await self._run(next(self._turns), "raft", "snapshot")
+        await self._run(next(self._rotation), "raft", "snapshot")
 
     async def _make_a_backup(self) -> None:
         """Of the whole store."""

@@ -59,7 +59,7 @@ async def asks_for_keys(address: Address) -> bool:
 
 
 BATCH_FRAMES: Final = 256
-"""How many answers are read before other work of the event loop gets its turn."""
+"""How many answers are read before other work of the event loop may run."""
 
 HUNG_UP_WITHIN_S: Final = 3.0
 """A handshake that fails after this time was not refused: the server is paused or very busy."""

@@ -5,7 +5,7 @@ If a peer is heard while the link to it is down, it has just come back. It is di
 take longer.
 
 During a rotation of the key, a peer that was off may know only one of the two keys. If it turns one away, the other is
-tried at once. If it turns both away, they are tried in turns, ever more seldom.
+tried at once. If it turns both away, they are tried alternately, ever more seldom.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from transport.telemetry.logs import logger
 
 PREFIX_BYTES: Final = 5
 """Before each message of gRPC: whether it is compressed, and its length."""
-BYTES_PER_TURN: Final = 16 << 10
+BYTES_PER_READ: Final = 16 << 10
 _WRITE_BYTES: Final = 64 << 10
 _UNREAD_BYTES_MAX: Final = 256 << 10
 """Reading pauses while a client leaves more than this unread: pings and refusals bypass flow control."""
@@ -123,7 +123,7 @@ class Call:
             self._arrival.set_result(None)
 
     def _check_open(self) -> None:
-        """A task misses its cancellation if its own time-out comes in the same turn.  It must not wait for ever."""
+        """A task misses its cancellation if its own time-out comes at the same time.  It must not wait for ever."""
         if not self.stream.is_open:
             raise asyncio.CancelledError
 
@@ -284,9 +284,9 @@ class GrpcConnection(asyncio.BufferedProtocol):
         """Whether it is beyond the limit of connections."""
         self._begin = begin
         self._throttle = throttle
-        self._buffer = memoryview(bytearray(BYTES_PER_TURN))
+        self._buffer = memoryview(bytearray(BYTES_PER_READ))
         self._blocked: dict[Call, tuple[memoryview, asyncio.Future[None]]] = {}
-        """The calls that wait for room, with their unsent bytes.  The one whose turn is next comes first."""
+        """The calls that wait for room, with their unsent bytes.  The next to send comes first."""
         self._rests = self._is_flush_due = self._is_late_flush_due = self._is_closing = False
         self._pinged_at = 0.0
         self._heard_at = self.loop.time()
@@ -415,9 +415,9 @@ class GrpcConnection(asyncio.BufferedProtocol):
             self._blocked.pop(call, None)
 
     def _send_blocked(self) -> None:
-        """Send a frame of each call in turn, so that a long answer does not hold up the renewal of a lease."""
-        turns = [*self._blocked]
-        for call in turns:
+        """Send the calls' frames round-robin, so that a long answer does not hold up the renewal of a lease."""
+        queue = [*self._blocked]
+        for call in queue:
             if self.is_paused or self.h2.send_window <= 0:
                 return
             data, sent = self._blocked[call]
@@ -426,12 +426,12 @@ class GrpcConnection(asyncio.BufferedProtocol):
             del self._blocked[call]
             if size < len(data):
                 self._blocked[call] = data[size:], sent
-                turns.append(call)
+                queue.append(call)
             else:
                 sent.set_result(None)
 
     def flush_soon(self) -> None:
-        """Write once in a turn of the event loop, or when much has gathered."""
+        """Write once in an iteration of the event loop, or when much has gathered."""
         if len(self.h2.output) >= _WRITE_BYTES:
             self.flush()
         elif self.h2.output and not self._is_flush_due:

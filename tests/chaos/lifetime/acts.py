@@ -181,7 +181,7 @@ class Lifetime:
             await self._site.open()
             await self._go_on_from(keys)
 
-    # --- servers and histories ----------------------------------------------------------------------------------------
+    # --- servers and epochs -------------------------------------------------------------------------------------------
 
     async def _kill(self, *victims: Server) -> None:
         """Kill and start servers. A starting server's first answer must have an old key."""
@@ -200,7 +200,7 @@ class Lifetime:
         return backup, dict(self._keys)
 
     async def _move_on(self) -> None:
-        """Make the history that will be lost: a new key, other changes, and later holders."""
+        """Make the changes that will be lost: a new key, other changes, and later holders."""
         await self._put(f"{QUIET}lost")
         await self._write_some()
         await self._hand_over()

@@ -45,7 +45,7 @@ class Site:
             for index in range(SERVERS)
         ]
         self.cut_off: Server | None = None
-        self._turns = cycle(self.servers)
+        self._rotation = cycle(self.servers)
         self._stack = stack
         self._http = aiohttp.ClientSession(read_bufsize=1 << 22, timeout=aiohttp.ClientTimeout())
         stack.push_async_callback(self._http.close)
@@ -81,7 +81,7 @@ class Site:
     async def etcd(self, path: str, at: Server | None = None, **request: Any) -> Message:
         """Call etcd's API until a server answers. The request may be carried out twice."""
         while True:
-            server = at or next(self._turns)
+            server = at or next(self._rotation)
             if server.is_running and server is not self.cut_off:
                 async with self.stream(server, path, request) as answers:
                     async for answer in answers:

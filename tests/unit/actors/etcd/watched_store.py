@@ -1,4 +1,4 @@
-"""The service Watch on a real store and the gateway's real core.  Time passes only in turns of the event loop."""
+"""The service Watch on a real store and the gateway's real core.  Time passes only in iterations of the event loop."""
 
 import asyncio
 from contextlib import AsyncExitStack, aclosing

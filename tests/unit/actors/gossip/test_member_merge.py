@@ -44,7 +44,7 @@ def claims() -> st.SearchStrategy[Claim]:
 
 
 def belief(said: Claim) -> tuple[object, ...]:
-    """What a claim amounts to; who accused the dead is history."""
+    """What a claim amounts to; who accused the dead does not matter."""
     accusers = frozenset(accusation.by for accusation in said.accusers if said.liveness is SUSPECT)
     return said.incarnation, said.address, said.liveness, said.lamport, said.intent, accusers
 

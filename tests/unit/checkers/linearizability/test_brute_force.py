@@ -57,7 +57,7 @@ def test_the_search_alone_knows_too(operations: list[Operation]) -> None:
 
 def test_taking_turns_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """A search that starts anew every few steps still ends, and with the right answer."""
-    monkeypatch.setattr(search, "TURN_STEPS", 5)
+    monkeypatch.setattr(search, "ROUND_STEPS", 5)
 
     @MANY
     @given(small_histories())

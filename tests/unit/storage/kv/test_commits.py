@@ -1,4 +1,4 @@
-"""Commits are validated against all that they read, and losers get their turn."""
+"""Commits are validated against all that they read, and losers get a reservation."""
 
 from __future__ import annotations
 
@@ -67,15 +67,15 @@ def test_a_fetch_shows_an_earlier_revision(store: KeyValueStore) -> None:
     assert empty == Fetched([(None, 0)], [([], False)], [0], 0)
 
 
-def test_a_dead_clients_turn_holds_up_only_its_keys_and_runs_out(store: KeyValueStore) -> None:
+def test_a_dead_clients_reservation_holds_up_only_its_keys_and_runs_out(store: KeyValueStore) -> None:
     """The next commit removes what is left of it."""
-    assert apply(store, Commit(1, absent=["t/a"], ticket=Ticket("turns", 1, 100))) == Retry()
-    rival = Commit(writes={"t/a": 1}, ticket=Ticket("turns", 2, 100))
+    assert apply(store, Commit(1, absent=["t/a"], ticket=Ticket("reservations", 1, 100))) == Retry()
+    rival = Commit(writes={"t/a": 1}, ticket=Ticket("reservations", 2, 100))
     assert apply(store, rival) == Retry(5, is_blocked=True)
     assert isinstance(apply(store, replace(rival, writes={"t/b": b""})), kv.Changed)
     store.advance(100)
     assert isinstance(apply(store, rival), kv.Changed)
-    assert store.keyspace.record(b"turns") is None
+    assert store.keyspace.record(b"reservations") is None
 
 
 def queued(store: KeyValueStore) -> list[tuple[str, bytes]]:

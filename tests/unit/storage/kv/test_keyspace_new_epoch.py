@@ -35,7 +35,7 @@ def granted(store: KeyValueStore) -> int:
     return answer.lease
 
 
-def test_one_state_begins_two_histories() -> None:
+def test_two_epochs_from_one_state_do_not_overlap() -> None:
     """As when one backup is restored twice."""
     first, second = new_store(), new_store()
     first.keyspace.begin_epoch(NOW_US, 1)

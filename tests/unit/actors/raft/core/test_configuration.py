@@ -1,4 +1,4 @@
-"""The configuration: one-step changes, and a history that is a function of snapshot and log."""
+"""The configuration: one-step changes, and versions that are a function of snapshot and log."""
 
 from __future__ import annotations
 

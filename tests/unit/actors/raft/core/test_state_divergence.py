@@ -250,7 +250,7 @@ def test_a_snapshot_that_contradicts_is_found() -> None:
 
 
 def test_it_ends_with_a_leader_that_has_all_that_is_committed() -> None:
-    """s0, whose history it shares, leads again."""
+    """s0, whose log it shares, leads again."""
     stage = diverged_stage()
     stage.now += 2 * stage.timing.election_max_s
     for _ in range(3):  # it hears that it leads no more, and of term 2

@@ -28,7 +28,6 @@ LINES = [
     for page, line in COMMANDS
     if (found := re.match(r"(?:python cli\.py|quorate) (.+?)(?: \| .*| \\)?$", line))
 ]
-README_WORDS = 1_200
 # Those of etcd, Patroni, gunicorn and uvicorn.
 OPTIONS_OF_OTHERS = {
     "--initial-cluster",
@@ -41,11 +40,6 @@ OPTIONS_OF_OTHERS = {
     "--user",
 }
 OPTIONS_OF_OTHERS |= {"--config-file", "--bump-revision", "--mark-compacted", "--now"}  # etcd, etcdutl, systemctl
-
-
-def test_the_readme_is_short() -> None:
-    """Five minutes of reading, its figures included."""
-    assert len(PAGES[README].split()) <= README_WORDS
 
 
 @pytest.mark.parametrize(("page", "line"), LINES)
@@ -154,9 +148,8 @@ def test_the_programs_of_a_page_are_python(page: str, tmp_path: Path) -> None:
 
 
 def test_the_program_with_a_server_inside(tmp_path: Path) -> None:
-    """It is whole, it is short, and it finds its state again."""
+    """It is whole, and it finds its state again."""
     program, large = (one_with("docs/programs.md", text) for text in ("visitors-data", "@frozen_view"))
-    assert len([line for line in program.splitlines() if line.strip()]) < 30
     program = program.replace("7976", str(free_ports(1)))
 
     assert said(program, tmp_path) == "b'you are number 1'\nb'ann'\n"

@@ -19,7 +19,8 @@ CASES = {"B": 11, "J": 14, "F": 17, "L": 8, "E": 8, "Q": 4, "S": 44, "P": 6}
 """How many there are of each letter."""
 
 NAMED = sorted(set(re.findall(r"`([\w/.]+)::(test_\w+)`", PAGE)))
-ROWS = dict(re.findall(r"^\| ([A-Z]\d+) \|.*\|(.*)\|$", PAGE, re.MULTILINE))
+ROW = re.compile(r"^\| ([A-Z]\d+) \|.*\|(.*)\|$", re.MULTILINE)
+ROWS = dict(ROW.findall(PAGE))
 
 
 def test_every_case_has_a_row() -> None:
@@ -33,7 +34,10 @@ def test_every_case_has_a_row() -> None:
 
 def test_every_row_names_a_test_or_says_why_there_is_none() -> None:
     """A row without either would hold nothing."""
-    assert [case for case, held_by in ROWS.items() if "::test_" not in held_by and len(held_by.split()) < 5] == []
+    tables = "".join(re.findall(r"\| why not \|\n((?:\|.*\n)+)", PAGE))
+    excused = {case for case, reason in ROW.findall(tables) if reason.strip()}
+
+    assert [case for case, held_by in ROWS.items() if "::test_" not in held_by and case not in excused] == []
 
 
 def test_the_tests_of_the_page_exist() -> None:

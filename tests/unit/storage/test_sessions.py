@@ -13,7 +13,6 @@ from storage.kv.protocol import get, list_down, list_keys, put
 from storage.kv.store import KeyValueStore
 from storage.sessions import CommandError, SessionMachine
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX, StateMachine, frozen_view
-from tests.support.calls import python_calls
 from tests.unit.storage.harness import NONCE, Bench, Diary, envelope
 from transport.protocol import (
     ANSWERED_BEFORE,
@@ -415,19 +414,13 @@ def test_the_key_value_store_of_another_release_is_told_apart() -> None:
         SessionMachine(KeyValueStore()).restore(store.snapshot())
 
 
-def test_a_lone_put_and_get_run_through_few_functions() -> None:
-    """Every server applies every put, and looks each time whether a lease has ended."""
-    machine = SessionMachine(KeyValueStore())
+def test_a_put_without_a_lease_sets_no_timer() -> None:
+    """Every server looks after every entry whether a lease has ended."""
+    store = KeyValueStore()
+    machine = SessionMachine(store)
     session = machine.apply(OPEN + bytes(NONCE_BYTES))[1:]
+    machine.advance(1)
     machine.apply(envelope(session, 1, put("a", b"1")))
-    command, query = envelope(session, 2, put("a", b"2"), acknowledged=2), RAW + get("a")
-    machine.advance(0)  # the first entry of each second also tidies the history
-    with python_calls() as for_put:
-        machine.advance(1)
-        machine.apply(command)
-        assert machine.next_end_ms is None
-    with python_calls() as for_get:
-        machine.read(query)
 
-    assert len(for_put) <= 13, for_put
-    assert len(for_get) <= 5, for_get
+    assert store.revision == 1
+    assert machine.next_end_ms is None

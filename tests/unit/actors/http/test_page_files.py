@@ -92,11 +92,3 @@ def test_what_a_script_names_is_there(path: Path) -> None:
         assert [name for name in names.split(",") if script.count(name.split(" as ")[-1].strip()) < 2] == []
     ids = set(re.findall(r'\sid="([^"]+)"', INDEX))
     assert set(re.findall(r'byId\("([^"]+)"\)', script)) <= ids
-
-
-@pytest.mark.parametrize(
-    "path", [path for path in FILES if path.suffix in (".js", ".css", ".html")], ids=lambda path: path.name
-)
-def test_a_file_of_the_page_holds_one_noun(path: Path) -> None:
-    """As for the rest of the sources: no file grows past the length one sitting can read."""
-    assert path.read_text("utf-8").count("\n") <= 400

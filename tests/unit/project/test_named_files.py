@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.project.sources import PACKAGES, ROOT, mentioning, name, sources, text, tree
+from tests.unit.project.sources import PACKAGES, ROOT, name, sources, text, tree
 
 FILE = re.compile(r"(?<![\w*./:<{-])((?:[\w-]+/)*[\w-]+\.(?:py|md))\b")
 
@@ -32,9 +32,11 @@ def remarks(path: Path) -> Iterator[str]:
 
 def test_a_file_that_a_remark_names_is_there() -> None:
     """Beside the one that names it, or by its path from the top."""
+    # Parsing takes the time, so only sources that name a missing file anywhere are parsed.
+    suspects = [path for path in sources() if not all(is_there(file, path) for file in files_in(text(path)))]
     unknown = [
         f"{name(path)}: {file}"
-        for path in mentioning(FILE.pattern, sources())
+        for path in suspects
         for remark in remarks(path)
         for file in FILE.findall(remark)
         if not is_there(file, path)
@@ -85,6 +87,11 @@ def test_the_index_of_benchmarks_is_complete() -> None:
     listed = re.findall(r"^\| `(\w+\.py)`", text(ROOT / "bench/README.md"), re.MULTILINE)
 
     assert set(listed) == {path.name for path in (ROOT / "bench").glob("*.py")}
+
+
+def files_in(source: str) -> set[str]:
+    """The names of files in a text. Few lines have one, and the pattern is slow on the others."""
+    return {file for line in source.splitlines() if ".py" in line or ".md" in line for file in FILE.findall(line)}
 
 
 def is_there(file: str, path: Path) -> bool:

@@ -1,7 +1,6 @@
 """pip, uv and pipx install a Quorate that serves: from the wheel, from a git URL, and in place of release 0.1.0."""
 
 import os
-import subprocess
 import sys
 from importlib.metadata import distributions
 from pathlib import Path
@@ -10,8 +9,9 @@ import pytest
 
 from tests.package.installing import PAGE, UV, install, run, serve
 from tests.support import pages
+from tests.support.archives import contents
 from tests.support.command import ROOT
-from tests.support.releases import RELEASE
+from tests.support.releases import RELEASE, export
 
 pytestmark = pytest.mark.package
 
@@ -21,6 +21,14 @@ def test_the_wheel_has_the_links_of_its_source_archive(wheel):
     (found,) = distributions(path=[str(wheel)])
     assert found.name == "quorate-ha"
     assert found.metadata.get_all("Project-URL") == [f"Homepage, {PAGE}", f"Source, {PAGE}"]
+
+
+def test_a_source_archive_gives_the_same_wheel(wheel, tmp_path):
+    """What is built from the published sources is what the same hatchling builds from the checkout."""
+    pins = ("--build-constraints", wheel.with_name("pins.txt"))
+    run(*UV, "build", *pins, "--out-dir", tmp_path, "--wheel", ROOT, cwd=tmp_path, PROJECT_URL=PAGE)
+
+    assert contents(tmp_path / wheel.name) == contents(wheel)
 
 
 @pytest.mark.parametrize("origin", ["wheel", "git"])
@@ -44,11 +52,7 @@ def test_an_installer_gives_the_command(installer, origin, wheel, source, tmp_pa
 @pytest.mark.parametrize("removes_first", [True, False], ids=["as documented", "on top"])
 def test_it_replaces_the_distribution_called_quorate(removes_first, wheel, tmp_path):
     """Both own the same files. What is left of the old one must not hide a module of the new one."""
-    archive = ["git", "archive", "--prefix=old/", "--output", tmp_path / "old.tar", RELEASE]
-    if subprocess.run(archive, cwd=ROOT, capture_output=True, check=False).returncode:
-        pytest.skip(f"the code of {RELEASE} is not here: this takes a clone with its history")
-    run("tar", "-xf", "old.tar", cwd=tmp_path)
-    python = install(tmp_path, "pip", tmp_path / "old")
+    python = install(tmp_path, "pip", export(tmp_path / "old", RELEASE))
     assert run(python, "-c", "import quorate; print(quorate.__version__)", cwd=tmp_path) == "0.1.0\n"
 
     if removes_first:

@@ -1,14 +1,22 @@
-"""Unpacking archives with every Python 3.11: its first releases know no filter, later ones want one."""
+"""Unpacking archives, and reading wheels."""
 
 from __future__ import annotations
 
 import tarfile
+import zipfile
 from pathlib import Path
 
 
 def extract(archive: tarfile.TarFile, folder: Path) -> None:
     """Put everything into a folder, and nothing outside of it."""
+    # The first releases of Python 3.11 know no filter, and later ones want one.
     if hasattr(tarfile, "data_filter"):
         archive.extractall(folder, filter="data")
     else:
         archive.extractall(folder)
+
+
+def contents(wheel: Path) -> dict[str, bytes]:
+    """The files of a wheel, the list of their hashes left out."""
+    with zipfile.ZipFile(wheel) as archive:
+        return {name: archive.read(name) for name in archive.namelist() if not name.endswith("RECORD")}

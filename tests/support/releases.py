@@ -6,6 +6,7 @@ What lives here: unpacking both.  What does not: how the files were made (tests/
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -37,19 +38,26 @@ def unpack(folder: Path, release: str = RELEASE) -> dict[str, Any]:
     return expected
 
 
-def program_of(folder: Path, release: str = RELEASE) -> tuple[str, str]:
-    """What runs the command line of a release, in this environment, from a folder of its own, where it may be already.
+def export(folder: Path, release: str, *paths: str) -> Path:
+    """Put the sources of a release, or some paths of them, into a folder, and return that.
 
-    Skips the test where its code cannot be had: a source archive has no history, nor has a shallow clone.
+    A source archive has no history, nor has a shallow clone. There the test skips, which in CI is a failure.
     """
-    program = sys.executable, str(folder / "cli.py")
-    if folder.exists():
-        return program
-    archived = subprocess.run(["git", "-C", str(ROOT), "archive", release, *_CODE], capture_output=True, check=False)
+    missing = f"the code of {release} is not here: this takes git and a clone with its history (git fetch --unshallow)"
+    if shutil.which("git") is None:
+        pytest.skip(missing)
+    archived = subprocess.run(["git", "-C", str(ROOT), "archive", release, *paths], capture_output=True, check=False)
     if archived.returncode != 0:
-        pytest.skip(f"the code of {release} is not here: this takes a clone with its history (git fetch --unshallow)")
-    folder.mkdir(parents=True)
+        pytest.skip(f"{missing}; git says: {archived.stderr.decode(errors='replace').strip()}")
+    folder.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x", "-C", str(folder)], input=archived.stdout, check=True)
-    # Once, as an install does it, and not at the start of each of its processes.
-    compile_dir(folder, quiet=1)
-    return program
+    return folder
+
+
+def program_of(folder: Path, release: str = RELEASE) -> tuple[str, str]:
+    """What runs the command line of a release, in this environment, from a folder where it may be already."""
+    if not folder.exists():
+        export(folder, release, *_CODE)
+        # Once, as an install does it, and not at the start of each of its processes.
+        compile_dir(folder, quiet=1)
+    return sys.executable, str(folder / "cli.py")

@@ -1,4 +1,4 @@
-"""What `pip install` gives: one package called quorate, the same from a wheel and from a source archive, and it works.
+"""What `pip install` gives: one package called quorate, and it works.
 
 The fresh environments here see the test run's own dependencies by path, so that nothing is downloaded; the checkout is
 not on that path.
@@ -14,7 +14,6 @@ import sys
 import sysconfig
 import tomllib
 import venv
-import zipfile
 from pathlib import Path
 
 import pytest
@@ -23,6 +22,7 @@ from packaging.requirements import Requirement
 from hatch_build import MOVED, UnmovableImportError, project_urls, rewrite
 from quorate import __version__
 from tests.ports import free_ports
+from tests.support.archives import contents
 from tests.unit.project import running
 from tests.unit.project.sources import ROOT
 
@@ -35,17 +35,13 @@ def run(*command: str | Path, cwd: Path) -> str:
     return running.run(*command, cwd=cwd, env=AWAY, timeout_s=BUILD_TIMEOUT_S)
 
 
-def build(checkout: Path, target: str, folder: Path) -> Path:
-    """Build the wheel or the source archive of a checkout with the test run's own hatchling, offline."""
-    run(sys.executable, "-m", "hatchling", "build", "--target", target, "--directory", folder, cwd=checkout)
-    (product,) = folder.glob("*.whl" if target == "wheel" else "*.tar.gz")
-    return product
-
-
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The wheel of this checkout."""
-    return build(ROOT, "wheel", tmp_path_factory.mktemp("wheel"))
+    """The wheel of this checkout, built offline with the test run's own hatchling."""
+    folder = tmp_path_factory.mktemp("wheel")
+    run(sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", folder, cwd=ROOT)
+    (built,) = folder.glob("*.whl")
+    return built
 
 
 @pytest.fixture(scope="module")
@@ -63,12 +59,6 @@ def installed(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return python
 
 
-def contents(wheel: Path) -> dict[str, bytes]:
-    """The files of a wheel, the list of their hashes left out."""
-    with zipfile.ZipFile(wheel) as archive:
-        return {name: archive.read(name) for name in archive.namelist() if not name.endswith("RECORD")}
-
-
 @pytest.mark.slow
 def test_the_wheel_holds_quorate_and_nothing_else(wheel: Path) -> None:
     """A top-level `storage` in site-packages would overwrite another package's, and be overwritten by it."""
@@ -76,18 +66,6 @@ def test_the_wheel_holds_quorate_and_nothing_else(wheel: Path) -> None:
     assert {"quorate/py.typed", "quorate/cli.py", "quorate/actors/config.py"} <= contents(wheel).keys()
     page = {f"quorate/{path.relative_to(ROOT)}" for path in (ROOT / "actors/http/page").iterdir()}
     assert page <= contents(wheel).keys()
-
-
-def test_a_source_archive_gives_the_same_wheel(wheel: Path, tmp_path: Path) -> None:
-    """What is built from the published sources is what is built from the checkout."""
-    archive = build(ROOT, "sdist", tmp_path / "sdist")
-    # By tar: Python 3.11.2, Debian's, knows none of the filters that later ones ask for.
-    running.run("tar", "-xf", archive, cwd=tmp_path, env=os.environ)
-    (checkout,) = tmp_path.glob("quorate_ha-*")
-
-    again = build(checkout, "wheel", tmp_path / "wheel")
-
-    assert contents(again) == contents(wheel)
 
 
 @pytest.mark.parametrize(

@@ -12,12 +12,19 @@ FILES = {
     "test_marked.py": "@pytest.mark.skipif(True, reason='no tool')\ndef test_it(): ...",
     "test_called.py": "def test_it(): pytest.skip('no tool')",
     "test_imported.py": "pytest.importorskip('no_such_module')",
+    "test_history.py": (
+        "from tests.support.releases import export\n"
+        "@pytest.fixture(scope='session')\n"
+        "def old(tmp_path_factory): export(tmp_path_factory.mktemp('old'), '0' * 40)\n"
+        "def test_one(old): ...\n"
+        "def test_two(old): ..."
+    ),
 }
 
 
-@pytest.mark.parametrize(("ci", "code", "summary"), [("", 0, "3 skipped"), ("true", 1, "1 failed, 2 errors")])
+@pytest.mark.parametrize(("ci", "code", "summary"), [("", 0, "5 skipped"), ("true", 1, "1 failed, 4 errors")])
 def test_a_skip_fails_only_in_ci(ci, code, summary, tmp_path) -> None:
-    """By a mark, in a test, or of a whole file."""
+    """By a mark, in a test, of a whole file, or in a shared fixture that finds no earlier release."""
     for name, text in FILES.items():
         (tmp_path / name).write_text(f"import pytest\n{text}\n")
     done = subprocess.run(

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.fixtures import earlier
-from tests.support.releases import LEVEL_2, PREVIOUS
+from tests.support.releases import LEVEL_2, PREVIOUS, export
 from tests.unit.project.sources import ROOT
 
 __all__ = ["earlier"]
@@ -66,9 +66,7 @@ def test_pickles_of_an_earlier_checkout_load(module: bytes, earlier: tuple[str, 
 @pytest.mark.parametrize(("release", "module"), MODULES_OF_FOUND)
 def test_pickles_of_an_earlier_wheel_load(release: str, module: bytes, tmp_path: Path) -> None:
     """In a wheel, all modules are below `quorate`."""
-    archive = subprocess.check_output(["git", "archive", release], cwd=ROOT)
-    subprocess.run(["tar", "-x"], input=archive, cwd=tmp_path, check=True)
-    pickled = run(DUMP, build_wheel(tmp_path, tmp_path / "old"))
+    pickled = run(DUMP, build_wheel(export(tmp_path / "checkout", release), tmp_path / "old"))
 
     assert module in pickled
     assert set(run(LOAD, build_wheel(ROOT, tmp_path / "new"), pickled).split()) >= EXPECTED

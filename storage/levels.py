@@ -8,7 +8,8 @@ its entries.
 
 What each level has brought: docs/upgrades.md.
 
-At a level a command never changes: it gets no field, and none means or answers anything else. To bring a new one:
+At a level a command never changes: it gets no field, and none means or answers anything else, not even in
+other words (transport/frozen_texts.py). To bring a new one:
 
 1. Count LEVEL up, unless this release has done so already.
 2. In kv/protocol.py, write the command with a tag of its own and ``forbid_unknown_fields=True``. Put it into `Command`

@@ -282,7 +282,7 @@ class SessionMachine(StateMachine):
         try:
             batch = _decode_commands(memoryview(command)[1:])
         except UNDECODABLE as error:
-            return MALFORMED + f"the commands of a session do not decode: {error}".encode()
+            return MALFORMED + frozen_texts.BAD_SESSION_COMMANDS.format(error).encode()
         session = self._sessions.pop(batch.session, None)
         if session is None:
             return EXPIRED
@@ -443,7 +443,7 @@ class SessionMachine(StateMachine):
         nonce, mark = command[1 : 1 + NONCE_BYTES], command[1 + NONCE_BYTES :]
         if kind == OPEN and len(nonce) == NONCE_BYTES and (not mark or (len(mark) == MARK_BYTES and self._level >= 3)):
             return OPEN + self._open(nonce, mark)
-        return MALFORMED + b"the command is in no envelope of this release"
+        return MALFORMED + frozen_texts.NO_ENVELOPE
 
     def _apply_together(self, session: _Session, batch: SessionCommands) -> list[bytes] | None:
         """A fast path of `_apply_once` for puts that are all new and have room; None for other commands."""

@@ -42,10 +42,85 @@ LEVEL_TOO_LOW: Final = "quorate: etcd's API needs a cluster at level 2: upgrade 
 
 # --- since 0.3.0: sent and looked for ---------------------------------------------------------------------------------
 
+OF_LEASE: Final = "lease {} "
 FOREIGN_LEASE: Final = "has an owner or keys outside the prefixes of this token or key file: use a lease of your own"
 """Ends the result for another client's lease.  Clients raise Refused for it, and could not decode a new code."""
 HOSTED_SERVER_LEFT: Final = "it has left the cluster"
 """The note of a hosted server that workers must not restart.  Workers of two releases may share its folder."""
+
+# --- since 0.1.0: results of commands ---------------------------------------------------------------------------------
+
+# Sessions keep these and count their bytes, and replicas compare most of them.
+EMPTY_KEY: Final = "a key must not be empty"
+VALUE_TOO_LARGE: Final = "a value of {} bytes; the limit is {}"
+KEY_TOO_LONG: Final = "a key of {} bytes; the limit is {}"
+UNEVEN_PUTS: Final = "{} keys and {} values; each key takes one"
+NO_OPERATIONS: Final = "0 operations at once; there is nothing to do"
+BAD_OPERAND: Final = "the {} of a key cannot be compared with {!r}"
+PAST_IN_TXN: Final = "a transaction reads what is, not an earlier revision"
+KEY_TWICE: Final = "a key is there twice; one command changes a key once"
+KEY_COUNT: Final = "{} keys at once; the limit is 1 to {}"
+NO_LEASE: Final = "lease {} does not exist: it has ended, or there never was one"
+NO_KEY: Final = "key {} does not exist"
+CONFLICT: Final = "key {} was not changed: {}"
+KEY_EXISTS: Final = "it exists already"
+OTHER_VALUE: Final = "its value is another one"
+KEY_MISSING: Final = "it does not exist"
+BAD_TTL: Final = "a lease of {} ms; {} to {} can be had"
+TOO_MANY_LEASES: Final = "there are {} leases, which is the limit"
+BAD_SESSION_COMMANDS: Final = "the commands of a session do not decode: {}"
+NO_ENVELOPE: Final = b"the command is in no envelope of this release"
+
+# --- since 0.2.0: results of commands ---------------------------------------------------------------------------------
+
+OTHER_REVISION: Final = "key {} was not changed: its revision is {}, not {}"
+"""0.1.0 has the same result, which it makes from CONFLICT."""
+GETS_TOO_LARGE: Final = "its gets have {} bytes; the limit is {}: get fewer at once"
+PREV_KV_TOO_LARGE: Final = "quorate: the range is too large for prev_kv: delete it without"
+REVISION_TOO_HIGH: Final = "quorate: the revision can be raised up to {}"
+LEASE_ID_TOO_HIGH: Final = "quorate: the id of a lease is at most {}"
+NO_LEASE_LEFT: Final = "quorate: there are {} leases, which is the limit"
+BAD_LOAD_REVISION: Final = "quorate: a load has to raise the revision, up to {}"
+BAD_LOADED_KEY: Final = "quorate: a loaded key has an impossible revision or version"
+TXN_TOO_LARGE: Final = "quorate: a transaction may touch {} keys and {} MiB: read or delete larger ranges outside of it"
+
+# --- since 0.3.0: results of commands ---------------------------------------------------------------------------------
+
+OUTDATED_LEASE: Final = "lease {} is from before a restore or a recovery: get a new one"
+TOO_DEEP: Final = "it is malformed, or nested more than {} levels deep"
+NO_INTEGER: Final = "cannot add to key {}: its value is no integer; correct or delete it"
+COUNTER_OVERFLOW: Final = "cannot add to key {}: a counter stays within ±(2**63 - 1)"
+WRITE_ROWS_LIMIT: Final = "write at most {} rows"
+READ_ROWS_LIMIT: Final = "read at most {} rows"
+READ_RANGES_LIMIT: Final = "read at most {} ranges"
+WRITES_RESERVATION: Final = "a commit must not write the key of its turns"
+COMMIT_OVER_LIMIT: Final = "a command may {}: split the work into several calls; nothing was written"
+LEASE_SHARE_USED: Final = (
+    "this token or key file holds {} leases, and the rest is kept for others: revoke some, or share one"
+)
+OTHER_APP: Final = "the backup is of another app than {}"
+BACKUP_REJECTED: Final = "{}.restore rejects the backup with {}: see the servers' log"
+RESTORE_BUG: Final = "the restore meets a bug: see the servers' log"
+RESTORE_GONE: Final = "another restore has begun, or this one paused for {} minutes: run it again"
+PART_OUT_OF_ORDER: Final = "part {} of the backup came out of order"
+PARTS_MISSING: Final = "only {} of {} parts of the backup have arrived"
+WRITTEN_MEANWHILE: Final = "a client wrote to the cluster meanwhile: add --replace to drop what it wrote"
+RESTORE_GIVEN_UP: Final = "the restore was given up"
+IMPOSSIBLE_BACKUP: Final = "the backup has impossible keys, revisions or leases: use another one"
+RESTORED_KEY_EXISTS: Final = (
+    "another client writes to this store, and a key of the backup exists already: --force overwrites it"
+)
+DELETE_IN_PROGRESS: Final = "a large delete is still in progress, and would remove restored keys: run the restore again"
+NUMBERS_USED: Final = "the store has meanwhile used a revision or a lease id that the restore needs: run it again"
+TOO_MANY_LEASES_TOGETHER: Final = (
+    "the store and the backup together have more than {} leases: restore into a new cluster"
+)
+BAD_RESTORE_STEP: Final = b"the step of a restore does not decode"
+NOT_OF_STORE: Final = b"the backup is of another app than the key-value store"
+
+# --- since 0.4.0: results of commands ---------------------------------------------------------------------------------
+
+NO_KEY_FITS: Final = "cannot append after key {}: no key fits there; delete it"
 
 # --- since 0.2.0: etcd's errors, which its clients and Quorate recognize by their texts -------------------------------
 

@@ -16,6 +16,7 @@ from storage.envelope import MALFORMED, RAW, RESTORE, SESSION
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine, sound_chunk
 from storage.state_machine import StateMachine, depends_on_machine, frozen_view, snapshot_of
+from transport import frozen_texts
 from transport.telemetry.logs import logger
 from transport.util.decoding import decoder
 
@@ -104,9 +105,9 @@ class RestorableMachine(StagingMachine):
         try:
             step = decode_step(command[1:])
         except ValueError:
-            return MALFORMED + b"the step of a restore does not decode"
+            return MALFORMED + frozen_texts.BAD_RESTORE_STEP
         if isinstance(step, Begin) and step.app != self.app:
-            return RESTORE + f"the backup is of another app than {self.app}".encode()
+            return RESTORE + frozen_texts.OTHER_APP.format(self.app).encode()
         why = self._staging.apply(step, self.time_ms, self._install)
         if self._staging.upload is not upload:
             self._has_preloaded, self._preloaded = False, None
@@ -168,5 +169,5 @@ def _load(instance: StateMachine, upload: Upload) -> StateMachine | str:
             raise
         _log.exception("the state machine rejects a backup")
         # Without the error's text, which may differ between servers.
-        return f"{upload.begin.app}.restore rejects the backup with {type(error).__name__}: see the servers' log"
+        return frozen_texts.BACKUP_REJECTED.format(upload.begin.app, type(error).__name__)
     return instance

@@ -13,6 +13,7 @@ from storage.backup.staging import STAGING_LEVEL, Begin, Outcome, Upload, decode
 from storage.backup.store_draft import Draft
 from storage.envelope import MALFORMED, RESTORE
 from storage.kv.store import KeyValueStore
+from transport import frozen_texts
 
 CATCH_UP_REVISIONS: Final = 32
 """How far a draft may fall behind the store while no part comes."""
@@ -45,14 +46,14 @@ class RestorableStore(StagingMachine):
         try:
             step = decode_step(command[1:])
         except ValueError:
-            return MALFORMED + b"the step of a restore does not decode"
+            return MALFORMED + frozen_texts.BAD_RESTORE_STEP
         if isinstance(step, Begin) and step.plan is None:
-            return RESTORE + b"the backup is of another app than the key-value store"
+            return RESTORE + frozen_texts.NOT_OF_STORE
         self._note_use()
         staging, upload = self._staging, self._staging.upload
         count = len(upload.parts) if upload else 0
         if self._refuses:
-            outcome = staging.end("the restore meets a bug: see the servers' log")
+            outcome = staging.end(frozen_texts.RESTORE_BUG)
         else:
             outcome = staging.apply(step, self.time_ms, self._install)
         if upload and self._draft and len(upload.parts) > count and (why := self._draft.add(upload.parts[-1])):

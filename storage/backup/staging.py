@@ -19,6 +19,7 @@ from msgspec import Meta, Struct
 
 from storage.chunk_stream import ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
+from transport import frozen_texts
 from transport.util.decoding import Decode, decoder
 
 STAGING_LEVEL: Final = 3
@@ -27,7 +28,7 @@ OUTCOMES_KEPT: Final = 16
 
 _MAGIC: Final = b"QSR1"
 _LENGTH_BYTES: Final = 4
-_GONE: Final = f"another restore has begun, or this one paused for {IDLE_MS // 60_000} minutes: run it again"
+_GONE: Final = frozen_texts.RESTORE_GONE.format(IDLE_MS // 60_000)
 
 Count = Annotated[int, Meta(ge=0, le=1 << 46)]
 Revision = Annotated[int, Meta(ge=0, le=3 << 60)]
@@ -123,18 +124,18 @@ class Staging:
             return ""
         match step:
             case Part() if step.number > len(upload.parts) or step.number >= upload.begin.parts:
-                return self.end(f"part {step.number} of the backup came out of order")
+                return self.end(frozen_texts.PART_OUT_OF_ORDER.format(step.number))
             case Part() if step.number == len(upload.parts):
                 upload.parts.append(step.data)
                 upload.ends_ms = time_ms + IDLE_MS
             case Commit() if not upload.is_whole:
-                return self.end(f"only {len(upload.parts)} of {upload.begin.parts} parts of the backup have arrived")
+                return self.end(frozen_texts.PARTS_MISSING.format(len(upload.parts), upload.begin.parts))
             case Commit() if upload.was_written and not step.replace:
-                return self.end("a client wrote to the cluster meanwhile: add --replace to drop what it wrote")
+                return self.end(frozen_texts.WRITTEN_MEANWHILE)
             case Commit():
                 return self.end(install(upload))
             case Abort():
-                return self.end("the restore was given up")
+                return self.end(frozen_texts.RESTORE_GIVEN_UP)
         return ""
 
     def advance(self, time_ms: int) -> None:

@@ -74,7 +74,7 @@ class Draft:
             part = _decode_records(data)
             leased = self._check(part)
         except ValueError:
-            return "the backup has impossible keys, revisions or leases: use another one"
+            return frozen_texts.IMPOSSIBLE_BACKUP
         self.catch_up()
         for key in islice(self._unvisited, PART_KEYS_MAX):
             self._settle(key)
@@ -127,15 +127,15 @@ class Draft:
     def _refusal(self, leases: list[int]) -> str:
         store, plan = self._store, self._plan
         if plan.mode == "add" and self._overwritten:
-            return "another client writes to this store, and a key of the backup exists already: --force overwrites it"
+            return frozen_texts.RESTORED_KEY_EXISTS
         if store.sweeps:
-            return "a large delete is still in progress, and would remove restored keys: run the restore again"
+            return frozen_texts.DELETE_IN_PROGRESS
         if 0 < plan.quota < self._size:
             return frozen_texts.STORE_FULL
         if store.revision >= plan.first_revision or any(map(store.leases.get, leases)):
-            return "the store has meanwhile used a revision or a lease id that the restore needs: run it again"
+            return frozen_texts.NUMBERS_USED
         if len(store.leases) + len(leases) > LEASES_MAX:
-            return f"the store and the backup together have more than {LEASES_MAX} leases: restore into a new cluster"
+            return frozen_texts.TOO_MANY_LEASES_TOGETHER.format(LEASES_MAX)
         return ""
 
     def _check(self, part: Records) -> dict[bytes, int]:

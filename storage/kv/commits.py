@@ -28,6 +28,7 @@ from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.records import revision_of, value_of
 from storage.kv.reservations import Reservations
+from transport import frozen_texts
 
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}\n?")
 _ROW_BYTES: Final = 128
@@ -109,7 +110,7 @@ def _stems(keys: Keyspace, commit: Commit, revision: int) -> dict[str, str] | Fa
             continue
         stem = _stem_after(last, prefix, revision)
         if stem is None:
-            return Failed("too_large", f"cannot append after key {shown(key_text(last))}: no key fits there; delete it")
+            return Failed("too_large", frozen_texts.NO_KEY_FITS.format(shown(key_text(last))))
         stems[prefix] = stem
     return stems
 
@@ -159,28 +160,28 @@ def _write(keys: Keyspace, writes: dict[str, Write], revision: int) -> Failed | 
 def added(key: str, value: bytes | None, amount: int) -> bytes | Failed:
     """A counter's value after an addition. An absent counter is 0."""
     if value is not None and not _INTEGER.fullmatch(value):
-        return Failed("bad_request", f"cannot add to key {shown(key)}: its value is no integer; correct or delete it")
+        return Failed("bad_request", frozen_texts.NO_INTEGER.format(shown(key)))
     total = int(value or 0) + amount
     if abs(total) > NUMBER_MAX:
-        return Failed("too_large", f"cannot add to key {shown(key)}: a counter stays within ±(2**63 - 1)")
+        return Failed("too_large", frozen_texts.COUNTER_OVERFLOW.format(shown(key)))
     return b"%d" % total
 
 
 def commit_error(commit: Commit) -> Failed | None:
     """Why the store refuses a commit, whatever its state; None if it does not."""
     if len(commit.writes) + len(commit.appends) > ROWS_WRITTEN_MAX:
-        return _over_limit(f"write at most {ROWS_WRITTEN_MAX} rows")
+        return _over_limit(frozen_texts.WRITE_ROWS_LIMIT.format(ROWS_WRITTEN_MAX))
     if len(commit.present) + len(commit.absent) + sum(abs(scan[2]) for scan in commit.scans) > ROWS_READ_MAX:
-        return _over_limit(f"read at most {ROWS_READ_MAX} rows")
+        return _over_limit(frozen_texts.READ_ROWS_LIMIT.format(ROWS_READ_MAX))
     if len(commit.scans) + len(commit.counts) > RANGES_MAX:
-        return _over_limit(f"read at most {RANGES_MAX} ranges")
+        return _over_limit(frozen_texts.READ_RANGES_LIMIT.format(RANGES_MAX))
     if commit.ticket and commit.ticket.key in commit.writes:
-        return Failed("bad_request", "a commit must not write the key of its turns")
+        return Failed("bad_request", frozen_texts.WRITES_RESERVATION)
     return put_error(commit.ticket.key, b"") if commit.ticket else None
 
 
 def _over_limit(limit: str) -> Failed:
-    return Failed("too_large", f"a command may {limit}: split the work into several calls; nothing was written")
+    return Failed("too_large", frozen_texts.COMMIT_OVER_LIMIT.format(limit))
 
 
 def _reads(commit: Commit) -> list[Range]:

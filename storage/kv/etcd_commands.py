@@ -19,6 +19,7 @@ from storage.kv.keyspace import Keyspace, Sweep
 from storage.kv.leases import LEASES_MAX, Lease
 from storage.kv.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
 from storage.kv.records import REVISION_MAX, revision_of
+from transport import frozen_texts
 
 SWEEPS_MAX = 1_024
 """How many large deletes the store continues by itself.  Beyond that, the caller drives the steps."""
@@ -94,7 +95,7 @@ class EtcdKv:
         doomed, following = self._step(span, with_values=request.prev_kv)
         if following and request.prev_kv:
             # Before the first step: the answers of all steps together would have no bound.
-            raise EtcdError(etcd.INVALID_ARGUMENT, "quorate: the range is too large for prev_kv: delete it without")
+            raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.PREV_KV_TOO_LARGE)
         before = [keys.key_value(*pair) for pair in doomed.items()] if request.prev_kv else []
         revision = keys.revision + 1
         for key in doomed:
@@ -141,7 +142,7 @@ class EtcdKv:
     def _raise(self, request: etcd.RaiseRevision) -> etcd.Result:
         keys = self.keys
         if request.revision > REVISION_MAX // 2:
-            raise EtcdError(etcd.INVALID_ARGUMENT, f"quorate: the revision can be raised up to {REVISION_MAX // 2}")
+            raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.REVISION_TOO_HIGH.format(REVISION_MAX // 2))
         keys.revision = max(keys.revision, request.revision)
         return etcd.Revisions(keys.revision, max(keys.compacted, 0))
 
@@ -208,11 +209,11 @@ class EtcdKv:
         if request.TTL > etcd.TTL_MAX_S:
             raise EtcdError(*etcd.TTL_TOO_LARGE)
         if request.ID > NUMBER_MAX:
-            raise EtcdError(etcd.INVALID_ARGUMENT, f"quorate: the id of a lease is at most {NUMBER_MAX}")
+            raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.LEASE_ID_TOO_HIGH.format(NUMBER_MAX))
         if leases.get(request.ID) is not None:
             raise EtcdError(*etcd.LEASE_EXISTS)
         if len(leases) >= LEASES_MAX:
-            raise EtcdError(etcd.RESOURCE_EXHAUSTED, f"quorate: there are {LEASES_MAX} leases, which is the limit")
+            raise EtcdError(etcd.RESOURCE_EXHAUSTED, frozen_texts.NO_LEASE_LEFT.format(LEASES_MAX))
         ttl_s = max(request.TTL, etcd.TTL_MIN_S)
         lease = leases.grant(ttl_s * 1000, self.keys.time_ms, request.ID or leases.new_id(_CHOSEN_IDS_FROM))
         return etcd.LeaseGrantResponse(self._header(), lease.id, ttl_s)

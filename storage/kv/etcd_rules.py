@@ -16,6 +16,7 @@ from storage.kv.etcd_protocol import EtcdError, KeyValue, RangeRequest, SortOrde
 from storage.kv.keys import KEY_BYTES_MAX, Span, key_text
 from storage.kv.protocol import TXN_OPS_MAX, VALUE_BYTES_MAX, put_error
 from storage.kv.records import REVISION_MAX
+from transport import frozen_texts
 
 # In the order of SortTarget, CompareTarget and CompareResult.
 _SORTED_BY: Final = tuple(map(attrgetter, ("key", "version", "create_revision", "mod_revision", "value")))
@@ -39,12 +40,12 @@ def check_load(load: etcd.LoadRequest, bytes_max: int) -> None:
     if len(load.kvs) > etcd.LOAD_KEYS_MAX:
         raise EtcdError(*etcd.TOO_MANY_OPS)
     if not load.after < load.revision <= REVISION_MAX // 2:
-        raise EtcdError(etcd.INVALID_ARGUMENT, f"quorate: a load has to raise the revision, up to {REVISION_MAX // 2}")
+        raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.BAD_LOAD_REVISION.format(REVISION_MAX // 2))
     for kv in load.kvs:
         check_put(etcd.PutRequest(kv.key, kv.value), bytes_max)
         is_possible = 0 < kv.create_revision <= kv.mod_revision <= load.revision and 0 < kv.version <= REVISION_MAX
         if kv.version and not is_possible:
-            raise EtcdError(etcd.INVALID_ARGUMENT, "quorate: a loaded key has an impossible revision or version")
+            raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.BAD_LOADED_KEY)
 
 
 def check_key(key: bytes) -> None:

@@ -20,6 +20,7 @@ from storage.kv.keys import span_of
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import TXN_ANSWER_BYTES_MAX
 from storage.kv.records import next_record
+from transport import frozen_texts
 
 _RANGE_VISITS: Final = 32
 """Finding the start of a range, and counting it, costs about as much as so many keys."""
@@ -170,8 +171,7 @@ class Transaction:
         if self._visits > etcd.VISITS_MAX or self._bytes > TXN_ANSWER_BYTES_MAX:
             raise EtcdError(
                 etcd.INVALID_ARGUMENT,
-                f"quorate: a transaction may touch {etcd.VISITS_MAX} keys and {TXN_ANSWER_BYTES_MAX >> 20} MiB: "
-                "read or delete larger ranges outside of it",
+                frozen_texts.TXN_TOO_LARGE.format(etcd.VISITS_MAX, TXN_ANSWER_BYTES_MAX >> 20),
             )
 
     def _header(self) -> ResponseHeader:

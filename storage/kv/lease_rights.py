@@ -60,16 +60,16 @@ def refusal(keys: Keyspace, limited: kv.Limited | kv.LimitedQuery) -> kv.Failed 
         held = keys.leases.held[rights.client]
         if held < max(SURE_SHARE, 2 * (LEASES_MAX - len(keys.leases))):
             return None
-        why = f"this token or key file holds {held} leases, and the rest is kept for others: revoke some, or share one"
-        return kv.Failed("too_large", why) if is_native else etcd.Refusal(etcd.RESOURCE_EXHAUSTED, f"quorate: {why}")
+        why = frozen_texts.LEASE_SHARE_USED.format(held)
+        if is_native:
+            return kv.Failed("too_large", why)
+        return etcd.Refusal(etcd.RESOURCE_EXHAUSTED, frozen_texts.OWN_PREFIX + why)
     lease = _forbidden_lease(keys, request, rights)
     if lease is None:
         return None
-    return (
-        kv.Failed("bad_request", f"lease {lease.id} {frozen_texts.FOREIGN_LEASE}")
-        if is_native
-        else etcd.Refusal(*_DENIED)
-    )
+    if is_native:
+        return kv.Failed("bad_request", frozen_texts.OF_LEASE.format(lease.id) + frozen_texts.FOREIGN_LEASE)
+    return etcd.Refusal(*_DENIED)
 
 
 def _forbidden_lease(keys: Keyspace, request: object, rights: Rights) -> Lease | None:

@@ -19,7 +19,7 @@ from storage.kv.commit_protocol import Commit, Fetch, Fetched, Retry
 from storage.kv.keys import KEY_BYTES_MAX as KEY_BYTES_MAX
 from storage.kv.keys import Span, key_bytes, prefix_span, span_of
 from storage.kv.leases import Rights
-from transport.frozen_texts import AT_TAG, FOREIGN_LEASE, STORE_FULL
+from transport import frozen_texts
 from transport.util.decoding import UNDECODABLE, Decode, decoder
 from transport.util.public import public
 
@@ -306,17 +306,17 @@ class Failed(msgspec.Struct, tag="failed", array_like=True, frozen=True, gc=Fals
     @property
     def is_over_quota(self) -> bool:
         """Whether it is the result of `OVER_QUOTA`."""
-        return self.code == "bad_request" and STORE_FULL in self.message
+        return self.code == "bad_request" and frozen_texts.STORE_FULL in self.message
 
     @property
     def is_denied(self) -> bool:
         """Whether the client has no right to a lease. Clients of earlier releases could not decode a new code."""
-        return self.code == "bad_request" and self.message.endswith(FOREIGN_LEASE)
+        return self.code == "bad_request" and self.message.endswith(frozen_texts.FOREIGN_LEASE)
 
     @property
     def is_unknown_command(self) -> bool:
         """Whether the cluster's level has no command or query with that tag."""
-        return self.message.endswith(AT_TAG)
+        return self.message.endswith(frozen_texts.AT_TAG)
 
 
 Command: TypeAlias = Put | PutMany | Delete | Cas | PutIf | DeleteIf | Txn | Grant | Renew | Revoke | Commit
@@ -337,7 +337,7 @@ decode_query = msgspec.msgpack.Decoder(Query | etcd.Query | LimitedQuery).decode
 decode_result: Decode[KvResult] = decoder(KvResult)
 """The result of a command or query. Raises ValueError when the bytes are not a result."""
 
-OVER_QUOTA: Final = encode(["txn", [], [[STORE_FULL]], []])
+OVER_QUOTA: Final = encode(["txn", [], [[frozen_texts.STORE_FULL]], []])
 """Stands in the log for a refused command (storage/quota.py). No release knows this operation, so each refuses it and
 quotes its name. That needs no new level, and clients of earlier releases show the reason too.
 """
@@ -477,7 +477,7 @@ def puts_error(keys: Collection[str], values: Collection[bytes], bytes_max: int 
     if error:
         return error
     if len(values) != len(keys):
-        return Failed("bad_request", f"{len(keys)} keys and {len(values)} values; each key takes one")
+        return Failed("bad_request", frozen_texts.UNEVEN_PUTS.format(len(keys), len(values)))
     if not surely_fit(keys, values, bytes_max):
         error = next(filter(None, map(put_error, keys, values, repeat(bytes_max))), None)
     return error or _repeat_error(keys)
@@ -491,31 +491,31 @@ def surely_fit(keys: Collection[str], values: Collection[bytes], bytes_max: int)
 def put_error(key: str, value: bytes, bytes_max: int = VALUE_BYTES_MAX) -> Failed | None:
     """Why the store refuses this key and value; None if it takes them."""
     if not key:
-        return Failed("bad_request", "a key must not be empty")
+        return Failed("bad_request", frozen_texts.EMPTY_KEY)
     if len(key) > _SURELY_SHORT_CHARS and (error := length_error(key)):
         return error
     if len(value) > bytes_max:
-        return Failed("too_large", f"a value of {len(value)} bytes; the limit is {bytes_max}")
+        return Failed("too_large", frozen_texts.VALUE_TOO_LARGE.format(len(value), bytes_max))
     return None
 
 
 def length_error(key: str) -> Failed | None:
     """Why a key, or a prefix of keys, is too long; None if it is not."""
     if len(key) > _SURELY_SHORT_CHARS and len(key.encode()) > KEY_BYTES_MAX:
-        return Failed("too_large", f"a key of {len(key.encode())} bytes; the limit is {KEY_BYTES_MAX}")
+        return Failed("too_large", frozen_texts.KEY_TOO_LONG.format(len(key.encode()), KEY_BYTES_MAX))
     return None
 
 
 def txn_error(command: Txn, bytes_max: int = VALUE_BYTES_MAX) -> Failed | None:
     """Why the store refuses this transaction, whatever its state; None if it takes it."""
     if not command.then and not command.otherwise:
-        return Failed("bad_request", "0 operations at once; there is nothing to do")
+        return Failed("bad_request", frozen_texts.NO_OPERATIONS)
     for part in (command.when, command.then, command.otherwise):
         if len(part) > TXN_OPS_MAX:
             return _count_error(len(part))
     for compare in command.when:
         if (compare.of == "value") is not isinstance(compare.operand, bytes):
-            return Failed("bad_request", f"the {compare.of} of a key cannot be compared with {compare.operand!r}")
+            return Failed("bad_request", frozen_texts.BAD_OPERAND.format(compare.of, compare.operand))
     return _ops_error(command.then, bytes_max) or _ops_error(command.otherwise, bytes_max)
 
 
@@ -524,7 +524,7 @@ def _ops_error(ops: Sequence[Op], bytes_max: int) -> Failed | None:
     for one in ops:
         if type(one) is Get:
             if one.revision:
-                return Failed("bad_request", "a transaction reads what is, not an earlier revision")
+                return Failed("bad_request", frozen_texts.PAST_IN_TXN)
             continue
         error = put_error(one.key, one.value, bytes_max) if type(one) is Put else None
         if error:
@@ -536,28 +536,28 @@ def _ops_error(ops: Sequence[Op], bytes_max: int) -> Failed | None:
 def _repeat_error(keys: Collection[str]) -> Failed | None:
     if len(set(keys)) == len(keys):
         return None
-    return Failed("bad_request", "a key is there twice; one command changes a key once")
+    return Failed("bad_request", frozen_texts.KEY_TWICE)
 
 
 def _count_error(count: int) -> Failed | None:
     if 1 <= count <= TXN_OPS_MAX:
         return None
-    return Failed("too_large" if count else "bad_request", f"{count} keys at once; the limit is 1 to {TXN_OPS_MAX}")
+    return Failed("too_large" if count else "bad_request", frozen_texts.KEY_COUNT.format(count, TXN_OPS_MAX))
 
 
 def no_lease(lease: int) -> Failed:
     """The result for a lease that is not there."""
-    return Failed("not_found", f"lease {lease} does not exist: it has ended, or there never was one")
+    return Failed("not_found", frozen_texts.NO_LEASE.format(lease))
 
 
 def not_found(key: str) -> Failed:
     """The result for a key that is not there."""
-    return Failed("not_found", f"key {shown(key)} does not exist")
+    return Failed("not_found", frozen_texts.NO_KEY.format(shown(key)))
 
 
 def conflict(key: str, revision: int, expected: int) -> Failed:
     """The result for a key that has another revision than was expected."""
-    return Failed("conflict", f"key {shown(key)} was not changed: its revision is {revision}, not {expected}", revision)
+    return Failed("conflict", frozen_texts.OTHER_REVISION.format(shown(key), revision, expected), revision)
 
 
 def shown(key: str) -> str:

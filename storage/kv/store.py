@@ -134,7 +134,7 @@ class KeyValueStore(StateMachine):
     def apply(self, command: bytes) -> bytes:
         """The result of a command, encoded."""
         if len(command) > self._shallow_bytes and may_be_too_deep(command):
-            return _undecodable(f"it is malformed, or nested more than {DEPTH_MAX} levels deep")
+            return _undecodable(frozen_texts.TOO_DEEP.format(DEPTH_MAX))
         try:
             decoded = self._decode_command(command)
         except UNDECODABLE as error:
@@ -268,8 +268,8 @@ class KeyValueStore(StateMachine):
             return error
         record = self._record(command.key)
         if (None if record is None else value_of(record)) != command.old:
-            wanted = "it exists already" if command.old is None else "its value is another one"
-            return self._conflict(command.key, wanted if record else "it does not exist")
+            wanted = frozen_texts.KEY_EXISTS if command.old is None else frozen_texts.OTHER_VALUE
+            return self._conflict(command.key, wanted if record else frozen_texts.KEY_MISSING)
         return self._set(command.key, command.new)
 
     def _put_if(self, command: PutIf) -> KvResult:
@@ -335,9 +335,7 @@ class KeyValueStore(StateMachine):
         size = sum(max(len(self._record(key) or b""), written.get(key, 0)) for key in gets)
         if size <= self._answer_bytes_max:
             return None
-        return Failed(
-            "too_large", f"its gets have {size} bytes; the limit is {self._answer_bytes_max}: get fewer at once"
-        )
+        return Failed("too_large", frozen_texts.GETS_TOO_LARGE.format(size, self._answer_bytes_max))
 
     def _set(self, key: str, value: bytes) -> KvResult:
         self._keys.put(self._keys.revision + 1, key_bytes(key), value)
@@ -348,7 +346,7 @@ class KeyValueStore(StateMachine):
 
     def _conflict(self, key: str, why: str) -> KvResult:
         revision = revision_of(self._record(key))
-        return Failed("conflict", f"key {shown(key)} was not changed: {why}", revision)
+        return Failed("conflict", frozen_texts.CONFLICT.format(shown(key), why), revision)
 
     # --- leases -------------------------------------------------------------------------------------------------------
 
@@ -368,9 +366,9 @@ class KeyValueStore(StateMachine):
 
     def _grant(self, command: Grant) -> KvResult:
         if not TTL_MIN_MS <= command.ttl_ms <= TTL_MAX_MS:
-            return Failed("bad_request", f"a lease of {command.ttl_ms} ms; {TTL_MIN_MS} to {TTL_MAX_MS} can be had")
+            return Failed("bad_request", frozen_texts.BAD_TTL.format(command.ttl_ms, TTL_MIN_MS, TTL_MAX_MS))
         if len(self._keys.leases) >= LEASES_MAX:
-            return Failed("too_large", f"there are {LEASES_MAX} leases, which is the limit")
+            return Failed("too_large", frozen_texts.TOO_MANY_LEASES.format(LEASES_MAX))
         return self._leased(self._keys.leases.grant(command.ttl_ms, self.time_ms))
 
     def _renew(self, command: Renew) -> KvResult:
@@ -378,7 +376,7 @@ class KeyValueStore(StateMachine):
         if lease is None:
             return no_lease(command.lease)
         if lease.is_retired:
-            return Failed("not_found", f"lease {lease.id} is from before a restore or a recovery: get a new one")
+            return Failed("not_found", frozen_texts.OUTDATED_LEASE.format(lease.id))
         self._keys.leases.renew(lease, self.time_ms)
         return self._leased(lease)
 

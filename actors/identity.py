@@ -1,6 +1,6 @@
-"""The identity of this server, in one object that its actors share."""
+"""The identity of this server, in one object that its actors share.  It holds data, and calls no actor."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
 from attrs import define, field
 
@@ -26,16 +26,8 @@ class Identity:
     cluster_id: str = ""
     app: str = ""
     level: int = 0
-    _listeners: list[Callable[[str], None]] = field(factory=list, init=False, repr=False)
 
     def adopt_cluster(self, cluster_id: str) -> bool:
         """Take a cluster's id, if this server has none yet.  Returns whether the ids agree then."""
-        if not self.cluster_id and cluster_id:
-            self.cluster_id = cluster_id
-            for listener in self._listeners:
-                listener(cluster_id)
+        self.cluster_id = self.cluster_id or cluster_id
         return self.cluster_id == cluster_id
-
-    def on_cluster(self, listener: Callable[[str], None]) -> None:
-        """Call `listener(cluster_id)` when a cluster id is adopted."""
-        self._listeners.append(listener)

@@ -249,8 +249,8 @@ class GossipActor(Actor):
                 self.context.spawn(self._reserve(upto), name="reserve")
             case messages.FoundCluster():
                 self.context.spawn(self._found(effect), name="found")
-            case messages.Adopt(cluster_id):
-                self._adopt(cluster_id)
+            case messages.Adopt():
+                self._adopt(effect)
             case messages.JoinDone(address, reason):
                 self._joins.pop(address).set_result(reason)
             case messages.LeaveDone():
@@ -275,8 +275,10 @@ class GossipActor(Actor):
         if not told and isinstance(effect.message, messages.Join):
             self._carry_out(self._swim.undelivered(self.context.now(), effect.address))
 
-    def _adopt(self, cluster_id: str) -> None:
+    def _adopt(self, adopt: messages.Adopt) -> None:
+        cluster_id = adopt.cluster_id
         if self._identity.adopt_cluster(cluster_id):
+            self.context.ref("raft").tell(adopt)
             self.context.spawn(self._serf.adopt(cluster_id), name="adopt")
             _log.info("joined cluster %s", cluster_id)
 

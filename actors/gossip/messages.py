@@ -653,8 +653,14 @@ class ReserveIncarnations(Effect, frozen=True):
     upto: int
 
 
+@message("raft.adopt", urgent=True, owed=True)
 class Adopt(Effect, frozen=True):
-    """This server, which had no cluster, belongs to this one from now on."""
+    """To Raft: this server, which had no cluster, belongs to this one from now on.
+
+    raft.db must name the cluster as soon as it holds a vote or an entry. The links let members reach Raft only once
+    the identity has the id, and gossip sends this in the same step. It is urgent, so none of their frames overtakes
+    it, and owed, so a full mailbox takes it. A Raft that starts later reads the id from the identity.
+    """
 
     cluster_id: str
 

@@ -14,7 +14,7 @@ from math import inf
 from typing import Any
 
 from actors.config import NodeConfig
-from actors.gossip.messages import FoundCluster, MemberChanged
+from actors.gossip.messages import Adopt, FoundCluster, MemberChanged
 from actors.identity import Identity
 from actors.raft.apply.applier import Applier, Query
 from actors.raft.apply.backups import Views
@@ -229,12 +229,8 @@ class RaftActor(Actor):
             apply=self._apply,
             answer=self._answer,
         )
-        if loaded.cluster_id:
-            self._identity.adopt_cluster(loaded.cluster_id)
-        elif self._identity.cluster_id:
-            self._core.state.journal.store_cluster_id(self._identity.cluster_id)
-        else:
-            self._identity.on_cluster(self._core.state.journal.store_cluster_id)
+        # An earlier incarnation may have taken gossip's Adopt, and ended before its first write.
+        self._adopt(loaded.cluster_id or self._identity.cluster_id)
         if self._found_cluster and self._core.state.is_fresh:
             own = Server(self._identity.id, self._identity.name, self._identity.address, voter=True)
             self._core.found(now, Configuration((own,), LEVEL))
@@ -375,10 +371,21 @@ class RaftActor(Actor):
         reason = self._core.configure(self.context.now(), msg)
         return Json({"ok": not reason, "reason": reason})
 
+    @handles(Adopt)
+    def _on_adopt(self, msg: Adopt, sender: Sender) -> None:
+        self._adopt(msg.cluster_id)
+
+    def _adopt(self, cluster_id: str) -> bool:
+        """Take a cluster's id, in memory and with the next write.  Returns False if this server has another."""
+        is_own = self._identity.adopt_cluster(cluster_id)
+        if is_own:
+            self._core.adopt_cluster(cluster_id)
+        return is_own
+
     @handles(FoundCluster)
     def _on_found(self, msg: FoundCluster, sender: Sender) -> Json:
         # If entries have arrived already, others have founded the cluster, and this server has joined them.
-        if self._identity.adopt_cluster(msg.cluster_id) and self._core.state.is_fresh:
+        if self._adopt(msg.cluster_id) and self._core.state.is_fresh:
             voters = tuple(Server(*voter, voter=True) for voter in msg.voters)
             self._core.found(self.context.now(), Configuration(voters))
         return Json({"ok": self._identity.cluster_id == msg.cluster_id})

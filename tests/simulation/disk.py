@@ -104,7 +104,7 @@ class SimDisk:
         entries = [self.rows[index] for index in range(state.anchor_index + 1, state.last_index + 1)]
         return RaftLoaded(
             HardState(state.term, state.voted_for),
-            "",
+            state.cluster_id,
             state.anchor_index,
             state.anchor_term,
             entries,
@@ -125,6 +125,8 @@ class SimDisk:
 
     def _do(self, write: RaftWrite) -> None:
         state = self.state
+        if write.cluster_id is not None:
+            state = state.joined(write.cluster_id)
         if write.hard_state is not None:
             state = state.voted(write.hard_state.term, write.hard_state.voted_for)
         if write.truncate_from is not None:

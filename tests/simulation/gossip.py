@@ -20,7 +20,7 @@ from attrs import evolve
 from actors.gossip.config import LOCAL
 from actors.gossip.context import Source
 from actors.gossip.member import Accusation, Claim, Liveness, Member, Status
-from actors.gossip.messages import Effect, Gossip, MemberChanged
+from actors.gossip.messages import Adopt, Effect, FoundCluster, Gossip, MemberChanged
 from tests.unit.actors.gossip.simnet import Host, Net
 from transport.links.listener import JOIN_KINDS
 from transport.wire import kind_of
@@ -44,6 +44,8 @@ class _Server(Host):
         """The rest of the server hears the news."""
         if isinstance(effect, MemberChanged):
             self.net.tell(self.id, effect.member)
+        elif isinstance(effect, Adopt | FoundCluster):
+            self.net.adopt(self.id, effect.cluster_id)
 
 
 class SimGossip(Net):
@@ -180,6 +182,10 @@ class SimGossip(Net):
         """What a server reports of other clusters."""
         server = self._servers[id_]
         return server.core.report.other_clusters(self.now) if server.is_up else []
+
+    def adopt(self, id_: str, cluster_id: str) -> None:
+        """A server's Raft hears of its cluster, before any message that follows."""
+        self._simulation.processes[id_].adopt_cluster(cluster_id)
 
     def tell(self, observer: str, member: Member) -> None:
         """A server hears of a change."""

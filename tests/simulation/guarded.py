@@ -20,10 +20,11 @@ from actors.raft.disk import RETRY_S, Disk
 from actors.raft.status import raft_status
 from actors.raft.turn import answer_local
 from actors.runtime.actor import Sender
-from storage.disk.raft_messages import RaftLoad, RaftLoaded, RaftWritten, SnapshotRead, SnapshotSave
+from storage.disk.raft_messages import RaftLoad, RaftLoaded, RaftWrite, RaftWritten, SnapshotRead, SnapshotSave
 from storage.kv.protocol import get, put
 from tests.simulation.comparing import Comparing
 from tests.simulation.gateway import SimGateway
+from tests.simulation.invariants import Invariant, violated
 from tests.simulation.persistence import ChunkRead, SimPersistence
 from tests.simulation.process import Process
 from tests.simulation.reconciling import Reconciling
@@ -55,6 +56,8 @@ class GuardedProcess(Process):
         self._tick_at = inf
         self._is_freezing = False
         self._snapshot_due = 0
+        self._stored_cluster = ""
+        """What raft.db names once the writes on their way are done."""
         self._reported: LeaderChanged | None = None
         self._persistence: SimPersistence
         self._disk: Disk
@@ -144,10 +147,17 @@ class GuardedProcess(Process):
             return
         self.server.start(self.simulation.clock.now, self._rng.getrandbits(32), loaded, load.incarnation)
         self._disk = Disk(load.incarnation, self._persistence.tell)
-        self.server.submit = self._disk.write
+        self.server.submit = self._submit
+        self._stored_cluster = loaded.cluster_id
+        self.adopt_cluster(self.simulation.gossip.cluster_of(self.id))
         Comparing(self)
         self._snapshot_due = 0
         self.wake()
+
+    def adopt_cluster(self, cluster_id: str) -> None:
+        """A Raft that does not run learns it at its start."""
+        if self.server.running is not None:
+            self.server.core.adopt_cluster(cluster_id)
 
     def resumed(self) -> None:
         """Before it hears what came meanwhile: a client may be first, long before it hears who leads now."""
@@ -244,6 +254,13 @@ class GuardedProcess(Process):
             action()
 
     # --- the disk -------------------------------------------------------------------------------------------------
+
+    def _submit(self, write: RaftWrite) -> None:
+        self._stored_cluster = write.cluster_id or self._stored_cluster
+        joined = self.simulation.gossip.cluster_of(self.id)
+        if self._stored_cluster != joined:
+            violated(Invariant.PERSIST_THEN_SPEAK, f"{self.id} writes a log that does not name its cluster {joined}")
+        self._disk.write(write)
 
     def _sync(self, done: Callable[[], None]) -> None:
         took_s = self.simulation.sync_s() + max(0.0, self.server.disk.stuck_until - self.simulation.clock.now)

@@ -79,6 +79,9 @@ class Process(ABC):
     def member_changed(self, address: str, *, is_gone: bool) -> None:
         """Gossip has news of the member at an address."""
 
+    def adopt_cluster(self, cluster_id: str) -> None:  # noqa: B027 - the bare engine knows no clusters
+        """Gossip has joined or founded a cluster."""
+
     @abstractmethod
     def transfer(self, target: str) -> None:
         """Hand leadership over, if it leads."""

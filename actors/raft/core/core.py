@@ -113,6 +113,7 @@ class RaftCore:
     7. Call ``tick()`` at ``next_deadline()`` at the latest.
     8. When the disk refuses a write, keep it and ``halt()``; ``resume()`` when what was refused is on disk.
     9. After ``quarantine()``, mark the store on disk, keep the evidence, and go on with a new core.
+    10. Call ``adopt_cluster()`` before ``found()``, and before the first message of a member.
     """
 
     def __init__(
@@ -247,6 +248,10 @@ class RaftCore:
         """Write ``sequence`` is on disk."""
         self.state.now = self.stuck_disk.moved_at = now
         self.state.journal.written(sequence)
+
+    def adopt_cluster(self, cluster_id: str) -> None:
+        """This server belongs to a cluster. Its next write says so, unless an earlier one has."""
+        self.state.journal.store_cluster_id(cluster_id)
 
     def found(self, now: float, configuration: Configuration) -> None:
         """Start a cluster on an empty log. Its first configuration goes into a snapshot of nothing, at the anchor."""

@@ -68,6 +68,7 @@ class Journal(EngineJournal):
         self._term = loaded.hard_state.term
         self._voted_for = loaded.hard_state.voted_for
         self._commit = max(loaded.commit, loaded.anchor_index)
+        self._cluster_id = loaded.cluster_id
         self._level = 0
         self._unsaved = _Unsaved()
         self._issued: deque[_Issued] = deque()
@@ -238,8 +239,9 @@ class Journal(EngineJournal):
         self._level = level
 
     def store_cluster_id(self, cluster_id: str) -> None:
-        """Keep the cluster id with the next write."""
-        self._unsaved.cluster_id = cluster_id
+        """Keep the cluster id with the next write, unless the log has one already."""
+        if cluster_id and not self._cluster_id:
+            self._cluster_id = self._unsaved.cluster_id = cluster_id
 
     # --- snapshots ------------------------------------------------------------------------------------------------
 

@@ -1,4 +1,8 @@
-"""The persistence actor: the only one that uses the disk.
+"""The persistence actor: it writes raft.db, serf.db, the keyring and a quarantine's files for the other actors.
+
+One file of the data directory is another actor's: Raft writes the unsynced hint `applying` itself
+(actors/raft/apply/own_machine.py).  The node opens the directory before the actors start, and changes it for a recovery
+only while they are stopped.
 
 1. A write is answered after it is on the disk, never before.
 2. What it is asked for is done in order, one job at a time (actors/runtime/jobs.py).  A commit waits for the disk in a

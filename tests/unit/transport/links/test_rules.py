@@ -83,7 +83,7 @@ def test_acknowledgements_are_due_by_frames_or_bytes() -> None:
     assert sessions.gaps == 0
 
 
-def test_sessions_are_followed_apart() -> None:
+def test_each_session_has_its_own_sequence() -> None:
     """Each connection counts for itself; what is missing in one is a gap."""
     sessions = Sessions(LinkLimits())
     for connection in (b"1", b"2"):

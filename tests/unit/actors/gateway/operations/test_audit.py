@@ -60,7 +60,7 @@ async def test_only_an_actor_of_this_server_may_write_the_line_itself(caplog):
     assert [line["via"] for line in lines(caplog)] == ["etcd", "port", "port", "peer"]
 
 
-def test_the_other_ways_in_change_nothing_unaudited():
+def test_no_method_route_or_offline_command_changes_anything_unaudited():
     """A new method, route or command without a server has to be audited, or to be listed here."""
     of_operators = {one for one in methods.METHODS if not one.name.startswith(("KV", "Watch", "Lease", "Lock", "Elec"))}
     assert {one.name.partition("/")[2] for one in of_operators - methods.CHANGES} == {
@@ -94,7 +94,7 @@ def test_no_level_and_no_flood_hides_a_change(caplog):
     assert counts[DENIED] - before == 3 * BURST + 1
 
 
-def test_an_argument_passes_for_no_other_field(caplog):
+def test_an_argument_cannot_forge_another_field(caplog):
     """Nor for another line."""
     Change("tags", "anonymous", "port", details={"name": 'a" who=root\n'}).log(OK)
     assert caplog.messages == [r'action=tags outcome=ok who=anonymous via=port name="a\" who=root\n"']

@@ -22,7 +22,7 @@ RESULTS_MAX: Final = 16_384
 STEP_BYTES: Final = 64 << 10
 """A step of a digest ends with the chunk that reaches this."""
 
-_FAILED: Final = b"\xa6failed"
+_FAILED: Final = encode(Failed.__struct_config__.tag)
 """The tag of the store's `Failed` in MessagePack."""
 _RAISED: Final = MACHINE_RAISED.rstrip().encode()
 _decode_failed = decoder(Failed)

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from transport.keys import Grant
-from transport.util.decoding import UNDECODABLE, Decode, array_length, decoder
+from transport.util.decoding import UNDECODABLE, Decode, array_length, array_prefix, decoder
 from transport.util.public import public
 from transport.wire import (
     WireError,
@@ -73,8 +73,11 @@ OF_OTHER_CLUSTER: Final = b"\xc2"
 
 OVER_RATE: Final = b"\xc3"
 """The payload of "overloaded" if this client is over its rate limit, while the server has room."""
-LEASE_UPKEEP: Final = b"\x92\xa5renew", b"\x92\xa6revoke"
-"""The prefixes of the commands that renew and revoke a lease.  They are exempt from rate limits."""
+LEASE_UPKEEP: Final = array_prefix("renew", 1), array_prefix("revoke", 1)
+"""The prefixes of the commands that renew and revoke a lease.  They are exempt from rate limits.
+
+Their structs are in a higher layer (storage/kv/protocol.py), so a test holds the two together.
+"""
 
 _Name = Annotated[str, msgspec.Meta(max_length=1_024)]
 """A name of bounded length: escaping megabytes for the log would take seconds."""

@@ -9,12 +9,14 @@ from typing import Any, Final
 
 import msgspec
 
-from transport.util.decoding import UNDECODABLE
+from storage.kv.etcd_protocol import PutRequest
+from storage.kv.protocol import Put, PutMany
+from transport.util.decoding import UNDECODABLE, prefix_of
 
 DEPTH_MAX: Final = 512
 """The deepest transaction that etcd allows has under 400 levels. Each level takes at least one byte."""
 
-FLAT: Final = (b"\x93\xa3put", b"\x94\xa3put", b"\x93\xa8put_many", b"\x97\xa5e.put")
+FLAT: Final = (prefix_of(Put, omitted=1), prefix_of(Put), prefix_of(PutMany), prefix_of(PutRequest))
 """The byte prefixes of puts without unknown fields, in which nothing can be nested."""
 _CONTAINERS: Final = (list, tuple, dict)
 _NO_CONTAINERS: Final = bytes(byte for byte in range(256) if not (0x80 <= byte <= 0x9F or 0xDC <= byte <= 0xDF))

@@ -41,6 +41,9 @@ def decoder(of: Any) -> Decode[Any]:
     return decode
 
 
+# --- tags without decoding --------------------------------------------------------------------------------------------
+
+
 class _Tagged(msgspec.Struct, array_like=True):
     tag: str
 
@@ -54,6 +57,21 @@ def tag_of(encoded: bytes) -> str | None:
         return _decode_tagged(encoded).tag
     except ValueError:
         return None
+
+
+def tag_bytes(kind: type[msgspec.Struct]) -> bytes:
+    """A struct's tag, as it stands within its encoding."""
+    return str(kind.__struct_config__.tag).encode()
+
+
+def array_prefix(tag: object, fields: int) -> bytes:
+    """The bytes with which an array of a tag and so many fields begins."""
+    return msgspec.msgpack.encode([tag, *[None] * fields]).removesuffix(bytes([_NIL]) * fields)
+
+
+def prefix_of(kind: type[msgspec.Struct], *, omitted: int = 0) -> bytes:
+    """The bytes with which a tagged, array-like struct begins.  omitted: how many of its last fields are left out."""
+    return array_prefix(kind.__struct_config__.tag, len(kind.__struct_fields__) - omitted)
 
 
 # --- counting without decoding ----------------------------------------------------------------------------------------

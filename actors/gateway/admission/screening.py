@@ -11,10 +11,11 @@ from typing import Annotated, Final
 from msgspec import Meta, Raw, Struct
 
 from actors.gateway.admission.request_limits import GatewayLimits
+from storage.kv.etcd_protocol import LoadRequest
 from storage.kv.nesting import DEPTH_MAX, FLAT
-from storage.kv.protocol import TXN_OPS_MAX
+from storage.kv.protocol import TXN_OPS_MAX, Get, Put, PutMany, Txn
 from transport.protocol import RESTORE_STEP, SESSION_PROPOSE, Request
-from transport.util.decoding import array_length, count_values, decoder
+from transport.util.decoding import array_length, count_values, decoder, prefix_of, tag_bytes
 
 UNSCREENED_BYTES_MAX: Final = 2 << 10
 ARGUMENT_BYTES_MAX: Final = 128 << 10
@@ -42,8 +43,10 @@ _AROUND_PARTS: Final = {
     "read": decoder(_Read),
     SESSION_PROPOSE: decoder(_Session),
 }
-_PUT_MANY: Final = b"\x93\xa8put_many"
-_ONE_KEY: Final = (b"\x93\xa3put", b"\x94\xa3put", b"\x93\xa3get")
+_TXN, _LOAD = tag_bytes(Txn), tag_bytes(LoadRequest)
+"""The tag of etcd's transactions contains the first, too."""
+_PUT_MANY: Final = prefix_of(PutMany)
+_ONE_KEY: Final = (prefix_of(Put, omitted=1), prefix_of(Put), prefix_of(Get))
 """How puts and gets without unknown fields begin."""
 _Column = Annotated[list[Raw], Meta(max_length=TXN_OPS_MAX)]
 _decode_columns = decoder(tuple[Raw, _Column, _Column])
@@ -70,7 +73,7 @@ def why_too_large(request: Request, limits: GatewayLimits, *, is_store: bool) ->
     if not parts or _is_plain(parts, len(payload)):
         return ""
     # The store only skips the unknown fields of short commands.
-    if max(map(len, parts)) <= DEPTH_MAX and b"txn" not in payload and b"e.load" not in payload:
+    if max(map(len, parts)) <= DEPTH_MAX and _TXN not in payload and _LOAD not in payload:
         return ""
     return _why_too_many(parts)
 

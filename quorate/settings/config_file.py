@@ -24,15 +24,9 @@ CLIENT_TABLE: Final = "client"
 CONFIG_FILE: Final = "quorate.config"
 """The name under which a click context has the path of its configuration file."""
 
-TYPES: Final[Mapping[str, tuple[type, ...]]] = {
-    "text": (str,),
-    "true or false": (bool,),
-    "a whole number": (int,),
-    "a number": (int, float),
-    "seconds, or text such as '5min'": (int, float, str),
-    "text or a whole number": (str, int),
-}
-"""What an option takes, and the Python types of such values in a TOML file."""
+_Kind = tuple[str, tuple[type, ...]]
+"""What an option takes: in words, and as the Python types of such values in a TOML file."""
+_TEXT_OR_INTEGER: Final[_Kind] = "text or a whole number", (str, int)
 INTEGER_BITS: Final = 63
 """The bits of a TOML integer, without its sign.  Python's reader takes larger ones, which overflow a float."""
 
@@ -148,10 +142,7 @@ def _value(key: str, value: Any, parameter: click.Parameter) -> Any:
         if not is_multiple:
             raise ConfigFileError(f"{key} takes one value, not a table")
         # No other types: Python would spell true, 1.10 or a date otherwise than the file does.
-        texts = {
-            name: str(_checked(f"{key}.{escaped(name)}", part, "text or a whole number"))
-            for name, part in value.items()
-        }
+        texts = {name: str(_checked(f"{key}.{escaped(name)}", part, _TEXT_OR_INTEGER)) for name, part in value.items()}
         is_tags = isinstance(parameter.type, Tags)
         return [{name: text} if is_tags else f"{name}={text}" for name, text in texts.items()]
     kind = _kind(parameter)
@@ -162,24 +153,24 @@ def _value(key: str, value: Any, parameter: click.Parameter) -> Any:
     return _checked(key, value, kind)
 
 
-def _kind(parameter: click.Parameter) -> str:
-    """What an option takes: one of the keys of TYPES."""
+def _kind(parameter: click.Parameter) -> _Kind:
     of = parameter.type
     if isinstance(of, BoolParamType):
-        return "true or false"
+        return "true or false", (bool,)
     if isinstance(of, IntParamType):
-        return "a whole number"
+        return "a whole number", (int,)
     if isinstance(of, Size):
-        return "text or a whole number"
+        return _TEXT_OR_INTEGER
     if isinstance(of, Seconds):
-        return "seconds, or text such as '5min'"
-    return "a number" if isinstance(of, FloatParamType) else "text"
+        return "seconds, or text such as '5min'", (int, float, str)
+    return ("a number", (int, float)) if isinstance(of, FloatParamType) else ("text", (str,))
 
 
-def _checked(key: str, value: Any, kind: str) -> Any:
+def _checked(key: str, value: Any, kind: _Kind) -> Any:
     """The value, if it has the right type: click expects text, and fails or guesses with anything else."""
-    if type(value) not in TYPES[kind]:  # not isinstance: True is an int
-        raise ConfigFileError(f"{key} takes {kind}, not {_shown(value)}")
+    wanted, types = kind
+    if type(value) not in types:  # not isinstance: True is an int
+        raise ConfigFileError(f"{key} takes {wanted}, not {_shown(value)}")
     if isinstance(value, int) and value.bit_length() > INTEGER_BITS:
         raise ConfigFileError(f"{key} is too large a number: TOML's have {INTEGER_BITS + 1} bits")
     if isinstance(value, str) and "\0" in value:

@@ -31,7 +31,7 @@ def test_a_standby_takes_the_vote_of_a_stalled_voter() -> None:
 
 
 @pytest.mark.parametrize(("voters", "left"), [("abc", "abc"), ("abcde", "abde")])
-def test_without_a_standby_it_loses_its_vote_down_to_min_voters(voters: str, left: str) -> None:
+def test_without_a_standby_a_stalled_voter_loses_its_vote_down_to_min_voters(voters: str, left: str) -> None:
     """It votes again when it has caught up."""
     stage = Stage(voters)
     stage.stalled.add("c")

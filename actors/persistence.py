@@ -108,7 +108,7 @@ class CommitTimes:
 LARGE_WRITE_BYTES = 1 << 20
 """SQLite writes parts of a larger transaction before its commit, and may sync then."""
 STUCK_S = 2.0
-"""A call that is in the thread for so long is logged before it ends."""
+"""A call that is in the thread for this long is logged before it ends."""
 ROOM_PERIOD_S = 1.0
 """How often a full disk is tried again: that writes a few megabytes."""
 CHECK_PERIOD_S = 1.0

@@ -9,7 +9,7 @@ Ends with exit code 1 when the leader changed in one of them.  No figure decides
 `--only leases` measures one row of each size. The columns:
 
 - Slowest put: of that client, while the story ran.
-- Longest turn: the longest that a server has computed without a look at heartbeats and other requests.
+- Longest stall: the longest that a server has computed without handling heartbeats and other requests.
 - Longest wait for a processor: a server had work, and the machine ran something else. A put and a heartbeat are late by
   that, whatever the server does.
 - Processor time and memory are those of the server that needed most.
@@ -114,7 +114,7 @@ class ScaleStage:
         cost.cpu_s = max(cpu_s(pid) - used_s for pid, used_s in running)
         cost.memory_mb = max(peak_rss_mb(pid) for pid, _ in running)
         stalls = [stall for index in range(SERVERS) for stall in cluster.stalls(index, began)]
-        cost.turn_ms = max((stall.cpu_ms for stall in stalls), default=0.0)
+        cost.stall_ms = max((stall.cpu_ms for stall in stalls), default=0.0)
         cost.queued_ms = max((stall.queued_ms for stall in stalls), default=0.0)
         cost.elections = (await self.client.status())["term"] - term
 

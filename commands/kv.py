@@ -44,7 +44,7 @@ TXN_TEXT_BYTES_MAX: Final = 2 * COMMAND_BYTES_MAX
 
 
 def prefix(text: str) -> str:
-    """The beginning of keys, or a whole key.  Raises ValueError if no key can be so long."""
+    """The beginning of keys, or a whole key.  Raises ValueError if no key can be that long."""
     size = len(text.encode())
     if size > store.KEY_BYTES_MAX:
         raise ValueError(f"the key {shortened(text)} has {size} bytes: at most {store.KEY_BYTES_MAX} are allowed")

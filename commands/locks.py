@@ -78,7 +78,7 @@ class CommandUnderLock(click.Command):
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """As click does, with a `--` where it is missing."""
+        """Parse as click does, after inserting a missing `--`."""
         if "--" not in args and any(arg.partition("=")[0] in ("--wait", "--no-wait") for arg in args):
             parser = self.make_parser(ctx)
             parser.allow_interspersed_args = False

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 LOOKS_MAX: Final = 5
 LOOK_PAUSE_S: Final = 0.1
-"""A write reaches the servers one after another.  A difference that stays the same for so long is not of that kind."""
+"""A write reaches the servers one after another.  A difference that stays the same for this long is real."""
 POLL_S: Final = 0.2
 
 Held = dict[str, store.Found | None]

@@ -223,7 +223,7 @@ def _single_keys() -> Iterator[None]:
 
 
 def _is_quit(within_s: float) -> bool:
-    """Wait so long, or until a key that quits is pressed; returns whether one was."""
+    """Wait for `within_s`, or until a key that quits is pressed; returns whether one was."""
     if not sys.stdin.isatty():
         time.sleep(within_s)
         return False

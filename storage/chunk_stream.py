@@ -55,7 +55,7 @@ class ChunkStream:
         self._summed = self._at
 
     def take(self, length: int) -> bytes:
-        """Read so many bytes. Raises BadSnapshotError when there are fewer."""
+        """Read `length` bytes. Raises BadSnapshotError when there are fewer."""
         end = self._at + length
         if end > len(self._buffer):
             self._refill(length)
@@ -94,7 +94,7 @@ class ChunkStream:
         return self._chunks
 
     def _refill(self, length: int) -> None:
-        """Drop what was read from the buffer, and add chunks until it has so many bytes."""
+        """Drop what was read from the buffer, and add chunks until it has `length` bytes."""
         self._sum_up()
         parts = [self._buffer[self._at :]]
         size = len(parts[0])

@@ -18,7 +18,7 @@ from transport.util.decoding import decoder
 
 CHECKSUM_BYTES: Final = 4
 RESULTS_MAX: Final = 16_384
-"""The results of so many of the latest entries can be compared."""
+"""The results of this many of the latest entries can be compared."""
 STEP_BYTES: Final = 64 << 10
 """A step of a digest ends with the chunk that reaches this."""
 

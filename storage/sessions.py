@@ -122,7 +122,7 @@ _TOGETHER_FROM: Final = 8
 _ANSWER_BYTES_MAX: Final = 1 << 20
 """Queries that are asked together are answered until their results pass this; the others are asked again."""
 _LONG_QUERIES_MAX: Final = 4
-"""So many long queries are answered together, however small their results are."""
+"""This many long queries are answered together, however small their results are."""
 _LISTS_MAX: Final = 64
 """How many short lists are answered together: each may skip LIST_PASSED_MAX keys."""
 

@@ -23,7 +23,7 @@ _PAUSE_MAX_S: Final = 2.0
 """The upper bound of the exponential backoff between probes."""
 _PATIENCE_S: Final = 1.0
 _PATIENCE_MAX_S: Final = 30.0
-"""After so long without a handshake another address is tried. The time doubles too: a handshake on a slow network is
+"""After this long without a handshake another address is tried. The time doubles too: a handshake on a slow network is
 not cut off for ever."""
 _RECHECK_S: Final = 10.0
 

@@ -16,7 +16,7 @@ class DescriptorsError(QuorateError):
 
 
 def check_descriptors(count: int, purpose: str) -> None:
-    """Raise DescriptorsError unless the process can open so many at this moment."""
+    """Raise DescriptorsError unless the process can open `count` descriptors at this moment."""
     opened: list[int] = []
     try:
         for _ in range(count):

@@ -19,7 +19,7 @@ LIMITED_BYTES_MAX: Final = 4 * 1024 * 1024
 """The largest frame from a client with a limited key file.  The batches of a `Client` have half of it at most."""
 
 BYTES_UNDER_WAY_MAX: Final = 8 * 1024 * 1024
-"""Beyond so many unanswered bytes of one kind, a `Client` holds calls back: a server drops one that sends far more."""
+"""Beyond this many unanswered bytes of one kind, a `Client` holds calls back: servers drop one that sends far more."""
 
 CURVE_BYTES: Final = 33
 """What CURVE adds to a frame (RFC 26, MESSAGE): ZeroMQ compares the sum with a receiver's limit."""

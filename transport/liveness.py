@@ -40,7 +40,7 @@ _HEARTBEATS_BYTES: Final = 1_024
 
 
 def notice_silence(socket: zmq.SyncSocket, silence_ms: int) -> None:
-    """Have the kernel end a connection to a host that is silent for so long, whatever is under way.
+    """Have the kernel end a connection to a host that is silent for `silence_ms`, whatever is under way.
 
     Every ZeroMQ socket with connections of TCP needs it: it also marks them for forks (util/forks.py).
     """

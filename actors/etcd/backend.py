@@ -57,8 +57,8 @@ TIMEOUT_S: Final = 7.0
 CATCH_UP_S: Final = 0.5
 """How long the leader is waited for where this server's own copy would do."""
 ELECTION_S: Final = 3.0
-"""For so long without a leader, calls that ask for one still begin.  A dead leader's clients come during the election,
-and a refusal would end their watches."""
+"""For this long without a leader, calls that ask for one still begin.  A dead leader's clients come during the
+election, and a refusal would end their watches."""
 BATCH_BYTES_MAX: Final = 256 << 10
 """A larger command or query goes alone."""
 ASKS_MAX: Final = 16_000
@@ -93,7 +93,7 @@ class Waiter(Protocol):
 _Batch = list[tuple[bytes, Waiter]]
 """Commands or queries, each with what waits for its result."""
 _Ask = Callable[[str, object, float], Coroutine[Any, Any, Response]]
-"""Sends an operation with its payload to the gateway, and waits for so many seconds."""
+"""Sends an operation with its payload to the gateway, and waits for the given seconds."""
 
 
 def number_of(identifier: str) -> int:

@@ -46,7 +46,7 @@ class Request(Head, Protocol):
 
     @property
     def raw_headers(self) -> Collection[tuple[bytes, bytes]]:
-        """As they were sent."""
+        """The headers as the client sent them."""
 
     @property
     def transport(self) -> BaseTransport | None:

@@ -71,7 +71,7 @@ class Keys:
         return await self.write(request, caller)
 
     async def txn(self, request: kv.TxnRequest, caller: Caller) -> Any:
-        """With a put or a delete in any branch it needs `write`."""
+        """A transaction with a put or a delete in any branch needs `write`."""
         if caller.grant() is not None:
             caller.check("read" if kv.is_read_only(request) else "write", request)
         if nested := sum(1 for _ in islice(kv.parts_of(request), _FLAT_PARTS_MAX, kv.NESTED_OPS_MAX)):
@@ -156,7 +156,7 @@ class Leases:
         return await self._store.call(request)
 
     async def _check(self, caller: Caller, role: Role, lease_id: int) -> None:
-        """Another's lease, such as one that was moved here from etcd, needs the right to its keys."""
+        """Require access to the keys of another client's lease, such as one that was moved here from etcd."""
         if not (caller.lease_rights() or _owns(caller, lease_id)):
             caller.check(role, *map(kv.RangeRequest, await self._store.lease_keys(lease_id)))
 

@@ -162,7 +162,7 @@ class HashKVResponse(Reply):
 
 
 class SnapshotResponse(Reply):
-    """A piece of a backup.  remaining_bytes: at least so many follow; 0 only in the last piece."""
+    """A piece of a backup.  remaining_bytes: at least this many follow; 0 only in the last piece."""
 
     remaining_bytes: int = 0
     blob: bytes = b""

@@ -18,7 +18,7 @@ Result = TypeVar("Result")
 _ITEMS_PER_YIELD: Final = 256
 """Requests that one stream begins, and results that it yields, before it lets other tasks run."""
 _STREAMS: Final = 4
-"""It takes so many streams to fill all slots.  One whose client reads nothing leaves room for its others."""
+"""It takes this many streams to fill all slots.  One whose client reads nothing leaves room for its others."""
 
 
 class Pipeline:

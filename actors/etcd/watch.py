@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 WATCHERS_MAX: Final = 10_000
 LEADERLESS_S: Final = 3
-"""After so long without a leader a stream ends, if its client has asked for that."""
+"""After this long without a leader a stream ends, if its client has asked for that."""
 NOTIFY_S: Final = 30.0
 """How often a quiet watch with `progress_notify` hears its revision."""
 
@@ -44,12 +44,12 @@ _NO_ID: Final = -1
 _REQUESTS_MAX: Final = 1_024
 """Requests in progress, beside the first of each stream."""
 _UNSENT_MAX: Final = 64
-"""A stream takes no requests while so many responses wait for its client."""
+"""A stream takes no requests while this many responses wait for its client."""
 _PROGRESS_REQUESTS_MAX: Final = 1_024
 """A stream forgets the oldest ones when more cannot be answered yet."""
 _FANOUT_BYTES: Final = 48 << 10
 _FANOUT_MAX: Final = 256
-"""A stream sends so many responses, or so many bytes of small ones, before it lets other tasks run."""
+"""A stream sends this many responses, or this many bytes of small ones, before it lets other tasks run."""
 
 
 class Watches:

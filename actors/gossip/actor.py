@@ -326,7 +326,7 @@ def _address_error(address: str) -> str:
 
 
 def outlook(beginning: Beginning) -> str:
-    """For the log: what this server is about to do."""
+    """Describe for the log what this server is about to do."""
     cluster_id, remembered, wanted = beginning.cluster_id, beginning.remembered, beginning.wanted
     named = ", ".join(wanted.peers)
     if not cluster_id and wanted.expect:

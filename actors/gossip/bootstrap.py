@@ -43,7 +43,7 @@ _READY_CHARS = 2 * _ID_BYTES
 
 
 class Bootstrap:
-    """One server's part in it, if it expects others (`Wanted.expect`)."""
+    """One server's part in founding a cluster, if it expects others (`Wanted.expect`)."""
 
     def __init__(self, shared: Shared, wanted: Wanted, joiner: Joiner) -> None:
         self._shared = shared
@@ -63,7 +63,7 @@ class Bootstrap:
         """The cluster that this server is ready to found, or has founded."""
         self._next_at = inf
         self._warns_at = inf
-        """From when on it is an error that too many servers are named."""
+        """The time after which too many named servers are an error."""
 
     def begin(self, now: float, peers: Iterable[str]) -> None:
         if self._expect:
@@ -214,7 +214,7 @@ class Bootstrap:
     # --- what can be asked ---
 
     def missing(self) -> list[str]:
-        """For people: what this server waits for, a line a peer."""
+        """Describe what this server waits for, one line per peer."""
         if not self._is_on:
             return []
         if self._callers:

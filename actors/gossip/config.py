@@ -88,7 +88,7 @@ class GossipConfig:
         return self.suspicion_mult * (1 + growth) * self.probe_interval_s
 
     def suspicion_s(self, n: int, confirmed: int) -> float:
-        """The suspicion timeout after so many confirmations; the minimum if the cluster is too small to give them."""
+        """The suspicion timeout after `confirmed` confirmations; the minimum if the cluster is too small for them."""
         min_s, enough = self.suspicion_min_s(n), self.suspicion_mult - 2
         if not 1 <= enough <= n - 2:
             return min_s

@@ -360,7 +360,7 @@ class Swim:
         return self._shared.take()
 
     def _follow_up(self, now: float, claim: Claim, old_status: str) -> None:
-        """Another member has changed in this call: it may have this server's name, has to be probed, or looked for."""
+        """React to a change of another member: check for a name conflict, and probe it or look for it."""
         self._name_conflicts.on_change(now, claim)
         if claim.is_live and old_status in ("", Status.FAILED, Status.LEFT):
             self._prober.admit(claim.id)

@@ -267,7 +267,7 @@ class Gossiper:
             self._exchange_at = now
 
     def stop_exchanges(self) -> None:
-        """This server has left: it passes on that it has, and takes no further part."""
+        """Stop exchanging state after this server has left. It only spreads the news of its leave."""
         self._exchange_at = inf
 
     def next_deadline(self) -> float:

@@ -86,7 +86,7 @@ class UserMessages:
         self._shared.send(address, clocked)
 
     def begin(self, joined: Joined) -> None:
-        """This server, new in the cluster, is let in."""
+        """Start at the cluster's Lamport times, when this server first joins."""
         self.events.begin(min(joined.event_clock, COUNTER_MAX))
         self.queries.begin(min(joined.query_clock, COUNTER_MAX))
 
@@ -131,7 +131,7 @@ class UserEvents:
                 self._take(event)
 
     def begin(self, clock: int) -> None:
-        """This server, new in the cluster, is let in at this time of the clock."""
+        """Start at the cluster's Lamport time, when this server first joins."""
         self._told_before = clock
         self.advance_clock(clock)
         self._shared.out.append(StoreEventClocks(events=clock))
@@ -233,7 +233,7 @@ class Queries:
         return started
 
     def begin(self, clock: int) -> None:
-        """This server, new in the cluster, is let in at this time of the clock."""
+        """Start at the cluster's Lamport time, when this server first joins."""
         self._recent.forget_before(clock)
         self.advance_clock(clock)
         self._shared.out.append(StoreEventClocks(queries=clock))

@@ -48,7 +48,7 @@ TARGETS_MAX = 10_000
 ASKED_ATTEMPTS = 3
 AT_ONCE = 8
 RECENT_MAX = 16
-"""So many failed members are looked for at the full pace: those that failed last."""
+"""This many failed members are looked for at the full pace: those that failed last."""
 SHARED_ATTEMPT_S = 5.0
 """All other failed members share one attempt in this time.  An autoscaler leaves hundreds, and each takes a link."""
 REASON_CHARS_MAX = 500

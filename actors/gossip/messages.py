@@ -368,7 +368,7 @@ class NameAnswer(Struct, frozen=True):
 
 @message("gossip.twin", urgent=True)
 class SameId(Struct, frozen=True):
-    """The sender has the id of the receiver, and has been running for so long: the younger of the two ends."""
+    """The sender has the id of the receiver, and reports its uptime: the younger of the two ends."""
 
     ran_s: float
     is_answer: bool = False

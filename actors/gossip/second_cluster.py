@@ -26,7 +26,7 @@ ADDRESSES_MAX: Final = 128
 SERVERS_MAX = 16
 CLUSTERS_MAX: Final = 16
 SILENT_RETRIES: Final = 6
-"""Another cluster is reported until it has been silent for so many of the longest pauses between two joins."""
+"""Another cluster is reported until it has been silent for this many of the longest pauses between two joins."""
 
 
 class _Address(Struct):
@@ -132,7 +132,7 @@ class OtherClusters:
         """By cluster id and server id: until when it is reported, and the line for people.  The latest are last."""
 
     def met(self, now: float, cluster_id: str, source: Source) -> None:
-        """This server belongs to that cluster."""
+        """Record that a server belongs to another cluster."""
         shared, config = self._shared, self._shared.config
         if not shared.cluster_id or cluster_id in ("", shared.cluster_id):
             return

@@ -32,7 +32,7 @@ log = logger("quorate.http")
 
 
 class Validity(NamedTuple):
-    """From when to when one certificate or CRL of the files is valid."""
+    """The period in which one certificate or CRL of the files is valid."""
 
     what: str
     begins: datetime
@@ -70,7 +70,7 @@ class Certificates:
 
     @property
     def expires(self) -> datetime:
-        """When the first of them expires."""
+        """The earliest expiry among the certificates and CRLs."""
         return self.earliest.expires
 
     @property

@@ -52,7 +52,7 @@ def ended_stream(reason: str) -> web.Response:
 
 
 Ask = Callable[[bytes, float], Awaitable[KvResult]]
-"""Asks this server a watch query, which may wait for so many seconds."""
+"""Asks this server a watch query, which may wait for the given seconds."""
 
 
 class WatchStream:

@@ -49,7 +49,7 @@ class Tell(Struct, frozen=True):
 
 
 class Wait(Struct, frozen=True):
-    """Wait for so many seconds."""
+    """Wait for this many seconds."""
 
     wait_s: float
 

@@ -90,7 +90,7 @@ LOAD_TIMEOUT_S = 120.0
 
 APPLY_ENTRIES_PER_TURN = 64
 APPLY_TURN_S = 0.02
-"""After so long the rest waits behind heartbeats: commands of a program's own state machine may be slow."""
+"""After this long the rest waits behind heartbeats: commands of a program's own state machine may be slow."""
 SLOW_ENTRY_S = 0.25
 TIMER_SLACK_S = 0.01
 PEERS_MAX = 1024
@@ -504,7 +504,7 @@ class RaftActor(Actor):
         os.sched_yield()
 
     def _found_at(self, server: str, address: str) -> None:
-        """Another server was heard of at this address."""
+        """Record that another server was heard of at this address."""
         has_moved = self._address(server) != address
         self._peers[server] = self.context.ref("raft", address)
         self._is_report_due |= has_moved and server == self._core.state.leader

@@ -105,7 +105,7 @@ class Repeats:
         return fresh, again
 
     def appended(self, index: int, keys: Sequence[int]) -> None:
-        """The entry at an index holds the commands of these keys, which were sifted last."""
+        """Record which client commands this entry holds, to detect resends. The keys are from the last `sift`."""
         for key in keys:
             if key in self._fresh:
                 self._add(index, self._fresh[key])

@@ -39,7 +39,7 @@ CHUNK_TIMEOUT_S = 10.0
 TAIL_BYTES_MAX = 16 * 1024 * 1024
 """The byte limit of the log tail that is kept after a snapshot."""
 SPEED_FACTOR = 2
-"""A snapshot is written at least so many times as fast as the log grows: only its end frees the log's memory."""
+"""A snapshot is written at least this many times as fast as the log grows: only its end frees the log's memory."""
 STEP_CHUNKS_MAX = 64
 """The most chunks in one write."""
 CHUNKING_S = 0.005

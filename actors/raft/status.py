@@ -14,8 +14,8 @@ from actors.raft.core.messages import RaftView, ServerView
 from actors.raft.disk import Disk
 
 BEHIND_MAX_S: Final = 5.0
-"""A server has caught up if it has applied all that was committed so long ago.  Its own commit index cannot tell: that
-ends where its log ends."""
+"""A server has caught up if it has applied all that was committed this long ago.  Its own commit index cannot tell:
+that ends where its log ends."""
 
 
 def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> dict[str, Any]:

@@ -82,13 +82,13 @@ class Sleeps:
 
 
 END_RETRY_S = 0.1
-"""An entry for something that ends is proposed again after so long, if it has not been applied by then."""
+"""An entry for something that ends is proposed again after this long, if it has not been applied by then."""
 STEP_S = 0.01
 """The pause between the steps in which a large lease ends, while its revoke waits for them."""
 STAMP_S: Final = 1.0
 """While something is to end, the leader writes the time into the log at least so often: a restart forgets the rest."""
 STALLED_S: Final = 0.25
-"""A leader that has waited so long for a commit cannot commit. It is less than the shortest lease has left when it is
+"""A leader that has waited this long for a commit cannot commit. It is less than the shortest lease has left when it is
 renewed, and more than a commit takes on a sound disk and across an ocean."""
 
 

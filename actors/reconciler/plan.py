@@ -40,14 +40,14 @@ from transport.frozen_texts import ENOUGH_VOTERS
 STALE_S = 60.0
 """How long a server of the configuration may be unknown to gossip and silent before it is stale."""
 FAILED_STANDBYS_MAX = 8
-"""So many failed standbys are kept.  The leader has links to each, and an autoscaler leaves ever more of them."""
+"""This many failed standbys are kept.  The leader has links to each, and an autoscaler leaves ever more of them."""
 LAG_ENTRIES_MAX = 250
-"""A healthy server lacks at most so many committed entries."""
+"""A healthy server lacks at most this many committed entries."""
 FRESH_LEADER_FACTOR = 1.1
 """A leader asks for no stability before it has led for this times `stable_s`: it could not know (as in autopilot)."""
 STABILITY_WAIVED_BELOW_VOTERS = 3
 RELAPSE_FACTOR = 4
-"""A server that loses its vote to a stall again has to be stable for so many times as long as before, up to an hour."""
+"""Each time a server loses its vote to a stall again, its required stable time grows by this factor, up to an hour."""
 STALLED = "failed: it answers, but does not store entries"
 
 _VOTER = "voter"
@@ -107,12 +107,12 @@ class Policy:
         return inf if self.dead_s == inf else min(STALE_S, self.dead_s)
 
     def has_spare_vote(self, voters: int) -> bool:
-        """Whether one of so many votes can go at no cost: an even number survives no more than the odd one below."""
+        """Whether a vote can go at no cost: an even number of voters survives no more failures than one fewer."""
         return voters > self.voters_max or (voters % 2 == 0 and voters > self.voters_min)
 
 
 def is_working(server: ServerView, within_s: float) -> bool:
-    """Whether the server is not stalled, and has answered the leader in the last so many seconds.
+    """Whether the server is not stalled, and has answered the leader in the last `within_s` seconds.
 
     A leader that is newer than that counts every server as heard.
     """
@@ -185,7 +185,7 @@ class Cluster:
         return self.status(server.id) in (Status.ALIVE, Status.SUSPECT)
 
     def has_failed(self, server: ServerView, for_s: float = 0.0) -> bool:
-        """Whether it is failed in gossip, and has been for so long."""
+        """Whether it is failed in gossip, and has been for `for_s` seconds."""
         member = self.members.get(server.id)
         return member is not None and member.status == Status.FAILED and member.status_age_s >= for_s
 

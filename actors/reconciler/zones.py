@@ -28,6 +28,6 @@ def evens_out(votes: Counter[str], zone: str) -> bool:
 
 
 def vital_zones(up: Iterable[str], voters: int) -> list[str]:
-    """The zones whose loss would end the quorum of so many voters.  up: the zone of each voter that is up."""
+    """The zones whose loss would end the quorum of `voters` voters.  up: the zone of each voter that is up."""
     votes = Counter(up)
     return sorted(zone for zone, count in votes.items() if (votes.total() - count) * 2 <= voters)

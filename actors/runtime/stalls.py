@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 log = logger("quorate.watch")
 
 HANGS_S: Final = 10.0
-"""A handler that logs itself how long it took may run for so long before its stack is logged."""
+"""A handler that logs itself how long it took may run for this long before its stack is logged."""
 BLOCKED_S: Final = 2.0
-"""A loop that stands still for so long is blocked: other servers take this one for dead."""
+"""A loop that stands still for this long is blocked: other servers take this one for dead."""
 WARNS_S: Final = 300.0
 """How long `health` mentions a blocked loop, since a probe gets no answer while it lasts."""
 

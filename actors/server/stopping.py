@@ -69,7 +69,7 @@ class Stopping:
         await self._try("the last handover", self._hand_over(), end)
 
     async def pause(self) -> None:
-        """Only answer the open requests: the actors start again at once."""
+        """Answer the open requests, and skip the rest of a stop: the actors start again at once."""
         await self._try("answering clients", self._answer(), asyncio.get_running_loop().time() + LIMIT_S)
 
     async def _try(self, what: str, step: Coroutine[Any, Any, None], until: float) -> None:

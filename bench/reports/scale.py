@@ -15,7 +15,7 @@ _HEAD = (
     "how many",
     "took",
     "slowest put of another client",
-    "longest turn",
+    "longest stall",
     "longest wait for a processor",
     "processor time",
     "memory",
@@ -28,14 +28,14 @@ class Cost(msgspec.Struct):
     """What one story has cost: of the servers, the most that one of them needed.
 
     put_s: the slowest put of another client meanwhile, below 0 when one was not answered.
-    turn_ms: the longest that an event loop has computed without a look at anything else.
+    stall_ms: the longest that an event loop has computed without handling anything else.
     queued_ms: the longest that one had work and no processor, which is the machine's doing.
     refused: why it came to no end, after took_s.
     """
 
     took_s: float = 0.0
     put_s: float = 0.0
-    turn_ms: float = 0.0
+    stall_ms: float = msgspec.field(default=0.0, name="turn_ms")
     queued_ms: float = 0.0
     cpu_s: float = 0.0
     memory_mb: float = 0.0
@@ -58,7 +58,7 @@ def row(name: str, size: int, cost: Cost) -> str:
         f"{size:,}",
         f"refused after {cost.took_s:.2f} s: {cost.refused}" if cost.refused else f"{cost.took_s:.2f} s",
         "not answered" if cost.put_s < 0 else f"{cost.put_s:.2f} s",
-        _stall(cost.turn_ms),
+        _stall(cost.stall_ms),
         _stall(cost.queued_ms),
         f"{cost.cpu_s:.1f} s",
         f"{cost.memory_mb:.0f} MB",

@@ -57,7 +57,7 @@ class Target(ABC):
 
     @abstractmethod
     def check_gap(self, revisions: int) -> None:
-        """Raise QuorateError if the store cannot rise by so many revisions."""
+        """Raise QuorateError if the store cannot rise by this many revisions."""
 
     @abstractmethod
     async def write(self, changes: Sequence[Key], revision: int) -> None:

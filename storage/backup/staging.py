@@ -53,7 +53,7 @@ class StorePlan(Struct, array_like=True, frozen=True, forbid_unknown_fields=True
 
 
 class Begin(Struct, tag="begin", array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Begin an upload of so many parts. upload: a random number. time_ms: the log's time in the backup."""
+    """Begin an upload of this many parts. upload: a random number. time_ms: the log's time in the backup."""
 
     upload: int
     app: str

@@ -29,7 +29,7 @@ from transport import frozen_texts
 from transport.util.decoding import decoder
 
 PART_KEYS_MAX: Final = 4_096
-"""The work of one step: so many keys of the backup, and as many leased keys of the store."""
+"""The work of one step: this many keys of the backup, and as many leased keys of the store."""
 
 
 class Records(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):

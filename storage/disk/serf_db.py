@@ -182,7 +182,7 @@ class SerfDb:
         return self._prepare(replace(self.me, **_outcome(self.me, write)), write.upsert, write.remove)
 
     def check_intact(self) -> None:
-        """As `RaftDb.check_intact`."""
+        """Make sure that what was written is still on the disk. Raises as `RaftDb.check_intact`."""
         self._file.check_intact()
         self._space.count_free_pages()
 

@@ -434,7 +434,7 @@ PERIOD_LOOKS = 60
 _STEP_PAGES = 128
 """The pages released per step, half a mebibyte.  A write may have to wait for one step."""
 _SHORT_LIST_PAGES = 250_000
-"""SQLite searches its list of free pages for each one that it releases.  With so many a step takes about 30 ms, so a
+"""SQLite searches its list of free pages for each one that it releases.  With this many a step takes about 30 ms, so a
 longer list gets smaller steps."""
 _KEPT_PAGES = 1024
 _INCREMENTAL_AT = 64

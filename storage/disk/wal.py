@@ -191,8 +191,8 @@ def _sum(words: tuple[int, ...], seed: Checksum) -> Checksum:
 
 _FIRST_BYTES = 100
 LONG_LOG_FRAMES = 450
-"""A checkpoint is due at so many. Writes wait for it: with 500 for 1.5 ms where it was measured, with 1000 for 2.4 (3.5
-and 5 ms with large entries). The throughput is the same."""
+"""A checkpoint is due at this many frames. Writes wait for it: with 500 for 1.5 ms where it was measured, with 1000
+for 2.4 (3.5 and 5 ms with large entries). The throughput is the same."""
 _PAGE_SIZE, _SALTS = slice(8, 12), slice(16, 24)
 """Where the log's header has these."""
 _FRAME_SALTS_AT = _SALTS_BYTES = 8

@@ -131,7 +131,7 @@ def holds(compare: etcd.Compare, kvs: Iterable[KeyValue]) -> bool:
 
 
 def keys_needed(request: RangeRequest) -> int:
-    """After how many keys that pass the filters the answer is known. One beyond the limit shows that there are more."""
+    """The number of matching keys to read for the answer. One beyond the limit shows that there are more."""
     if request.count_only:
         return 0
     if request.sort_target == etcd.SortTarget.KEY:

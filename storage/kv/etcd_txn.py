@@ -23,9 +23,9 @@ from storage.kv.records import next_record
 from transport import frozen_texts
 
 _RANGE_VISITS: Final = 32
-"""Finding the start of a range, and counting it, costs about as much as so many keys."""
+"""Finding the start of a range, and counting it, costs about as much as this many keys."""
 DELETED_KEY_WEIGHT: Final = 4
-"""A deleted key counts so many times, so that the change fits into one frame for a watcher, also spelled as text."""
+"""A deleted key counts this many times, so that the change fits into one frame for a watcher, also spelled as text."""
 
 
 class _Branch(NamedTuple):

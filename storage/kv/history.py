@@ -37,18 +37,18 @@ BYTES_MAX = 32 << 20
 TAIL_CHANGES_MAX = 4_096
 TAIL_BYTES_MAX = 1 << 20
 ROOM_PER_CHANGE: Final = 2 << 10
-"""A retention allows one change for so many bytes of its size: small ones cost searches and snapshots too."""
+"""A retention allows one change for this many bytes of its size: small ones cost searches and snapshots too."""
 SHRUNK_BYTES: Final = 4 << 20
-"""A store has shrunk much if it was twice as large, and so many bytes more."""
+"""A store has shrunk much if it was twice as large, and this many bytes more."""
 SPARED_MS = 1_000
 """Removals count towards the limits only after one to two such periods. Else one large delete would push out changes
 that no watcher had time to read. Their records were in memory before, too."""
 SPARED_WINDOWS = 4
-"""At most so many times CHANGES_MAX removals are spared."""
+"""At most this many times CHANGES_MAX removals are spared."""
 CHANGE_BYTES = 100
 """About what a change takes beside its key and the record before it."""
 REMOVALS_PER_STEP = 16_384
-"""So many removals become tombstones at a time: that holds the server up."""
+"""This many removals become tombstones at a time: that holds the server up."""
 _CHANGES_PER_STEP: Final = 65_536
 _BLOCKS: Final = 32
 """A block is full at this fraction of CHANGES_MAX or BYTES_MAX."""

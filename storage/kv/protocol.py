@@ -139,7 +139,7 @@ class Txn(msgspec.Struct, tag="txn", array_like=True, frozen=True, gc=False, for
 
 
 class Grant(msgspec.Struct, tag="grant", array_like=True, frozen=True, gc=False):
-    """Begin a lease that ends after so long, unless it is renewed: TTL_MIN_MS to TTL_MAX_MS of the log's time."""
+    """Begin a lease that ends after this long, unless it is renewed: TTL_MIN_MS to TTL_MAX_MS of the log's time."""
 
     ttl_ms: int
 

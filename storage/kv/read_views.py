@@ -14,7 +14,7 @@ VIEWS_MAX = 40
 LIST_VIEWS_MAX = 4
 """A native list gets no view once this many are open: its client may never ask for a second page."""
 UNREAD_MS = 15_000
-"""A view that is not read for so long, by the log's time, is dropped."""
+"""A view that is not read for this long, by the log's time, is dropped."""
 
 
 @define

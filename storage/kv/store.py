@@ -142,7 +142,7 @@ class KeyValueStore(StateMachine):
         return encode((self._handlers.get(type(decoded)) or self._etcd.apply)(decoded))
 
     def apply_puts(self, commands: Sequence[bytes]) -> list[bytes] | None:
-        """What `apply` makes of each of these puts, at half the cost. Each result has at most PUT_RESULT_BYTES.
+        """Apply a batch of puts; twice as fast as `apply`. Each result has at most PUT_RESULT_BYTES.
 
         Returns None, and applies none, if one is another command, has a lease, or might be refused.
         """

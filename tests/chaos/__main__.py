@@ -31,7 +31,7 @@ SERVERS = (3, 5)
 @click.command(help=__doc__)
 @click.option("--rounds", type=click.IntRange(min=1), default=5, show_default=True, help="How many runs.")
 @click.option("--seconds", type=click.FloatRange(min=1.0), default=60.0, show_default=True, help="Of faults, each.")
-@click.option("--servers", type=click.IntRange(1, 9), help="In each run; 3 and 5 in turns if not given.")
+@click.option("--servers", type=click.IntRange(1, 9), help="In each run; 3 and 5 alternately if not given.")
 @click.option(
     "--seed", type=click.IntRange(min=0), help="Of the first run; the next has the next. Random if not given."
 )

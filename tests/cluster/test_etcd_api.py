@@ -103,7 +103,7 @@ async def test_both_apis_have_one_store(api):
 
 
 async def test_a_long_range_is_whole(api):
-    """It is encoded in several turns."""
+    """It is encoded over several iterations of the event loop."""
     keys = [f"k/{number:04}" for number in range(2_100)]
     async with Client(api.node.config.bind, timeout_s=DEADLINE_S) as client:
         await asyncio.gather(*(client.kv.put(key, "") for key in keys))

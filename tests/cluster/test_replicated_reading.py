@@ -85,7 +85,7 @@ def test_reading_outlasts_a_restore_a_leader_and_the_quorum(cluster: Cluster, tm
 
 
 def test_work_moves_on_when_its_process_stands_still_or_dies(cluster: Cluster) -> None:
-    """A worker that lost its turn queues again, and one that ends gives the lock back."""
+    """A worker that lost the lock queues again, and one that ends gives the lock back."""
     address = cluster.form(1).leader().address
     command = [sys.executable, "-c", WORKER, address]
     workers = [subprocess.Popen(command, stdin=subprocess.PIPE, env=environment()) for _ in range(2)]

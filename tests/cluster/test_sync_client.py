@@ -89,25 +89,25 @@ def test_threads_take_turns_with_a_lock(client: SyncClient) -> None:
     inside, tokens = threading.Lock(), []
 
     def work(number: int) -> None:
-        with client.lock("turns", value=f"thread {number}") as lock:
+        with client.lock("shared", value=f"thread {number}") as lock:
             assert inside.acquire(blocking=False), "there are two holders"
             assert lock.is_held
-            holder = client.holder("turns")
+            holder = client.holder("shared")
             assert holder is not None
             assert (holder.value, holder.revision) == (b"thread %d" % number, lock.token)
-            assert client.kv.txn([lock.guard()], [Put("turns/done", b"%d" % number)]).succeeded
+            assert client.kv.txn([lock.guard()], [Put("shared/done", b"%d" % number)]).succeeded
             tokens.append(lock.token)
             if number == 0:
                 for timeout_s in (0, 0.2):
-                    with pytest.raises(LockBusy), client.lock("turns", timeout_s=timeout_s):
+                    with pytest.raises(LockBusy), client.lock("shared", timeout_s=timeout_s):
                         pass
             inside.release()
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(work, range(4)))
     assert tokens == sorted(tokens)
-    assert client.holder("turns") is None
-    with client.lock("turns", timeout_s=0) as lock:
+    assert client.holder("shared") is None
+    with client.lock("shared", timeout_s=0) as lock:
         assert lock.is_held
 
 

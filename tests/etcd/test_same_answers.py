@@ -50,7 +50,7 @@ def told(answers: Iterator[Message], revision: int) -> list[Message]:
 
 
 class Comparison:
-    """Asks etcd, and Quorate's servers in turn. seen: how often each kind of answer came."""
+    """Asks etcd, and Quorate's servers round-robin. seen: how often each kind of answer came."""
 
     def __init__(self, seed: int, etcd: Wire, leader: Wire, *followers: Wire) -> None:
         self.seen: Counter[str] = Counter()

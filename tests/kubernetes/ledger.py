@@ -15,7 +15,7 @@ PAUSE_S = 0.05
 
 
 class Ledger:
-    """Creates ConfigMaps through the apiservers in turn, and watches them through the first, while in a `with`."""
+    """Creates ConfigMaps through the apiservers round-robin, and watches them through the first, while in a `with`."""
 
     def __init__(self, apis: list[Api]) -> None:
         self.acknowledged: dict[str, str] = {}

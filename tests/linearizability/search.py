@@ -99,8 +99,8 @@ class Search:
             return None
         path = [self._node(0, 0, self._problem.initial, (), None)]
         round_steps, retreat, farthest = float(ROUND_STEPS), RETREAT, 0
-        for turn in count():
-            self._taste = Random(turn) if turn else None
+        for attempt in count():
+            self._taste = Random(attempt) if attempt else None
             path = self._descend(path, self.steps + int(round_steps))
             if not path:
                 return None
@@ -119,7 +119,7 @@ class Search:
             for node in path[kept:]:
                 self._forget(node)
             del path[kept:]
-        raise AssertionError("the turns do not end")
+        raise AssertionError("the rounds do not end")
 
     def _descend(self, path: list[_Node], until_steps: int) -> list[_Node]:
         """Go on until everything is ordered or that many steps are taken: the path. [] if there is none."""

@@ -187,7 +187,7 @@ class Fellow(Host):
             self.net.news.append(News(self.net.now, self.name, member.name, effect.old_status, member.status))
 
     def receive(self, source: Source, message: object) -> None:
-        """A message arrives, and is heard at once or in its turn."""
+        """A message arrives, and is heard at once or after those before it."""
         if self.late_s:
             about_s = self.late_s * (0.5 + self.net.rng.random())
             self._heard_until = max(self._heard_until, self.net.now + about_s)

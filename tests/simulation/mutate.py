@@ -1,4 +1,4 @@
-"""Switch each guard off in turn: `python -m tests.simulation.mutate [--rows 1,2] [--seeds-max N] [--jobs N]`.
+"""Switch off one guard at a time: `python -m tests.simulation.mutate [--rows 1,2] [--seeds-max N] [--jobs N]`.
 
 A mutation has to be caught: by a simulated run that violates an invariant, does not converge or breaks the product; or,
 where its harm cannot show in a simulation, by the story of its row.  Ends with 0 if every one was, 1 if one survived, 2

@@ -64,7 +64,7 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
 
 @pytest.fixture(params=[*(pytest.param(one, marks=pytest.mark.long) for one in (RELEASE, LEVEL_2)), PREVIOUS])
 def earlier(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> tuple[str, str]:
-    """The command line of each earlier release in turn."""
+    """The command line of each earlier release."""
     return _program(tmp_path_factory, request.param)
 
 

@@ -77,7 +77,7 @@ REFRESH_S: Final = 5.0
 REFRESH_PAUSE_S: Final = 0.2
 REFRESH_TIMEOUT_S: Final = 1.0
 REPLACED_S: Final = 2.0
-"""If only another cluster answers for so long, calls wait no longer for the client's own."""
+"""If only another cluster answers for this long, calls wait no longer for the client's own."""
 
 _back_off = wait_random_exponential(multiplier=0.02, max=0.5)
 _REACHABLE: Final = frozenset({"alive", "suspect", "leaving"})

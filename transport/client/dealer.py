@@ -42,7 +42,7 @@ RECONNECT_MAX_MS: Final = 1_000
 """The upper bound of the exponential backoff between connection attempts."""
 
 SILENCE_MS: Final = 4_000
-"""A connection on which nothing comes for so long, not even the answer to a heartbeat, is given up."""
+"""A connection on which nothing comes for this long, not even the answer to a heartbeat, is given up."""
 
 _SEND_HWM_FRAMES: Final = 10_000
 _HEARTBEAT_MS: Final = 1_000
@@ -61,7 +61,7 @@ def make_context() -> zmq.SyncContext:
 
 
 def check_free(more: int = 0) -> None:
-    """Raise Unreachable when too few file descriptors are free for a first connection, and for so many more."""
+    """Raise Unreachable when too few file descriptors are free for a first connection, and `more` others."""
     _check_descriptors(_CONTEXT_DESCRIPTORS + _LINK_DESCRIPTORS + more)
 
 

@@ -107,7 +107,7 @@ TIMEOUT_MAX_S: Final = 1e9
 """About thirty years: a longer timeout in milliseconds does not fit into a request."""
 
 STALL_S: Final = 0.5
-"""A server that owes an answer for so long may have been stopped, or may no longer lead: the others are asked."""
+"""A server that owes an answer for this long may have been stopped, or may no longer lead: the others are asked."""
 
 WATCH_S: Final = 20.0
 """The timeout of a watch's first attempt.  The server may wait for changes during most of it."""
@@ -127,7 +127,7 @@ _OVER_RATE_PAUSE_S: Final = 0.1
 _LEGS: Final = 3
 """A command travels to the leader, and from there, by one link, to two others as a rule."""
 _PACE_FACTOR: Final = 2.0
-"""An answer may take so many times as long as those before it."""
+"""An answer may take this many times as long as those before it."""
 _PACE_MAX_S: Final = 10.0
 """The cap on the latency estimate: a server that took longer was paused, not slow."""
 _PACE_KEPT: Final = 0.8
@@ -429,9 +429,9 @@ class Calls:
         return max(0.0, self._paused_until - now)
 
     def waits_since(self, address: str) -> float | None:
-        """Since when a server has owed its oldest answer, watches aside; None when it owes none.
+        """The send time of a server's oldest unanswered request, watches aside; None if it has answered all.
 
-        It owes those too that others are asked for by now, until they are there.
+        A request that was sent again to another server counts too, until it is answered.
         """
         for sent in chain(self._late.values(), self._sent.values()):
             if sent.address == address and sent.calls[0].op != WATCH:

@@ -43,7 +43,7 @@ _LOOK_PERIOD_S = 0.05
 """The longest delay before a link reads what its receiver has sent back."""
 _LINGER_BYTES_MAX = 256 * 1024
 HANDSHAKE_HOLDS = 3
-"""A handshake with a server far away may take so many times as long as frames are held."""
+"""A handshake with a server far away may take this many times as long as frames are held."""
 _sessions = count(1)  # of the process: links made anew after a restart of their owner start new sessions too
 
 

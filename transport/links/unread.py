@@ -99,7 +99,7 @@ def borrowed(fd: int) -> Iterator[SocketType]:
 # --- answers ----------------------------------------------------------------------------------------------------------
 
 MEASURE_BYTES: Final = 64 << 10
-"""After so many bytes to a client, the kernel is asked how many it has taken."""
+"""After this many bytes to a client, the kernel is asked how many it has taken."""
 _OTHERS_MEASURED: Final = 4
 """How many other connections are measured again when the budget seems full: they may have read meanwhile."""
 

@@ -302,7 +302,7 @@ class Http2:
                 self._close(stream)
 
     def _on_settings(self, flags: int, payload: bytes) -> None:
-        """Only the window matters: our frames have the size that all accept, and our headers use no table."""
+        """Apply the peer's window size. Other settings are moot: our frames have the default size, and use no table."""
         if len(payload) % SETTING.size or (flags & ACK and payload):
             raise ProtocolError("a frame has the wrong size", Reason.FRAME_SIZE_ERROR)
         if len(payload) > SETTINGS_MAX * SETTING.size:

@@ -50,10 +50,10 @@ READ_BYTES_PER_TURN = 1 << 20
 """Once a turn's answers to queries pass this, the next query has to wait: heartbeats and writes come in between."""
 
 LIST_BYTES = READ_BYTES_PER_TURN // 64
-"""An answer to a list counts as at least so many bytes."""
+"""An answer to a list counts as at least this many bytes."""
 
 _QUERY_WEIGHT = 32
-"""A byte of a transaction counts for so many of an answer: the largest one fills a turn."""
+"""A byte of a transaction counts for this many of an answer: the largest one fills a turn."""
 LARGE_BYTES = READ_BYTES_PER_TURN // 8
 """The size from which an answer counts as large."""
 

@@ -26,7 +26,7 @@ PAGE_BYTES: Final = 512 << 10
 VIEWS_MAX: Final = 4
 """The limit on views, each of which may pin a whole old store.  One more evicts the least recently read."""
 UNREAD_S: Final = 60.0
-"""A view that is not read for so long is dropped."""
+"""A view that is not read for this long is dropped."""
 
 _log = logger("quorate.raft")
 

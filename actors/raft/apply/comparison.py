@@ -55,7 +55,7 @@ STEP_SHARE: Final = 0.25
 REST_AFTER_STALL_S: Final = 24 * 3600.0
 """A program's snapshot that holds the server up for long can cause an election, so it is asked for seldom."""
 PATIENCE_S: Final = 5.0
-"""A leader waits so long for the others, and twice as long as its own answer took."""
+"""A leader waits this long for the others, and twice as long as its own answer took."""
 
 Report = Callable[[dict[str, Any]], object]
 
@@ -182,7 +182,7 @@ class _Leadership:
 
 
 class Comparison:
-    """One server's part. Call ``tick`` with the core's, and at ``digester.due_at``.
+    """One server's part in comparing replicas. Call ``tick`` with the core's, and at ``digester.due_at``.
 
     heals: the state machine is the built-in store. ``send(server, message)`` may lose the message. ``make_snapshot()``
     begins one unless one is in the making.
@@ -537,7 +537,7 @@ class Comparison:
         return Verdict(question.term, question.round, differences, losers, agreed_index, equals, dispute)
 
     def _decide(self, round_: _Round, verdict: Verdict, dispute: Dispute) -> Verdict:
-        """The verdict of a round in which this server's store is right by an operator's word."""
+        """The verdict of a round in which this server's store is right by an operator's decision."""
         me = self._state.self_id
         states = {server: answer.state for server, answer in round_.answers.items() if answer.state}
         losers = [

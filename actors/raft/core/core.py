@@ -278,7 +278,7 @@ class RaftCore:
         self.is_halted = self.state.outbox.is_mute = True
 
     def quarantine(self, now: float, why: str) -> None:
-        """This server's store differs from the majority's (state.py)."""
+        """Quarantine this server, whose store differs from the majority's (state.py)."""
         self.abdicate(now)
         self.reads.fail_all()
         self.election.reset()

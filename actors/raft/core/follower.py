@@ -32,7 +32,7 @@ class Follower:
         self._foreign_level = 0
 
     def on_foreign_level(self, leader: str, level: int) -> None:
-        """This server does not know the level of the leader's log: say so once."""
+        """Report once that this server does not know the level of the leader's log."""
         if level != self._foreign_level:
             self._foreign_level = level
             _log.error(

@@ -122,7 +122,7 @@ class Journal(EngineJournal):
         return self._log[max(first - base, 1) : max(last - base + 1, 1)]
 
     def run(self, first: int, bytes_max: int) -> list[Entry]:
-        """Entries from ``first`` on, up to and including the one that reaches so many bytes."""
+        """Entries from ``first`` on, up to and including the one that reaches ``bytes_max``."""
         begin = end = first - self.anchor_index
         while end < len(self._log) and bytes_max > 0:
             bytes_max -= len(self._log[end][0])
@@ -130,7 +130,7 @@ class Journal(EngineJournal):
         return self._log[begin:end]
 
     def before_tail(self, index: int, entries_max: int, bytes_max: int) -> int:
-        """The index before the longest tail up to ``index`` that has at most so many entries and bytes."""
+        """The index before the longest tail up to ``index`` within ``entries_max`` and ``bytes_max``."""
         first = max(index - entries_max, self.anchor_index)
         for data, at, _ in reversed(self.entries(first + 1, index)):
             bytes_max -= len(data)

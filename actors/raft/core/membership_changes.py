@@ -95,7 +95,7 @@ class MembershipChanges:
             self._append(replace(configuration, dispute=dispute))
 
     def won(self) -> None:
-        """This server leads now, and the no-op of its term is in the log."""
+        """Called when this server has won an election, and the no-op of its term is in the log."""
         state = self._state
         configuration = state.configuration
         if configuration.recovered:

@@ -75,7 +75,7 @@ class Quarantine:
         self.refill_from, self.is_refilled = None, bool(self.why)
 
     def end(self) -> None:
-        """That snapshot is restored."""
+        """End the quarantine once that snapshot is restored."""
         self.why, self.is_refilled = "", False
 
 
@@ -107,7 +107,7 @@ class Freshness:
         self._waiting = self._waiting or self._latest
 
     def committed(self, now: float, before: int, commit: int) -> None:
-        """This server leads, and what is committed has grown."""
+        """Called when the commit index has advanced while this server leads."""
         if before <= self.applied_index:
             self.fresh_at = now
         self.heard(now, commit)
@@ -121,7 +121,7 @@ class Freshness:
             self.fresh_at, self._waiting = max(self.fresh_at, self._waiting[1]), self._latest
 
     def was_fresh(self, at: float) -> None:
-        """At this time this server had all that was committed."""
+        """Record a time at which this server had all committed entries."""
         self.fresh_at = max(self.fresh_at, at)
 
 
@@ -134,7 +134,7 @@ class Random(Protocol):
 
 
 PROMISES_MAX = 10_000
-"""So many messages wait for a stuck disk. Further ones are dropped, as if they were lost on the way."""
+"""This many messages wait for a stuck disk. Further ones are dropped, as if they were lost on the way."""
 
 
 class Outbox:

@@ -302,10 +302,10 @@ class Lifetime:
 
     @asynccontextmanager
     async def _traffic(self) -> AsyncIterator[None]:
-        """Meanwhile a watched key is written, and programs of both APIs take turns at a second lock."""
+        """Meanwhile a watched key is written, and programs of both APIs compete for a second lock."""
         is_over = False
 
-        async def take_turns(api: type[Contender]) -> None:
+        async def compete(api: type[Contender]) -> None:
             while not is_over:
                 contender = api(self._busy_lock, next(self._numbers), self._tasks)
                 await until(f"{contender} has the lock", lambda: contender.has_won)  # noqa: B023
@@ -314,7 +314,7 @@ class Lifetime:
                 contender.let_go.set()
                 await asyncio.wait([contender.task])
 
-        programs = [self._tasks.create_task(take_turns(api)) for api in APIS]
+        programs = [self._tasks.create_task(compete(api)) for api in APIS]
         yield
         is_over = True
         await asyncio.wait(programs)

@@ -16,7 +16,10 @@ from bench.workloads.steady_writer import SteadyWriter
 
 def test_a_size_over_a_limit_says_so(tmp_path: Path) -> None:
     """With the time until then; and a put that nobody answered is no quick one."""
-    costs = {700: Cost(took_s=1.5, put_s=0.25, turn_ms=3), 70_000: Cost(took_s=9, put_s=-1, turn_ms=40, refused="full")}
+    costs = {
+        700: Cost(took_s=1.5, put_s=0.25, stall_ms=3),
+        70_000: Cost(took_s=9, put_s=-1, stall_ms=40, refused="full"),
+    }
     lines = table(ScaleResult("today", look(tmp_path), {"leases": costs})).splitlines()
     assert "| leases | 700 | 1.50 s | 0.25 s | under 15 ms |" in lines[-2]
     assert "| leases | 70,000 | refused after 9.00 s: full | not answered | 40 ms |" in lines[-1]

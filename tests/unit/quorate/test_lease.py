@@ -16,7 +16,7 @@ from tests.support.waiting import DEADLINE_S
 
 TTL_S = 0.3
 DAY_S = 86_400.0
-TURNS = 9
+ITERATIONS = 9
 """Of the event loop: more than an answer takes to the one who has asked."""
 
 
@@ -166,7 +166,7 @@ async def test_two_that_wait_for_nobody_do_not_give_up_for_each_other() -> None:
     async with lock_of(store) as held:
         store.ends.clear()
         giving_up = asyncio.create_task(lock_of(store, 0).__aenter__())
-        for _ in range(2 * TURNS):
+        for _ in range(2 * ITERATIONS):
             await asyncio.sleep(0)
         asked, queue = store.granted, list(store.keys)
         store.ends.set()
@@ -242,15 +242,15 @@ async def test_a_task_that_is_cancelled_ends_wherever_it_is_with_a_lock() -> Non
             pass
         await asyncio.Event().wait()
 
-    for turns in range(3 * TURNS):
+    for iterations in range(3 * ITERATIONS):
         store = Leases()
         store.ends.clear()
         holding = asyncio.create_task(hold(store))
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
         holding.cancel()
         done, _ = await asyncio.wait([holding], timeout=TTL_S)
-        assert done, f"it goes on after it was cancelled at turn {turns}"
+        assert done, f"it goes on after it was cancelled at iteration {iterations}"
         assert holding.cancelled()
 
 
@@ -262,15 +262,15 @@ async def test_a_task_that_is_cancelled_as_it_loses_its_lock_ends() -> None:
             await lose(store, lock_of(store))
         await asyncio.Event().wait()
 
-    for turns in range(TURNS):
+    for iterations in range(ITERATIONS):
         store = Leases()
         holding = asyncio.create_task(hold(store))
         await store.refused.wait()
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
         holding.cancel()
         done, _ = await asyncio.wait([holding], timeout=TTL_S)
-        assert done, f"it goes on after it was cancelled {turns} turns after the renewal was refused"
+        assert done, f"it goes on after it was cancelled {iterations} iterations after the renewal was refused"
         assert holding.cancelled()
 
 
@@ -294,7 +294,7 @@ async def test_a_machine_that_slept_holds_nothing_until_it_has_asked(
             if has_ended:
                 store.alive.clear()
             await store.renewed.wait()
-            for _ in range(TURNS):
+            for _ in range(ITERATIONS):
                 await asyncio.sleep(0)
             assert [*seen, lease.is_held] == [True, False, True]
 

@@ -27,7 +27,7 @@ class Stream:
 
     async def start(self):
         self.first = asyncio.ensure_future(anext(self.results))
-        await turns()
+        await settle()
         return self
 
     async def aclose(self):
@@ -36,7 +36,7 @@ class Stream:
         await self.results.aclose()
 
 
-async def turns():
+async def settle():
     """Let all tasks run until they wait."""
     for _ in range(20):
         await asyncio.sleep(0)
@@ -62,7 +62,7 @@ async def test_a_failure_ends_the_later_requests():
     assert await stream.first == 0
     with pytest.raises(KeyError):
         await anext(stream.results)
-    await turns()
+    await settle()
     assert stream.begun[2].cancelled()
 
 
@@ -84,5 +84,5 @@ async def test_a_client_that_takes_a_result_may_send_one_more_request():
             future.set_result(None)
         await stream.first
         await anext(stream.results)
-        await turns()
+        await settle()
         assert len(stream.begun) == 4

@@ -82,7 +82,7 @@ async def test_a_quiet_watch_hears_its_revision_if_it_asks_for_that(server, monk
 
 
 async def test_the_creations_of_one_stream_do_not_wait_for_each_other(server):
-    """A thousand take fewer turns than that."""
+    """A thousand take fewer iterations of the event loop than that."""
     stream = await server.stream()
     for number in range(1_000):
         stream.create(b"%d" % number)

@@ -20,7 +20,7 @@ from storage.kv.protocol import encode
 from tests.unit.actors.gateway.data.harness import Desk
 from transport.protocol import Request, decode_payload, encode_payload
 
-TURNS_MAX = 20_000
+ITERATIONS_MAX = 20_000
 
 
 class WatchedStore(AsyncExitStack):
@@ -64,7 +64,7 @@ class WatchedStore(AsyncExitStack):
         await asyncio.sleep(0)
 
     async def until(self, holds):
-        for _ in range(TURNS_MAX):
+        for _ in range(ITERATIONS_MAX):
             if holds():
                 return
             await self.turn()

@@ -22,7 +22,7 @@ from tests.unit.actors.runtime.virtual_time import VirtualLoop
 from transport.wire import PROTOCOL_VERSION, Header, Origin, encode_body
 
 NAME = "busy"
-TURNS_PER_LINE = 3
+ITERATIONS_PER_LINE = 3
 
 
 async def main(folder: Path, seed: int) -> None:
@@ -31,7 +31,7 @@ async def main(folder: Path, seed: int) -> None:
     async with House(folder) as house:
         server = await house.start(NAME, cluster_id="c0")
         while True:
-            for _ in range(TURNS_PER_LINE):
+            for _ in range(ITERATIONS_PER_LINE):
                 status = (await server.ask(GossipStatusRequest())).value
                 tell(server, [accusation(server, status["incarnation"]), stranger(rng, status["lamport"])])
                 if rng.random() < 0.1:

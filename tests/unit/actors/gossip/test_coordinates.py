@@ -50,11 +50,11 @@ def plane(rng: random.Random, nodes: int) -> list[list[float]]:
 def converge(matrix: list[list[float]], rng: random.Random, *, late_s: float = 0.0) -> list[Coordinates]:
     """Everybody measures everybody, in a random order, again and again; one answer in three is `late_s` late."""
     hosts = [Coordinates(random.Random(rng.getrandbits(64))) for _ in matrix]
-    for turn in range(ROUNDS):
+    for step in range(ROUNDS):
         pairs = [(a, b) for a in range(len(hosts)) for b in range(len(hosts)) if a != b]
         rng.shuffle(pairs)
         for a, b in pairs:
-            rtt_s = matrix[a][b] + (late_s if turn % 3 == 2 else 0.0)
+            rtt_s = matrix[a][b] + (late_s if step % 3 == 2 else 0.0)
             assert hosts[a].observe(str(b), pack(hosts[b].own), rtt_s)
     return hosts
 

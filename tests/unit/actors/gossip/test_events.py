@@ -226,7 +226,7 @@ def test_37_events_of_one_time_are_told_apart_by_what_they_say() -> None:
 
 
 def test_claims_go_first() -> None:
-    """A message is filled with what is known of members; an event takes what room is left, and its turn comes."""
+    """A message is filled with what is known of members; an event takes what room is left, and is sent in the end."""
     me = Lone(*"abcdefgh")
     me.wait(30)
     for letter in "abcdefgh":

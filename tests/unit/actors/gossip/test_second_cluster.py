@@ -245,9 +245,9 @@ def test_an_address_that_is_in_no_settings_any_more_is_forgotten() -> None:
     net = Net(10, evolve(LOCAL, failed_reap_s=30.0))
     named, others = five(net, has_other_settings=True)
     remove(net, named)
-    for turn in range(8):
-        others[turn % 2].peers = (others[1 - turn % 2].address,)
-        others[turn % 2].start()
+    for step in range(8):
+        others[step % 2].peers = (others[1 - step % 2].address,)
+        others[step % 2].start()
         net.run(5)
     before = net.sent["gossip.join"]
     net.run(20)

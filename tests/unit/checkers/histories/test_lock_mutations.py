@@ -71,7 +71,7 @@ class Service:
 
 @st.composite
 def kept_histories(draw: st.DrawFn) -> list[Operation]:
-    """Some holders in turn, who give the lock back, or are not heard any more, and try to write when it is over."""
+    """Successive holders, who give the lock back, or are not heard any more, and try to write when it is over."""
     service = Service()
     for number in range(1, draw(st.integers(1, 4)) + 1):
         client = f"c{number}"

@@ -63,7 +63,7 @@ KEPT = {
 }  # fmt: skip
 
 BROKEN: dict[str, tuple[History, Enum, str]] = {
-    "two hold it in turns": (
+    "two hold it one after the other": (
         tell(acquire(5), acquire(6, "b"), holder(5)),
         LockPromise.EXCLUSIVE,
         "a lower token after a higher one: #2 acquire 'lock' → 6 of b",

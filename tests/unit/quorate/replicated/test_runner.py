@@ -233,7 +233,7 @@ async def test_a_slow_call_gets_its_turn_beside_a_busy_writer() -> None:
         assert busy.commits < 50
         await busy.run(lambda tx: tx.add("n", 1))
     assert slow.commits == 2
-    assert len(slow.store) == 1, "no turn is left"
+    assert len(slow.store) == 1, "no reservation is left"
 
 
 async def test_a_lost_lock_fences_a_call() -> None:

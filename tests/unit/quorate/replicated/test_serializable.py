@@ -25,9 +25,9 @@ from tests.serializability.checker import AnomalyError, Call, check
 from tests.serializability.venue import Venue
 
 
-async def pause(turns: int) -> None:
+async def pause(iterations: int) -> None:
     """Let other tasks run."""
-    for _ in range(turns):
+    for _ in range(iterations):
         await asyncio.sleep(0)
 
 

@@ -44,7 +44,7 @@ def rows(do: Do) -> list[dict[str, object]]:
 
 
 @pytest.mark.long
-def test_a_users_afternoon(do: Do, ports: int) -> None:
+def test_cluster_commands_start_kill_pause_and_stop_servers(do: Do, ports: int) -> None:
     """Up, a look, a kill, up again, a pause, a partition, down: each does what it says, and says what it did."""
     up = do("up", "3", "--base-port", str(ports))
     assert up.code == 0, up
@@ -74,7 +74,7 @@ def test_a_users_afternoon(do: Do, ports: int) -> None:
 
 
 @pytest.mark.slow
-def test_partition_and_heal(do: Do, ports: int) -> None:
+def test_a_partitioned_leader_steps_down_and_healing_restores_agreement(do: Do, ports: int) -> None:
     """A leader cut off from both others steps down; healed, all agree again. One way cuts one way."""
     assert do("up", "3", "--base-port", str(ports)).code == 0
     old = next(row for row in rows(do) if row["role"] == "leader")
@@ -96,7 +96,7 @@ def test_partition_and_heal(do: Do, ports: int) -> None:
     assert "A,B" in wrong.err
 
 
-def test_what_is_wrong_is_said(do: Do, ports: int, tmp_path: Path) -> None:
+def test_cluster_commands_report_usage_errors(do: Do, ports: int, tmp_path: Path) -> None:
     """No cluster, a taken port, an unknown server, other options: one line each, and nothing was started."""
     nothing = do("status")
     assert nothing.code == 1

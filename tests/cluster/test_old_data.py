@@ -216,7 +216,7 @@ def test_keys_and_tokens(left: Left) -> None:
             answer.value.close()
 
 
-def test_the_releases_take_turns(cluster: Cluster, earlier: tuple[str, str]) -> None:
+def test_releases_alternate_on_one_data_directory(cluster: Cluster, earlier: tuple[str, str]) -> None:
     """An upgrade that is taken back, and made after all: each opens what the other one leaves when it is killed.
 
     That can be done until every server has the new release.

@@ -63,7 +63,7 @@ def test_stale_reads_are_local(shared: Cluster) -> None:
         assert server.cli("kv", "get", "stale/key", "--consistency", "stale", "--format", "json").json["age_s"] >= 0
 
 
-def test_a_users_commands(shared: Cluster) -> None:
+def test_kv_commands_print_results_and_set_exit_codes(shared: Cluster) -> None:
     """put, get, cas, list, delete, with their exit codes; data on stdout, talk on stderr."""
     server, other = shared.followers()
     assert server.cli("kv", "put", "user/a", "1").code == 0
@@ -86,7 +86,7 @@ def test_a_users_commands(shared: Cluster) -> None:
     assert other.cli("kv", "delete", "user/a").code == 1
 
 
-def test_a_users_transaction(shared: Cluster) -> None:
+def test_kv_txn_gives_a_key_to_the_first_client_only(shared: Cluster) -> None:
     """The first client takes the key; the other one is told what is there, and the exit code says who lost."""
     server, other = shared.followers()
     take = {

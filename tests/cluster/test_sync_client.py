@@ -84,7 +84,7 @@ def test_a_key_lives_as_long_as_its_lease(client: SyncClient) -> None:
         assert client.kv.get("leased") is None
 
 
-def test_threads_take_turns_with_a_lock(client: SyncClient) -> None:
+def test_threads_hold_a_lock_one_at_a_time(client: SyncClient) -> None:
     """One at a time, each with a higher token; who does not want to wait for ever says so."""
     inside, tokens = threading.Lock(), []
 

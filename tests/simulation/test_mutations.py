@@ -51,7 +51,7 @@ def test_every_row_of_the_engines_defects_has_a_mutation() -> None:
     assert {one.row for one in ALL} == set(range(1, 23))
 
 
-def test_names_are_told_apart() -> None:
+def test_mutation_names_are_unique() -> None:
     """A name stands for one mutation."""
     assert len({one.name for one in ALL}) == len(ALL)
 

@@ -219,7 +219,7 @@ def test_long_queries_among_short_ones() -> None:
     assert [position for position, answer in enumerate(answers) if answer != NOT_NOW] == [0, 1, 2, 3, 100, 101, 102]
 
 
-def test_queries_that_pass_over_many_keys_take_turns() -> None:
+def test_queries_that_pass_over_many_keys_are_spread_over_turns() -> None:
     """Each may look at a thousand newer keys for an answer of a few bytes: a turn has 64 of them."""
     machine = SessionMachine(KeyValueStore())
     machine.apply(RAW + put("key", b""))

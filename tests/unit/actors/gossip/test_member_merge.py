@@ -50,7 +50,7 @@ def belief(said: Claim) -> tuple[object, ...]:
 
 
 @given(st.lists(claims(), min_size=1, max_size=4))
-def test_order_does_not_matter(said: list[Claim]) -> None:
+def test_claims_merge_alike_in_any_order(said: list[Claim]) -> None:
     """The merge is commutative and associative, so all members come to believe the same."""
     beliefs = {belief(reduce(merge, order)) for order in permutations(said)}
 
@@ -67,7 +67,7 @@ def test_a_claim_heard_twice_changes_nothing(first: Claim, second: Claim) -> Non
 
 
 @given(claims(), claims())
-def test_nothing_goes_back(first: Claim, second: Claim) -> None:
+def test_a_merge_lowers_neither_incarnation_nor_lamport_time(first: Claim, second: Claim) -> None:
     """Neither incarnation nor Lamport time is ever lowered."""
     merged = merge(first, second)
 
@@ -82,7 +82,7 @@ def test_a_claim_survives_the_wire(said: Claim) -> None:
     assert claim_error(said) == ""
 
 
-def test_statuses() -> None:
+def test_liveness_and_intent_determine_the_status() -> None:
     """Every pair of liveness and intent, as it is shown: a leaver is never shown as failed."""
     shown = {
         (liveness, intent): claim("a", liveness=liveness, intent=intent).status
@@ -116,7 +116,7 @@ def test_accusers_are_bounded_and_better_evidence_replaces() -> None:
     assert len(add_accusers((), many)) == ACCUSERS_MAX
 
 
-def test_limits() -> None:
+def test_a_claim_beyond_a_limit_gets_its_error() -> None:
     """Each limit of a claim, by its line."""
     broken = [
         claim(""),

@@ -67,7 +67,7 @@ def test_a_change_is_whole_or_nothing() -> None:
 
 
 @pytest.mark.parametrize("bad", [{"": "v"}, {"a=b": "v"}, {"a\n": "v"}, {"a": "\x1b[2J"}, {"a": "v" * 600}])
-def test_tags_that_cannot_be(bad: Tags) -> None:
+def test_invalid_tags_are_refused(bad: Tags) -> None:
     """A name of nothing, one that could not be read back, what would move a cursor, and too much."""
     error = tags_error(bad)
 

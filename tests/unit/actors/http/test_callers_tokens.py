@@ -100,7 +100,9 @@ async def test_every_route_but_the_open_ones_asks_for_a_token(secured: Http) -> 
         (SHOP, "GET", "/v1/members", 200),
     ],
 )
-async def test_a_role_and_prefixes(secured: Http, token: str, method: str, path: str, status: int) -> None:
+async def test_a_token_allows_only_its_role_and_prefixes(
+    secured: Http, token: str, method: str, path: str, status: int
+) -> None:
     """The refusal names the token and says what it is for."""
     answered, body = await secured(method, path, headers=bearer(token))
     assert answered == status
@@ -222,7 +224,7 @@ async def test_a_file_that_breaks_changes_nothing(
 @given(st.lists(st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0"), min_size=1), max_size=3))
 @settings(max_examples=25)
 @example(["\x7f", "😀", '"\\\n'])
-def test_any_prefix_is_kept(prefixes: list[str]) -> None:
+def test_a_generated_token_file_reads_back_with_any_prefix(prefixes: list[str]) -> None:
     """A file that could not be read again would stop every server that has it."""
     with TemporaryDirectory() as folder:
         file = Path(folder, "tokens.toml")

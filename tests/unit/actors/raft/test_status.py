@@ -38,7 +38,7 @@ def test_a_server_in_no_configuration_knows_of_no_quorum() -> None:
         ([], False, "NO: this server is in no Raft configuration"),
     ],
 )
-def test_the_quorum_in_the_table(voters: list[str], quorum: bool, words: str) -> None:
+def test_the_status_table_explains_the_quorum(voters: list[str], quorum: bool, words: str) -> None:
     """What is wrong is said, and what that means."""
     shown = status_view(
         {

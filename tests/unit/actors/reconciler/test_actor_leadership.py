@@ -189,7 +189,7 @@ def test_e3_a_change_that_was_refused_is_made_once_it_can_be() -> None:
     assert [stage.step() for _ in range(2)] == ["remove z", "add_standby Z"]
 
 
-def test_e3_refused_changes_take_turns() -> None:
+def test_e3_refused_changes_are_retried_round_robin() -> None:
     """E3: of two that are refused neither keeps the other from being tried."""
     stage = full_cluster()
     stage.become("alive", "c")

@@ -55,7 +55,7 @@ def test_the_search_alone_knows_too(operations: list[Operation]) -> None:
         assert (found is not None) == has_order(operations, Register())
 
 
-def test_taking_turns_loses_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_search_in_short_rounds_gives_the_same_verdicts(monkeypatch: pytest.MonkeyPatch) -> None:
     """A search that starts anew every few steps still ends, and with the right answer."""
     monkeypatch.setattr(search, "ROUND_STEPS", 5)
 

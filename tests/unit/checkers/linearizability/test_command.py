@@ -48,7 +48,7 @@ def test_a_linearizable_history_is_one_line(file: Path, capsys: pytest.CaptureFi
     assert capsys.readouterr().out.startswith("3 operations of 1 clients on 2 keys: linearizable")
 
 
-def test_a_budget_too_small_is_said(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_checker_reports_too_small_a_budget(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Undecided is no yes: 3."""
     POSSIBLE["a write and its read"].save(file)
 

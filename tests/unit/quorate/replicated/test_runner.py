@@ -224,7 +224,7 @@ async def test_a_drained_range_shows_a_row_that_is_put_back() -> None:
     assert (client.commits, len(client.store)) == (1, 1)
 
 
-async def test_a_slow_call_gets_its_turn_beside_a_busy_writer() -> None:
+async def test_a_slow_call_commits_beside_a_busy_writer() -> None:
     """The writer reads nothing, so it never loses by itself."""
     slow = Direct()
     busy = Direct(slow.store)

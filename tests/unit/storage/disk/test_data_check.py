@@ -150,7 +150,7 @@ def test_a_damaged_keyring_is_found(folder: Path) -> None:
         (EACCES, "do this as the server's user"),
     ],
 )
-def test_a_directory_that_cannot_be_locked(
+def test_check_gives_advice_if_it_cannot_lock_the_directory(
     folder: Path, monkeypatch: pytest.MonkeyPatch, number: int, advice: str
 ) -> None:
     """The way out is another user's only where another user could write."""

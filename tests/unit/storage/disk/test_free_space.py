@@ -60,7 +60,7 @@ async def test_a_store_that_was_emptied_gets_small_without_a_write(tmp_path: Pat
     assert (found.snapshot, found.entries) == (snapshot(41, 1, 41, 1), entries(42, 43))
 
 
-def test_writes_go_on_between_the_steps(tmp_path: Path) -> None:
+def test_writes_go_on_while_the_file_shrinks(tmp_path: Path) -> None:
     """What moves is still there, whichever page of the file it lay in."""
     db = new_journal(tmp_path)
     db.write(turn(hard_state=1))
@@ -120,7 +120,7 @@ def test_room_that_is_needed_again_soon_is_kept(tmp_path: Path) -> None:
     assert min(sizes) >= 10
 
 
-def test_members_that_were_forgotten(tmp_path: Path) -> None:
+def test_serf_db_shrinks_after_members_are_forgotten(tmp_path: Path) -> None:
     """serf.db as well."""
     SerfDb.create(tmp_path / "serf.db", "s1")
     db = SerfDb(tmp_path / "serf.db")
@@ -164,7 +164,7 @@ class TestFilesOfAnEarlierRelease:
             checked = subprocess.run(check, capture_output=True, text=True, check=False)
             assert checked.returncode == 0, checked
 
-    def test_without_room_they_stay_as_they_are(
+    def test_files_stay_unchanged_if_the_disk_has_no_room(
         self, left: list[Path], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
     ) -> None:
         """The server starts, and says what to do."""

@@ -104,7 +104,7 @@ class TestWhileTheServerRuns:
         assert expected.entries[-1][1] == 49 + writes
         assert stored(killed(journal, tmp_path)) == expected
 
-    def test_it_may_be_removed_again_and_again(self, tmp_path: Path, journal: RaftDb) -> None:
+    def test_removing_the_log_repeatedly_loses_no_write(self, tmp_path: Path, journal: RaftDb) -> None:
         for index in range(50, 60):
             log_of(journal._path.parent).unlink()
             journal.write(turn(append=entries(index, index)))
@@ -177,7 +177,7 @@ class TestAfterAKill:
     """The log holds what was acknowledged last, and SQLite would open any file with any log, or without."""
 
     @pytest.mark.parametrize("what", AFTER_A_KILL)
-    def test_what_does_not_belong_together_is_refused(
+    def test_a_file_and_a_log_that_do_not_match_are_refused(
         self, tmp_path: Path, journal: RaftDb, older: Path, what: str
     ) -> None:
         folder = killed(journal, tmp_path)

@@ -31,7 +31,7 @@ def outcome(command: bytes, frames: int = 0, level: int = LEVEL) -> tuple[list[b
 
 
 @pytest.mark.parametrize("depth", [100, 510, 515, 800])
-def test_servers_with_other_stacks_agree(depth: int) -> None:
+def test_results_do_not_depend_on_stack_depth(depth: int) -> None:
     """Also about a command that is cut short."""
     for command in (nested_put(depth), nested_txn(depth), nested_put(depth)[:-1]):
         assert outcome(command) == outcome(command, frames=300)

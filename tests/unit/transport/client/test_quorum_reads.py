@@ -72,7 +72,7 @@ def test_without_a_majority_of_one_term_a_read_goes_the_common_way(attestations:
     assert bench.reads.begin(PATIENCE_S + PAUSE_S, again, A, [B])
 
 
-def test_of_five_two_followers_are_needed() -> None:
+def test_a_read_among_five_voters_needs_two_followers() -> None:
     """One alone is no majority with the leader."""
     bench = AttestedBench()
     promise = bench.read(B, C)
@@ -113,7 +113,7 @@ def test_a_lost_connection_and_a_closed_client_leave_no_read_behind() -> None:
     assert closed.error is not None
 
 
-def test_without_a_connection_nothing_is_begun() -> None:
+def test_no_quorum_read_begins_without_a_connection() -> None:
     """It is the caller's to ask the common way."""
     bench = AttestedBench()
     bench.connected = False

@@ -167,7 +167,7 @@ def test_new_commands_wait_while_an_old_one_is_open_for_long() -> None:
     assert (acknowledged, first, len(commands)) == (2, SEQUENCES_MAX + 1, 1)
 
 
-def test_outcomes_that_are_no_results() -> None:
+def test_a_command_without_a_result_fails_or_is_sent_again() -> None:
     """The state machine failed: that is the answer.  Not now: asked again.  Answered before: an answer to nobody."""
     bench = Bench()
     bench.open()

@@ -129,7 +129,7 @@ def test_a_restarted_follower_reads_nothing_before_its_log_was_compared() -> Non
 # --- whom it does not follow ------------------------------------------------------------------------------------------
 
 
-def test_it_gives_that_leader_no_answer() -> None:
+def test_a_diverged_server_does_not_answer_that_leader() -> None:
     """A leader that needs its acknowledgements, for entries or for its lead, learns by the silence that it has none."""
     stage = diverged_stage()
 
@@ -143,7 +143,7 @@ def test_it_gives_that_leader_no_answer() -> None:
 
 @pytest.mark.parametrize("pre", [True, False])
 @pytest.mark.parametrize(("candidate", "granted"), [("s2", False), ("s0", True)])
-def test_it_gives_that_leader_no_vote(pre: bool, candidate: str, granted: bool) -> None:
+def test_a_diverged_server_does_not_vote_for_that_leader(pre: bool, candidate: str, granted: bool) -> None:
     """However long its log is; others get it, as by Raft."""
     stage = diverged_stage()
     stage.now += 2 * stage.timing.election_max_s
@@ -155,7 +155,7 @@ def test_it_gives_that_leader_no_vote(pre: bool, candidate: str, granted: bool) 
 
 
 @pytest.mark.parametrize("index", [COMMITTED, 9])
-def test_it_takes_no_snapshot_of_that_leader(index: int) -> None:
+def test_a_diverged_server_takes_no_snapshot_of_that_leader(index: int) -> None:
     """It may be the last one to have what was acknowledged."""
     stage = diverged_stage()
     chunk = SnapshotChunk(2, index, 2, b"", 0, 1, 0, b"")
@@ -265,7 +265,7 @@ def test_it_ends_with_a_leader_that_has_all_that_is_committed() -> None:
     assert stage["s1"].reads_answered == 1
 
 
-def test_it_ends_when_it_leads_itself() -> None:
+def test_divergence_ends_when_the_server_leads() -> None:
     """Others have voted for its log."""
     stage = diverged_stage()
     stage.now += 2 * stage.timing.election_max_s
@@ -279,7 +279,7 @@ def test_it_ends_when_it_leads_itself() -> None:
     "elections", [0, 1, 3], ids=["its term is older", "its term is the others'", "its term is newer"]
 )
 @pytest.mark.parametrize("servers", [3, 5])
-def test_a_majority_settles_it(elections: int, servers: int) -> None:
+def test_a_majority_keeps_diverged_servers_from_leading(elections: int, servers: int) -> None:
     """A majority is put back and goes on. Servers that have what it lost come later: none leads or answers reads.
 
     Where its term is the newest its log is, too, so that it may well be elected: those who contradict it depose it.

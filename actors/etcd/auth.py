@@ -15,7 +15,7 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.methods import Needs
 from actors.gateway.admission.admission import Admission, Reason
 from actors.gateway.admission.admission import Caller as BaseCaller
-from actors.gateway.admission.lease_guard import store_checks
+from actors.gateway.admission.lease_rights import store_checks
 from actors.gateway.admission.permissions import EVERY_KEY, keys_in
 from storage.kv.keys import key_bytes
 

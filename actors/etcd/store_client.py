@@ -21,7 +21,7 @@ from typing import Any, Final
 from attrs import define, field, frozen
 from msgspec.structs import replace
 
-from actors.gateway.admission.lease_guard import limited
+from actors.gateway.admission.lease_rights import limited
 from storage.kv import etcd_protocol as etcd
 from storage.kv import etcd_rules as rules
 from storage.kv.etcd_protocol import EtcdError

@@ -61,7 +61,7 @@ from transport.wire import Json
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from actors.gateway.admission.store_guard import StoreGuard
+    from actors.gateway.admission.store_filter import StoreFilter
     from actors.gateway.operations.metrics import Samples
     from actors.gateway.operations.server_interface import Server
 
@@ -85,12 +85,12 @@ class Gateway(Actor):
         server: Server,
         limits: GatewayLimits | None = None,
         admission: Admission | None = None,
-        guard: StoreGuard | None = None,
+        store_filter: StoreFilter | None = None,
     ) -> None:
         super().__init__(context)
         self._admission = admission or Admission(identity=server.identity)
         self._server = server
-        self._guard = guard
+        self._store_filter = store_filter
         self._app = server.identity.app
         self._limits = limits or GatewayLimits()
         first_key = context.incarnation << _KEYS_PER_INCARNATION_BITS
@@ -181,8 +181,8 @@ class Gateway(Actor):
         if self._stopping.is_set():
             log_answer(self._change_of(msg, sender, role), NO_GATEWAY)
             self.context.reply(sender, Response(msg.id, NO_GATEWAY, b"", _STOPPING))
-        elif self._guard and self._guard.refuses(msg):
-            self.context.reply(sender, Response(msg.id, Code.REFUSED, b"", self._guard.why))
+        elif self._store_filter and self._store_filter.refuses(msg):
+            self.context.reply(sender, Response(msg.id, Code.REFUSED, b"", self._store_filter.why))
         elif msg.op in _FOR_RAFT:
             if msg.op == RESTORE_STEP and not only_stages(msg.payload):
                 self._commits[sender, msg.id] = self._change_of(msg, sender, role)

@@ -18,7 +18,7 @@ from aiohttp.typedefs import Handler
 
 from actors.events.stream import CURSOR
 from actors.gateway.admission.budget import FREE_BYTES
-from actors.gateway.admission.lease_guard import NoLeasesError, with_rights
+from actors.gateway.admission.lease_rights import NoLeasesError, with_rights
 from actors.gateway.admission.permissions import EVERY_KEY
 from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.gateway.data.watches import WATCH

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from types import ModuleType
 
     from actors.gateway.admission.admission import Admission
-    from actors.gateway.admission.store_guard import StoreGuard
+    from actors.gateway.admission.store_filter import StoreFilter
     from actors.gateway.operations.server_interface import Server
     from actors.gossip.actor import Process
     from actors.keyring.keyring import Keyring
@@ -196,7 +196,7 @@ class Wiring:
     def _gateway(self, context: Context) -> Actor:
         from actors.gateway.actor import Gateway
 
-        return Gateway(context, server=self.server, admission=self._admission, guard=self._guard)
+        return Gateway(context, server=self.server, admission=self._admission, store_filter=self._store_filter)
 
     @cached_property
     def _admission(self) -> Admission:
@@ -210,11 +210,11 @@ class Wiring:
         )
 
     @cached_property
-    def _guard(self) -> StoreGuard | None:
+    def _store_filter(self) -> StoreFilter | None:
         """Made once, before Raft starts: a program may take the last object of its factory for the one in use."""
-        from actors.gateway.admission.store_guard import guard_for
+        from actors.gateway.admission.store_filter import filter_for
 
-        return guard_for(self.machine()) if self.machine else None
+        return filter_for(self.machine()) if self.machine else None
 
     def _http(self, context: Context, *, address: str) -> Actor:
         from actors.http.actor import HttpActor

@@ -2,8 +2,8 @@
 
 - admission.py: the caller, its rights, and how often and how long it may call
 - permissions.py: the operations and keys that a client's role allows; tokens.py: the file of bearer tokens
-- lease_guard.py: sends a client's rights to the store with its requests about leases
-- store_guard.py: refusing the store's requests where a program's own state machine runs
+- lease_rights.py: sends a client's rights to the store with its requests about leases
+- store_filter.py: refusing the store's requests where a program's own state machine runs
 - budget.py, memory.py: the memory that clients may take, and waiting for it
 - fair_queue.py: the round-robin queue in which reservations, large requests and long reads wait
 - rate_limit.py, request_limits.py: --rate-limit, and the gateway's fixed limits

@@ -18,7 +18,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol, Self, TypeVar
 
 from actors.gateway.admission.budget import Pool, Slots
-from actors.gateway.admission.lease_guard import NoLeasesError, rights_of, with_rights
+from actors.gateway.admission.lease_rights import NoLeasesError, rights_of, with_rights
 from actors.gateway.admission.memory import Memory, Reader, Reservation
 from actors.gateway.admission.pacing import UNPACED_BYTES_MAX, DecodeThrottle
 from actors.gateway.admission.permissions import why_refused

@@ -1,7 +1,7 @@
 """Which role and which keys a request needs.  Key files and HTTP's tokens follow the same rules.
 
 Prefixes are of the key-value store.  A request that tells of all keys, or changes something else than keys, needs a
-holder whose prefixes allow every key.  The store itself judges requests about leases (lease_guard.py).
+holder whose prefixes allow every key.  The store itself judges requests about leases (lease_rights.py).
 """
 
 from __future__ import annotations

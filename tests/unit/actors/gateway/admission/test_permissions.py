@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from actors.app import STORE
-from actors.gateway.admission.lease_guard import NoLeasesError, rights_of, with_rights
+from actors.gateway.admission.lease_rights import NoLeasesError, rights_of, with_rights
 from actors.gateway.admission.permissions import why_refused
 from actors.gateway.admission.rate_limit import RateLimit
 from actors.gateway.operations.operations import Operations

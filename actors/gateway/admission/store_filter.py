@@ -23,7 +23,7 @@ from transport.util.decoding import UNDECODABLE
 
 
 @frozen
-class StoreGuard:
+class StoreFilter:
     """For an app without the store.  is_declared: its class says that none of its commands looks like the store's."""
 
     app: str
@@ -52,11 +52,11 @@ class StoreGuard:
         return _any_decodes(decode_command, commands) or _any_decodes(decode_query, queries)
 
 
-def guard_for(machine: StateMachine) -> StoreGuard | None:
-    """The guard for a new state machine; None if it takes the store's commands."""
+def filter_for(machine: StateMachine) -> StoreFilter | None:
+    """The filter for a new state machine; None if it takes the store's commands."""
     declared = getattr(machine, "has_store", None)
     has_store = declared if isinstance(declared, bool) else _has_store(machine)
-    return None if has_store else StoreGuard(type(machine).__name__, declared is False)
+    return None if has_store else StoreFilter(type(machine).__name__, declared is False)
 
 
 def _has_store(machine: StateMachine) -> bool:

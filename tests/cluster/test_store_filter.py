@@ -8,7 +8,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from actors.gateway.admission.store_guard import guard_for
+from actors.gateway.admission.store_filter import filter_for
 from quorate import Client, KeyValue, Node, NodeConfig, Refused, SyncClient
 from quorate.testing import Servers, quorate_servers  # noqa: F401
 from storage.kv.protocol import delete
@@ -72,7 +72,7 @@ async def test_every_client_is_refused_and_the_same_bytes_of_the_program_are_not
 
 def test_which_classes_have_a_store():
     """The class's own word goes before what it holds."""
-    assert [one for one in (Subclass, Wrapper, Holder, Guests, Private) if guard_for(one())] == [Guests, Private]
+    assert [one for one in (Subclass, Wrapper, Holder, Guests, Private) if filter_for(one())] == [Guests, Private]
 
 
 def test_a_wrapped_store_serves_keys():

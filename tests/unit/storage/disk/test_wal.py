@@ -188,7 +188,7 @@ class TestAfterAKill:
             with pytest.raises(CorruptFile, match=complaint):
                 RaftDb(folder / "raft.db")
 
-    def test_check_says_it_too(self, tmp_path: Path) -> None:
+    def test_check_reports_a_lost_log(self, tmp_path: Path) -> None:
         """Of both files."""
         data_dir = DataDir.open(tmp_path / "data")
         for _ in range(2):

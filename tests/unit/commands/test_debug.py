@@ -17,7 +17,7 @@ from tests.support.archives import extract
 from tests.unit.commands.fakes import Play
 
 
-def test_a_bundle_into_a_pipe(play: Play, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_piped_bundle_is_alone_on_stdout(play: Play, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As with `backup -`: the archive alone is on stdout, what is said of it on stderr, and no file is made."""
     monkeypatch.chdir(tmp_path)
     play.answers = {name: {} for name in OPERATIONS} | {
@@ -34,7 +34,7 @@ def test_a_bundle_into_a_pipe(play: Play, tmp_path: Path, monkeypatch: pytest.Mo
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_handler_with_several_commands(play: Play, tmp_path: Path) -> None:
+def test_a_bundle_hides_all_commands_of_a_handler(play: Play, tmp_path: Path) -> None:
     """It is taken out of what was logged as a whole, and nothing else is."""
     command = "sh -c 'cd /; N=5; notify --password=hunter2'"
     play.answers = {name: {} for name in OPERATIONS} | {
@@ -53,7 +53,7 @@ def test_a_handler_with_several_commands(play: Play, tmp_path: Path) -> None:
     assert json.loads((folder / "actors.dead_letters.json").read_text()) == [{"why": f"{REDACTED} has failed"}]
 
 
-def test_who_lives_at_a_dead_members_address_does_not_answer_for_it(play: Play, tmp_path: Path) -> None:
+def test_a_server_at_a_dead_members_address_does_not_answer_for_it(play: Play, tmp_path: Path) -> None:
     """Its answers are in the bundle once, under its own name."""
     dead = {"name": "old", "id": "fedcba9876543210", "address": "127.0.0.1:1", "status": "failed"}
     play.answers = {name: {} for name in OPERATIONS} | {
@@ -73,7 +73,7 @@ def test_who_lives_at_a_dead_members_address_does_not_answer_for_it(play: Play, 
         assert b"one (0123456789abcdef) lives at 127.0.0.1:1 now" in errors.read()
 
 
-def test_bytes_are_not_for_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_binary_output_to_a_terminal_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither a backup nor a bundle."""
     monkeypatch.setattr(sys.stdout, "isatty", lambda: False)
     assert OUTPUT_PATH.convert("-", None, None) == "-"

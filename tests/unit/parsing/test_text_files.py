@@ -60,7 +60,7 @@ def sample(request: pytest.FixtureRequest) -> tuple[str, Callable[[Path], Any], 
 
 
 @pytest.mark.parametrize("save", SAVED.values(), ids=SAVED)
-def test_however_it_is_saved(
+def test_a_file_reads_the_same_however_it_is_saved(
     tmp_path: Path, sample: tuple[str, Callable[[Path], Any], type[Exception]], save: Callable[[str], bytes]
 ) -> None:
     """It says the same."""
@@ -72,7 +72,9 @@ def test_however_it_is_saved(
     assert read(saved) == read(plain)
 
 
-def test_another_code_page(tmp_path: Path, sample: tuple[str, Callable[[Path], Any], type[Exception]]) -> None:
+def test_a_file_in_another_code_page_is_refused_with_its_line(
+    tmp_path: Path, sample: tuple[str, Callable[[Path], Any], type[Exception]]
+) -> None:
     """Which one it is, nobody can tell: the line is named, and what to do."""
     text, read, error = sample
     path = tmp_path / "saved"
@@ -107,7 +109,7 @@ def test_any_file_is_read_or_refused(
         ("bind = 127.0.0.1:7946", "column 13): text needs quotes, and true and false have small letters"),
     ],
 )
-def test_what_people_type_where_toml_wants_something_else(tmp_path: Path, line: str, why: str) -> None:
+def test_a_character_that_toml_refuses_is_named(tmp_path: Path, line: str, why: str) -> None:
     """Some of it cannot be seen: it is named."""
     path = tmp_path / "typed"
     path.write_text(f"# ä\n{line}\n", "utf-8")
@@ -117,7 +119,7 @@ def test_what_people_type_where_toml_wants_something_else(tmp_path: Path, line: 
 
 
 @pytest.mark.parametrize("open_", ["a = " + "[" * 50_000, "a = " + "{a=" * 50_000, "[" * 50_000])
-def test_nested_too_deeply(
+def test_a_file_nested_too_deeply_is_refused(
     tmp_path: Path, sample: tuple[str, Callable[[Path], Any], type[Exception]], open_: str
 ) -> None:
     """Refused as any other that makes no sense."""
@@ -130,7 +132,7 @@ def test_nested_too_deeply(
 
 
 @pytest.mark.parametrize("line", ["%sa = 1", "[%sa]", "t = {%sa = 1}", "# don't\nt = {'%sa' . %sa = 1}"])
-def test_a_key_of_many_parts(tmp_path: Path, line: str) -> None:
+def test_a_key_of_too_many_parts_is_refused(tmp_path: Path, line: str) -> None:
     """A line of a megabyte would take all memory of the machine, and is refused before anything is made of it."""
     path = tmp_path / "deep"
     for _, read, error in list(FILES.values())[:3]:
@@ -148,7 +150,7 @@ def test_toml_allows_dots_in_strings_and_comments(tmp_path: Path) -> None:
     assert _config(path) == {"name": f'"{dots}"', "peers": [dots, dots, dots]}
 
 
-def test_a_file_that_is_something_else(tmp_path: Path) -> None:
+def test_a_huge_file_is_refused_unread(tmp_path: Path) -> None:
     """A database, say: it is not read to its end."""
     path = tmp_path / "raft.db"
     with path.open("wb") as file:
@@ -168,7 +170,7 @@ def test_a_file_that_is_something_else(tmp_path: Path) -> None:
         ('{"then": [], "a\\u001b[2J": 1}', _txn, TransactionError),
     ],
 )
-def test_a_name_that_would_clear_the_screen(
+def test_control_characters_in_a_name_are_escaped(
     tmp_path: Path, text: str, read: Callable[[Path], Any], refusal: type[Exception]
 ) -> None:
     """It is shown as what it is."""
@@ -190,7 +192,7 @@ def test_a_name_that_would_clear_the_screen(
         ('{"then": [\n{"op": "put", "key": "ä", "value": “b”}]}', r"column 36\): type a plain .* left double quot"),
     ],
 )
-def test_a_mistake_in_a_transaction(text: str, why: str) -> None:
+def test_a_mistake_in_a_transaction_is_named_with_its_place(text: str, why: str) -> None:
     """Its place is named as editors count, and what may stand there."""
     with pytest.raises(TransactionError, match=why):
         parse_txn(text.encode())
@@ -205,7 +207,7 @@ def test_a_mistake_in_a_transaction(text: str, why: str) -> None:
         ('{"then": [{"op": "put", "key": "\\ud800", "value": ""}]}', "surrogate"),
     ],
 )
-def test_what_no_transaction_can_hold(text: str, why: str) -> None:
+def test_a_value_that_no_transaction_can_hold_is_refused(text: str, why: str) -> None:
     """Neither a server's error nor a traceback."""
     with pytest.raises(TransactionError, match=why):
         parse_txn(text.encode())

@@ -61,7 +61,7 @@ def test_any_text_is_an_address_or_refused(text: str) -> None:
 
 @QUICKLY
 @given(IPV6, PORTS.filter(bool))
-def test_all_spellings_of_an_address(ip: IPv6Address, port: int) -> None:
+def test_all_spellings_of_an_address_read_the_same(ip: IPv6Address, port: int) -> None:
     """Short, long and in capitals, with a port that begins with zeros."""
     spellings = [f"[{ip.exploded}]:{port}", f"[{ip.exploded.upper()}]:{port:05}", f"[{ip}]:{port}"]
 
@@ -165,13 +165,13 @@ def test_any_text_is_a_pattern_or_refused(text: str) -> None:
         *[("1h30m", 5_400), ("1 hour 30 minutes", 5_400), ("0.5 Days", 43_200), ("10 secs\r", 10), ("3d", 259_200)],
     ],
 )
-def test_spellings_of_a_time(text: str, seconds: float) -> None:
+def test_a_time_is_read_as_a_number_or_with_units(text: str, seconds: float) -> None:
     """As Python reads numbers, or with units."""
     assert Seconds().convert(text, None, None) == seconds
 
 
 @pytest.mark.parametrize("text", ["", " ", "s", "1,5", "1,5s", "5x", "5M", "1h30", "-5s", "5 5", "10:00", "P1D"])
-def test_a_time_that_could_mean_something_else(text: str) -> None:
+def test_an_ambiguous_time_is_refused(text: str) -> None:
     """It is refused, and other spellings are shown: M is months to some programs."""
     with pytest.raises(click.BadParameter, match="is not a time: write seconds, or a unit as in 500ms, 10s, 5min"):
         Seconds().convert(text, None, None)
@@ -187,6 +187,6 @@ def test_a_time_that_could_mean_something_else(text: str) -> None:
         ("host=x{1,2}", {"host": "x{1,2}"}),
     ],
 )
-def test_tags_with_commas_between(text: str, tags: dict[str, str]) -> None:
+def test_commas_separate_tags_where_that_is_unambiguous(text: str, tags: dict[str, str]) -> None:
     """They are several where it can mean nothing else."""
     assert TAGS.convert(text, None, None) == tags

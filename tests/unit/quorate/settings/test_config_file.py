@@ -59,7 +59,7 @@ def refused(play: Play, file: Path, content: str, *command: str) -> str:
         ("client = 3", "client is a table of options, write [client]"),
     ],
 )
-def test_a_value_of_another_type(play: Play, tmp_path: Path, content: str, line: str) -> None:
+def test_a_value_of_the_wrong_type_is_refused(play: Play, tmp_path: Path, content: str, line: str) -> None:
     """It is neither a traceback nor taken for what it is not."""
     assert refused(play, tmp_path / "q.toml", content, "start") == line
 
@@ -72,7 +72,9 @@ def test_a_value_of_another_type(play: Play, tmp_path: Path, content: str, line:
         ("format = 1", "[client] format takes text, not 1"),
     ],
 )
-def test_a_value_of_another_type_for_a_client(play: Play, tmp_path: Path, content: str, line: str) -> None:
+def test_a_wrong_type_under_client_is_refused_with_its_table(
+    play: Play, tmp_path: Path, content: str, line: str
+) -> None:
     """The table is named, too."""
     assert refused(play, tmp_path / "q.toml", f"[client]\n{content}", "status") == line
 
@@ -85,7 +87,7 @@ def test_a_value_of_another_type_for_a_client(play: Play, tmp_path: Path, conten
         ('key = "a\\u0000b"', r"key has a NUL character in it: 'a\x00b'"),
     ],
 )
-def test_a_value_that_no_command_line_can_have(play: Play, tmp_path: Path, content: str, line: str) -> None:
+def test_a_value_that_no_command_line_can_have_is_refused(play: Play, tmp_path: Path, content: str, line: str) -> None:
     """What Python's reader takes and nothing behind it expects."""
     assert refused(play, tmp_path / "q.toml", content, "start") == line
 

@@ -36,7 +36,7 @@ def own_logging(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     ours.setLevel(own_level)
 
 
-def test_json_logs() -> None:
+def test_json_logs_have_one_object_a_line() -> None:
     """One object a line, whatever is in the message; a traceback is part of it."""
     try:
         raise ValueError("x")
@@ -121,7 +121,7 @@ def test_a_failed_start_is_a_line_of_json(
 
 
 @pytest.mark.usefixtures("own_logging")
-def test_what_nobody_expected_is_json_too(capsys: pytest.CaptureFixture[str]) -> None:
+def test_uncaught_errors_and_warnings_are_logged_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     """Uncaught exceptions, in threads and destructors as well, and Python's warnings."""
 
     class Sore:

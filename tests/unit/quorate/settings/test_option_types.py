@@ -64,7 +64,7 @@ def test_words_may_have_capitals(play: Play, started: list[NodeConfig]) -> None:
     assert not any(choice.case_sensitive for choice in choices)
 
 
-def test_a_time_with_a_unit(play: Play, started: list[NodeConfig]) -> None:
+def test_options_of_seconds_take_a_unit(play: Play, started: list[NodeConfig]) -> None:
     """Wherever seconds are wanted."""
     Path("q.toml").write_text('dead-server-timeout = "72h"\n[client]\ntimeout = "10 s"\n')
     play.text("start", "--config", "q.toml")
@@ -76,7 +76,7 @@ def test_a_time_with_a_unit(play: Play, started: list[NodeConfig]) -> None:
     assert play.timeouts == [10, 300]
 
 
-def test_the_home_folder(play: Play, started: list[NodeConfig], tmp_path: Path) -> None:
+def test_a_tilde_in_a_path_is_the_home_folder(play: Play, started: list[NodeConfig], tmp_path: Path) -> None:
     """No shell has put it in place of ~ in a file, a variable, or behind =."""
     Path("q.toml").write_text('data-dir = "~/shop"\nkey = "~/shop.key"\n')
     play.text("start", "--config", "q.toml")
@@ -87,7 +87,7 @@ def test_the_home_folder(play: Play, started: list[NodeConfig], tmp_path: Path) 
     assert started[0].key_file == tmp_path / "home" / "shop.key"
 
 
-def test_the_home_folder_of_a_program(started: list[NodeConfig], tmp_path: Path) -> None:
+def test_node_config_expands_a_tilde_too(started: list[NodeConfig], tmp_path: Path) -> None:
     """Python does not know ~ either."""
     (tmp_path / "home").mkdir()
     key = keys.generate()
@@ -97,7 +97,7 @@ def test_the_home_folder_of_a_program(started: list[NodeConfig], tmp_path: Path)
     assert keys.to_text(keys.load("~/shop.key")) == key
 
 
-def test_a_folder_that_is_named_so(play: Play, started: list[NodeConfig]) -> None:
+def test_an_existing_folder_named_tilde_is_kept(play: Play, started: list[NodeConfig]) -> None:
     """A server may have its data there from before."""
     Path("~/shop").mkdir(parents=True)
     play.text("start", "--data-dir=~/shop")
@@ -106,7 +106,9 @@ def test_a_folder_that_is_named_so(play: Play, started: list[NodeConfig]) -> Non
     assert [config.data_dir for config in started] == [Path("~/shop"), Path("~backup")]
 
 
-def test_nobody_knows_the_home_folder(play: Play, started: list[NodeConfig], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tilde_is_refused_without_a_home_folder(
+    play: Play, started: list[NodeConfig], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """As in a container whose user has no name: the server does not make a folder ~."""
     monkeypatch.setattr(os.path, "expanduser", str)
 
@@ -132,7 +134,7 @@ def test_a_misspelt_peer_founds_no_cluster(play: Play, started: list[NodeConfig]
 
 
 @pytest.mark.parametrize("arguments", [("--peer", "127.0.0.1:1"), ("--bootstrap-expect", "1"), ("--data-dir", "old")])
-def test_a_server_that_knows_where_it_belongs(
+def test_a_server_with_a_cluster_starts_despite_a_misspelt_variable(
     play: Play, started: list[NodeConfig], caplog: pytest.LogCaptureFixture, arguments: tuple[str, ...]
 ) -> None:
     """It starts, as before, and the log names the variables."""
@@ -151,7 +153,9 @@ def test_a_server_that_knows_where_it_belongs(
     ]
 
 
-def test_variables_of_kubernetes(play: Play, started: list[NodeConfig], caplog: pytest.LogCaptureFixture) -> None:
+def test_variables_of_kubernetes_are_ignored(
+    play: Play, started: list[NodeConfig], caplog: pytest.LogCaptureFixture
+) -> None:
     """Those for services named quorate, quorate-monitor and quorate-peer; and those that `lock` sets."""
     told = {
         "QUORATE_SERVICE_HOST": "10.0.0.1",
@@ -176,7 +180,7 @@ def test_variables_of_kubernetes(play: Play, started: list[NodeConfig], caplog: 
     assert "has no console" in play.run("console", env=told).stderr
 
 
-def test_a_misspelt_variable_of_a_client(play: Play) -> None:
+def test_a_client_warns_of_a_misspelt_variable(play: Play) -> None:
     """The command would ask another server; those of `start` are no business of it."""
     play.answers["members"] = []
     result = play.run(
@@ -187,7 +191,7 @@ def test_a_misspelt_variable_of_a_client(play: Play) -> None:
     assert result.stderr == "QUORATE_ADRESS is not used: did you mean QUORATE_ADDRESS?\n"
 
 
-def test_quotes_that_no_shell_took_away(
+def test_quotes_around_a_variable_are_reported(
     play: Play, started: list[NodeConfig], caplog: pytest.LogCaptureFixture
 ) -> None:
     """Docker's --env-file keeps them.  No folder of such a name is made, but one from before is used."""
@@ -221,7 +225,7 @@ def test_a_wrong_value_is_named_with_its_origin(play: Play, started: list[NodeCo
     ("words", "meant"),
     [("kv set a b", "put"), ("kv rm a", "delete"), ("kv ls", "list"), ("set a b", "kv put"), ("tags sett", "set")],
 )
-def test_commands_by_other_names(play: Play, words: str, meant: str) -> None:
+def test_an_unknown_command_gets_a_suggestion(play: Play, words: str, meant: str) -> None:
     """Those of other programs: `set` is more like `get` than like `put`."""
     result = play.run(*words.split())
 
@@ -229,12 +233,12 @@ def test_commands_by_other_names(play: Play, words: str, meant: str) -> None:
     assert f"did you mean '{meant}'?" in result.stderr
 
 
-def test_version(play: Play) -> None:
+def test_the_option_version_prints_the_version(play: Play) -> None:
     """As every program says it."""
     assert play.text("--version") == f"quorate {__version__}\n"
 
 
-def test_sizes() -> None:
+def test_sizes_are_read_with_decimal_and_binary_units() -> None:
     """As people and other programs write them."""
     sizes = {"2GiB": 2 << 30, "2Gi": 2 << 30, "2g": 2 << 30, "2gb": 2 * 10**9, "1.5 MB": 1_500_000, "7": 7, 7: 7}
     assert {text: Size()(text) for text in sizes} == sizes

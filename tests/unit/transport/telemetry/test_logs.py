@@ -44,7 +44,7 @@ def written() -> Iterator[Written]:
     logging.getLogger().removeHandler(handler)
 
 
-def test_a_kind_has_some_at_once_and_then_one_a_period() -> None:
+def test_repeated_lines_are_limited_to_a_burst_and_then_one_a_period() -> None:
     """Each says how many were left out before it; another kind has its own."""
     now = [0.0]
     rate = Rate(lambda: now[0], 2, 10)
@@ -93,7 +93,7 @@ def test_an_error_is_told_without_its_text(written: Written) -> None:
     assert SECRET not in trace_of(ExceptionGroup("both", [ValueError(SECRET), OSError(SECRET)]))
 
 
-async def test_other_libraries_lines_are_held_to_it_at_the_handler(written: Written) -> None:
+async def test_the_handler_applies_the_rules_to_other_libraries_lines(written: Written) -> None:
     """asyncio tells of a task or a callback that failed with its arguments and its exception."""
 
     async def fail(text: str) -> None:

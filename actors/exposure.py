@@ -17,6 +17,8 @@ from transport.telemetry.logs import logger
 if TYPE_CHECKING:
     from actors.config import NodeConfig
 
+_HTTP = "HTTP"
+
 _log = logger("quorate.node")
 
 
@@ -45,7 +47,8 @@ def refusals(config: NodeConfig) -> Iterator[str]:
 
 def _apis(config: NodeConfig) -> list[tuple[str, str]]:
     """What tokens protect, with its address."""
-    return [(api, address) for api, address in (("HTTP", config.http_address), ("etcd's API", config.etcd)) if address]
+    apis = (_HTTP, config.http_address), ("etcd's API", config.etcd)
+    return [(api, address) for api, address in apis if address]
 
 
 def _is_exposed(config: NodeConfig, address: str, is_protected: bool, is_allowed: bool) -> bool:
@@ -58,7 +61,7 @@ def unprotected(config: NodeConfig) -> Iterator[str]:
         yield f"{_whom(config.bind)} can command the server at {config.bind}: --key prevents that"
     for api, address in () if _authenticates_apis(config) else _apis(config):
         # A proxy lets others in, and only the operator knows whom.
-        sites = " or ".join([*config.http_hosts, *([config.etcd_url] if config.etcd_url and api != "HTTP" else [])])
+        sites = " or ".join([*config.http_hosts, *([config.etcd_url] if config.etcd_url and api != _HTTP else [])])
         whom = f"everybody who reaches {sites}" if sites else _whom(address)
         yield f"{whom} can read and write by {api}: --http-tokens prevents that"
 

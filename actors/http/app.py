@@ -7,6 +7,7 @@ The parameters of each path stand in the OpenAPI document.  Every error is answe
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from http import HTTPStatus
 from typing import Final
 
 from aiohttp import web
@@ -186,7 +187,7 @@ def _errors_as_json(bound: Address, names: Collection[str], admission: Admission
 def _as_json(request: web.Request, error: ApiError | web.HTTPException) -> web.StreamResponse:
     if isinstance(error, ApiError):
         return json_response(error.body, error.status, _HEADERS.get(error.status))
-    code = error.reason.lower().replace(" ", "_")
+    code = HTTPStatus(error.status).name.lower()
     allowed = {"Allow": error.headers["Allow"]} if "Allow" in error.headers else {}
     return json_response(
         {"error": code, "message": f"{request.method} {escaped(request.path)}: {error.reason}"}, error.status, allowed

@@ -29,6 +29,7 @@ import msgspec
 
 from actors.gateway.admission.permissions import missing_right
 from transport.errors import QuorateError
+from transport.frozen_texts import MSGSPEC_AT_ROLE, MSGSPEC_AT_TOKEN
 from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
 from transport.telemetry.logs import logger
 from transport.util.paths import state_of
@@ -41,7 +42,7 @@ TOKENS_MAX: Final = 1_000
 
 _SCHEME: Final = "bearer "
 
-_ADVICE: Final = {".role`": ": a role is read or write", "`$.token`": ": write [[token]] above each"}
+_ADVICE: Final = {MSGSPEC_AT_ROLE: ": a role is read or write", MSGSPEC_AT_TOKEN: ": write [[token]] above each"}
 """What to try for an error at the end of a path."""
 
 log = logger("quorate.http")

@@ -68,7 +68,7 @@ def texts_in(module: ast.Module, node: ast.AST) -> Iterator[str]:
         case ast.Dict(keys):
             for key in filter(None, keys):
                 yield from texts_in(module, key)
-        case ast.Call(ast.Attribute(value, "format" | "encode" | "lower")) | ast.Subscript(value) | ast.Starred(value):
+        case ast.Call(ast.Attribute(value, "format" | "encode" | "items")) | ast.Subscript(value) | ast.Starred(value):
             yield from texts_in(module, value)
         case ast.Tuple(parts) | ast.List(parts) | ast.Set(parts) | ast.Call(ast.Name("frozenset" | "set"), parts):
             for part in parts:
@@ -93,7 +93,11 @@ def template(node: ast.AST) -> str:
 
 def sought_texts(module: ast.Module) -> Iterator[tuple[int, str]]:
     """Each sentence that a module compares or searches for, and each word that it seeks in an error, with its line."""
-    for node in ast.walk(module):
+    nodes = [*ast.walk(module)]
+    loops = [node for node in nodes if isinstance(node, ast.For | ast.comprehension)]
+    # The first variable of a loop stands for the items or keys that it goes through.
+    sequences = {ast.unparse(getattr(loop.target, "elts", [loop.target])[0]): loop.iter for loop in loops}
+    for node in nodes:
         match node:
             case ast.Compare(left, _, others):
                 operands = [left, *others]
@@ -104,6 +108,7 @@ def sought_texts(module: ast.Module) -> Iterator[tuple[int, str]]:
             case _:
                 continue
 
+        operands = [sequences.get(one.id, one) if isinstance(one, ast.Name) else one for one in operands]
         found = [one for operand in operands for one in texts_in(module, operand)]
         is_in_error = found and any(MESSAGE.fullmatch(ast.unparse(operand)) for operand in operands)
         yield from ((node.lineno, one) for one in found if SENTENCE.search(one) or (is_in_error and one.strip()))
@@ -132,6 +137,7 @@ def test_no_code_looks_for_a_text_that_is_not_frozen() -> None:
         "FULL = 'there are {} voters'\nreason.startswith(FULL.format(3))",
         "GONE = frozenset(('no route', 1))\nwhy in GONE",
         "from storage.kv import etcd_protocol as etcd\n(code, why) == etcd.NO_STORE",
+        "ADVICE = {'.role`': 1}\n[advice for place, advice in ADVICE.items() if why.endswith(place)]",
         "match why:\n    case 'no leader': pass",
     ],
 )

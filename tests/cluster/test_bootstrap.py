@@ -51,7 +51,7 @@ def test_b1_three_equal_servers_are_one_cluster(cluster: Cluster) -> None:
     assert third.get("k") == b"v"
 
 
-def test_b3_servers_that_expect_different_numbers(cluster: Cluster) -> None:
+def test_b3_servers_that_expect_different_numbers_found_nothing(cluster: Cluster) -> None:
     """B3: neither founds, and both say why."""
     one, other, third = equals(cluster, 3)
     other.options = (*other.options[:-1], "2")

@@ -112,7 +112,7 @@ def test_a_server_that_has_what_its_cluster_has_lost(cluster: Cluster) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("elections", [1, 3], ids=["its term is the others'", "its term is newer"])
-def test_a_server_that_comes_back_to_others_that_were_put_back(cluster: Cluster, elections: int) -> None:
+def test_a_server_reports_divergence_from_others_that_were_put_back(cluster: Cluster, elections: int) -> None:
     """One of them has led its term once more, with other entries; or its term is newer, and they elect again."""
     keeper, *others = cluster.form(3).servers
     keeper.put("k", OLD)

@@ -48,7 +48,7 @@ def switch(cluster: Cluster, key: Path) -> None:
 
 
 @pytest.mark.long
-def test_a_rotation_under_load(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_rotation_under_load_loses_no_put_and_causes_no_election(cluster: Cluster, tmp_path: Path) -> None:
     """Every put is acknowledged in time, with the old file and with the new; no election, no false failure."""
     old, new = generate(tmp_path / "old.key"), generate(tmp_path / "new.key")
     cluster.key = old
@@ -145,7 +145,7 @@ def test_a_client_that_waits_with_a_retired_key_is_told(cluster: Cluster, tmp_pa
 
 
 @pytest.mark.long
-def test_servers_that_were_off_or_killed(cluster: Cluster, tmp_path: Path) -> None:
+def test_servers_that_missed_a_rotation_come_back(cluster: Cluster, tmp_path: Path) -> None:
     """One is off all the time, one is killed in the middle: both come back, and a forgotten file locks out nobody."""
     old, new = generate(tmp_path / "old.key"), generate(tmp_path / "new.key")
     cluster.key = old
@@ -191,7 +191,7 @@ def test_servers_that_were_off_or_killed(cluster: Cluster, tmp_path: Path) -> No
 
 
 @pytest.mark.long
-def test_what_a_rotation_refuses(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_refused_rotation_says_why_and_does_no_harm(cluster: Cluster, tmp_path: Path) -> None:
     """A client's proof, a foreign key, a second rotation, a full disk: one line, and no harm; and a way by hand."""
     old, new, third = (generate(tmp_path / f"{name}.key") for name in ("old", "new", "third"))
     client = generate(tmp_path / "client.key", "--client-of", str(old))

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.slow
-def test_a_cluster_with_a_key(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_cluster_with_a_key_serves_only_its_holders(cluster: Cluster, tmp_path: Path) -> None:
     """Three servers with the key form a cluster; clients with it or a client's file are served, others are not."""
     cluster.key = generate(tmp_path / "cluster.key")
     cluster.form(3)

@@ -89,7 +89,9 @@ async def test_a_refusal_is_of_one_request_alone(cluster: Cluster, tmp_path: Pat
             await client.kv.watch("", prefix=True)
 
 
-def test_servers_of_two_releases(cluster: Cluster, old: tuple[str, str], tmp_path: Path) -> None:
+def test_an_older_server_refuses_limited_keys_and_the_others_serve_them(
+    cluster: Cluster, old: tuple[str, str], tmp_path: Path
+) -> None:
     """One that knows no limits lets nobody in who has them; the others serve under any leader, and old files are good.
 
     A program that knows none is told so.

@@ -28,7 +28,7 @@ def server(cluster: Cluster) -> Server:
     return one
 
 
-def test_a_script(server: Server, tmp_path: Path) -> None:
+def test_the_script_works_although_one_server_is_missing(server: Server, tmp_path: Path) -> None:
     """It knows several servers, of which one is not there."""
     program = one_with("docs/programs.md", "client.lock")
     program = program.replace("7946", str(server.port)).replace("7956", str(free_ports(1)))
@@ -38,7 +38,7 @@ def test_a_script(server: Server, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_transaction_and_a_watch(server: Server, tmp_path: Path) -> None:
+def test_the_transaction_commits_and_the_watch_sees_its_change(server: Server, tmp_path: Path) -> None:
     """Both changes are made, and the watch is told of its own."""
     program = one_with("docs/programs.md", "kv.txn").replace("7946", str(server.port))
 
@@ -47,7 +47,7 @@ def test_a_transaction_and_a_watch(server: Server, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_lock_and_a_lease(server: Server, tmp_path: Path) -> None:
+def test_the_lock_gives_a_token_and_the_lease_ends_with_the_program(server: Server, tmp_path: Path) -> None:
     """What is written under a lock names its token; a lease is gone with the program."""
     lock, lease = (program.replace("7946", str(server.port)) for program in programs("docs/locks.md"))
 
@@ -56,7 +56,7 @@ def test_a_lock_and_a_lease(server: Server, tmp_path: Path) -> None:
     assert set(server.state()) == {"report/done"}
 
 
-async def test_the_programs_about_replicated_classes(server: Server) -> None:
+async def test_the_programs_about_replicated_classes_see_bookings_and_send_mail(server: Server) -> None:
     """A watch and a stale read see a booking, and the singleton sends an order's mail."""
     printed: asyncio.Queue[object] = asyncio.Queue()
     page = {"__name__": __name__, "print": lambda first, *_: printed.put_nowait(first)}

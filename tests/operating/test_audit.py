@@ -23,7 +23,7 @@ QUIET = "--log-level", "error", "--log-format", "json"
 HERE = {"from": "127.0.0.1"}
 
 
-def test_commands(cluster, tmp_path, monkeypatch):
+def test_a_command_is_logged_once_by_the_server_that_takes_it(cluster, tmp_path, monkeypatch):
     """The server that takes a change logs it, and the leader does not log it again."""
     monkeypatch.setenv("SUDO_USER", "ops")
     key, reader, new, backup = (str(tmp_path / name) for name in ("key", "reader", "new", "backup"))
@@ -76,7 +76,7 @@ def test_commands(cluster, tmp_path, monkeypatch):
     ]
 
 
-async def test_etcds_api_the_console_and_files(cluster, tmp_path):
+async def test_etcds_api_the_console_and_files_leave_audit_lines(cluster, tmp_path):
     """etcd's callers are known by their tokens and certificates."""
     tokens, ca, cert = (str(tmp_path / name) for name in ("tokens.toml", "ca.pem", "cert.pem"))
     authority = trustme.CA()

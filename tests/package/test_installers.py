@@ -65,7 +65,7 @@ def test_it_replaces_the_distribution_called_quorate(removes_first, wheel, tmp_p
 @pytest.mark.parametrize(
     ("page", "modules"), [("docs/guide.md", "fastapi, uvicorn, pytest"), ("docs/deploying.md", "hpack")]
 )
-def test_the_install_line_of_a_page(page, modules, source, tmp_path):
+def test_the_install_line_of_a_page_brings_the_modules_it_needs(page, modules, source, tmp_path):
     """It runs in a checkout, without sudo, and with an environment of the test's in place of /opt/quorate."""
     home = tmp_path / "env"
     line = pages.commands(page)[0].replace("sudo ", "").replace("/opt/quorate", str(home))

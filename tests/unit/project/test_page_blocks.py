@@ -32,14 +32,14 @@ TOOLS = "operating/test_page_commands.py::"
 GUIDE = "recipes/test_guide.py::"
 HOSTED = "recipes/test_hosted.py::"
 RECIPES = "recipes/test_recipes.py::"
-INSTALL = "package/test_installers.py::test_the_install_line_of_a_page"
+INSTALL = "package/test_installers.py::test_the_install_line_of_a_page_brings_the_modules_it_needs"
 README = "cluster/test_readme.py::test_three_servers_a_killed_leader_and_the_store"
 KUBERNETES = TOOLS + "test_a_server_for_kubernetes_is_backed_up_and_restored"
 EVENTS = COMMANDS + "test_handlers_get_an_event_and_answer_a_query"
 LOCKS = COMMANDS + "test_commands_under_a_lock_and_keys_with_a_lease"
 SURVIVOR = "cluster/test_recover_running.py::test_the_commands_of_the_pages_save_a_survivor"
 RECOVERY = COMMANDS + "test_a_recovery_is_undone_and_made_again_with_two_survivors"
-REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes"
+REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes_see_bookings_and_send_mail"
 ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
 GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
 
@@ -106,7 +106,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Backup and restore": [KUBERNETES],
     },
     "docs/locks.md": {
-        "Locks, elections and leases": [PROGRAMS + "test_a_lock_and_a_lease"],
+        "Locks, elections and leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program"],
         "Run a command under a lock": [LOCKS],
         "Locks with a limited key file": [LOCKS],
         "Celery beat": ["recipes/test_schedulers.py::test_no_tick_is_lost_or_runs_twice_while_leaders_die"],
@@ -115,7 +115,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             TOOLS + "test_a_timer_on_two_machines_runs_its_job_once",
             TOOLS + "test_systemd_understands_the_units",
         ],
-        "Leases": [PROGRAMS + "test_a_lock_and_a_lease", LOCKS],
+        "Leases": [PROGRAMS + "test_the_lock_gives_a_token_and_the_lease_ends_with_the_program", LOCKS],
     },
     "docs/moving.md": {"Moving from etcd, and back": [TOOLS + "test_a_move_follows_until_ctrl_c"]},
     "docs/operating.md": {
@@ -140,10 +140,10 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         ],
         "Flask under gunicorn": [RECIPES + "test_workers_count_every_visit"] * 2,
         "Celery": [RECIPES + "test_an_order_is_shipped_by_one_task"] * 2,
-        "A blocking client": [PROGRAMS + "test_a_script"],
-        "Transactions and watches": [PROGRAMS + "test_a_transaction_and_a_watch"],
-        "A state machine": ["unit/project/test_docs.py::test_the_program_with_a_server_inside"],
-        "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside"],
+        "A blocking client": [PROGRAMS + "test_the_script_works_although_one_server_is_missing"],
+        "Transactions and watches": [PROGRAMS + "test_the_transaction_commits_and_the_watch_sees_its_change"],
+        "A state machine": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
+        "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
         "Tests": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
         "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },

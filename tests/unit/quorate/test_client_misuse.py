@@ -28,7 +28,9 @@ from transport.protocol import SESSION_OPEN
     ],
     ids=["none", "many", "empty", "long", "large", "heavy"],
 )
-async def test_many_keys_beyond_a_limit(pairs: dict[str, bytes | str], kind: type[ClientError], words: str) -> None:
+async def test_many_keys_beyond_a_limit_are_refused_unsent(
+    pairs: dict[str, bytes | str], kind: type[ClientError], words: str
+) -> None:
     """One clear line, and nothing is sent: not even a session is opened."""
     with FakeServer(Script()) as server:
         async with Client(server.address) as client:
@@ -97,7 +99,7 @@ async def test_text_that_cannot_be_sent(text: str) -> None:
                     await call
 
 
-async def test_a_client_outside_its_async_with() -> None:
+async def test_a_client_outside_its_async_with_refuses_calls() -> None:
     """Before it and after it: an error that says so, and nothing to wait for."""
     with FakeServer(Script()) as server:
         client = Client(server.address)
@@ -110,13 +112,13 @@ async def test_a_client_outside_its_async_with() -> None:
 
 
 @pytest.mark.parametrize("address", [None, 7946, ["127.0.0.1:7946", "127.0.0.1:7956"]])
-def test_an_address_of_another_type(address: Any) -> None:
+def test_an_address_of_another_type_is_refused(address: Any) -> None:
     """A setting that is not there, or a list of addresses, is named as what it is."""
     with pytest.raises(TypeError, match=f"an address must be str, HOST:PORT, not {type(address).__name__}"):
         Client(address)
 
 
-async def test_keys_and_values_of_other_types() -> None:
+async def test_keys_and_values_of_other_types_are_refused() -> None:
     """A programmer's mistake, and named as one."""
     with FakeServer(Script()) as server:
         async with Client(server.address) as client:
@@ -159,7 +161,7 @@ async def test_arguments_that_cannot_be_sent(arguments: Any) -> None:
             assert outcomes[1] == 1
 
 
-async def test_arguments_of_no_mapping() -> None:
+async def test_arguments_that_are_no_mapping_are_left_to_the_server() -> None:
     """What MessagePack can hold is the server's to judge, and stands in nobody's way."""
     with FakeServer(Script()) as server:
         async with Client(server.address) as client:
@@ -171,7 +173,7 @@ async def test_arguments_of_no_mapping() -> None:
 @pytest.mark.parametrize("exactly_once", [True, False])
 @pytest.mark.parametrize("ask", ["propose", "read", "read_stale"])
 @pytest.mark.parametrize("wrong", ["text", bytearray(b"text"), ["text"]], ids=["str", "bytearray", "list"])
-async def test_commands_and_queries_of_other_types(ask: str, wrong: Any, exactly_once: bool) -> None:
+async def test_commands_and_queries_of_other_types_are_refused(ask: str, wrong: Any, exactly_once: bool) -> None:
     """They would share a request with others' and have all of it refused: nothing but bytes is taken."""
     with FakeServer(Script()) as server:
         async with Client(server.address, exactly_once=exactly_once) as client:
@@ -215,7 +217,7 @@ async def test_times_that_no_lease_can_last(ttl_s: float) -> None:
                 await client.lock("job", ttl_s=ttl_s).__aenter__()
 
 
-async def test_a_request_that_fits_into_no_frame() -> None:
+async def test_a_request_that_fits_into_no_frame_is_refused_unsent() -> None:
     """It is refused before it costs the connection, and the calls that share it: the largest one passes."""
     with FakeServer(lambda request: ok(request, len(request.payload))) as server:
         async with Client(server.address) as client:

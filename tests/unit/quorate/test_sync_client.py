@@ -32,7 +32,7 @@ def server() -> Iterator[FakeServer]:
         yield server
 
 
-def test_every_call(server: FakeServer) -> None:
+def test_every_blocking_call_does_what_its_async_twin_does(server: FakeServer) -> None:
     """Each does what it does with `await`."""
     with SyncClient(server.address) as client:
         kv = client.kv
@@ -71,7 +71,7 @@ def test_errors_are_those_of_the_client(server: FakeServer) -> None:
     assert sum(request.op in WRITES for request in server.requests) == 2
 
 
-def test_another_state_machine() -> None:
+def test_answers_of_another_state_machine_are_not_taken_for_the_stores() -> None:
     """Its answers are not taken for the store's."""
     with (
         FakeServer(lambda request: ok(request, [[b"7"], 1, 0] if request.op == "read" else [])) as server,
@@ -81,7 +81,7 @@ def test_another_state_machine() -> None:
         client.kv.get("a")
 
 
-def test_one_address_by_its_name_or_none() -> None:
+def test_a_client_takes_one_address_by_keyword_or_none() -> None:
     """As programs of earlier releases give it; wrong arguments are named where they are given."""
     with FakeServer(Script()) as server, SyncClient(address=server.address, timeout_s=20) as client:
         assert client.kv.put("a", "1") == 1
@@ -90,7 +90,7 @@ def test_one_address_by_its_name_or_none() -> None:
         SyncClient(timeout_s=-1)
 
 
-def test_writes_without_a_session(server: FakeServer) -> None:
+def test_writes_without_a_session_are_sent_once(server: FakeServer) -> None:
     """On request, each is sent once."""
     with SyncClient(server.address, exactly_once=False) as client:
         assert client.kv.put("a", "1") == 1

@@ -69,7 +69,7 @@ def test_a_write_that_was_applied_without_an_answer_is_applied_once() -> None:
         assert (count(one, "write"), count(two, "write")) == (2, 1)
 
 
-def test_a_server_that_was_restarted_while_the_client_was_idle() -> None:
+def test_an_idle_client_writes_again_after_its_server_restarts() -> None:
     """The next write is made."""
     port, script = free_ports(1), Script()
     with SyncClient(f"127.0.0.1:{port}", timeout_s=20) as client:
@@ -139,7 +139,7 @@ def test_an_asyncio_client_that_is_dropped() -> None:
         gc.collect()
 
 
-async def test_a_thread_that_runs_an_event_loop() -> None:
+async def test_a_blocking_call_works_inside_a_running_event_loop() -> None:
     """A notebook is one: its cells call from inside of a running loop."""
     with FakeServer(Script()) as server, SyncClient(server.address) as client:
         assert client.kv.put("a", "1") == 1
@@ -239,7 +239,7 @@ with SyncClient(sys.argv[1], timeout_s=20) as client:
 """
 
 
-def test_a_child_of_which_python_knows_nothing() -> None:
+def test_a_child_forked_from_c_connects_anew() -> None:
     """A server in C may fork its workers without telling: the child's client connects anew all the same.
 
     It runs in a process of its own, since a thread of another test could hold Python's lock at the fork.
@@ -290,7 +290,7 @@ def test_a_client_whose_loop_has_ended() -> None:
         gc.collect()
 
 
-async def test_a_client_of_another_loop_or_thread() -> None:
+async def test_a_client_refuses_calls_from_another_loop_or_thread() -> None:
     """It says whose it is, and what to take instead; it would wait for ever."""
     with FakeServer(Script()) as server:
         async with Client(server.address) as client:

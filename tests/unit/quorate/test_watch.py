@@ -62,7 +62,7 @@ class Behind(Script):
 
 
 @pytest.mark.parametrize("kind", [Script, Behind])
-async def test_a_revision_of_the_future(kind: type[Script]) -> None:
+async def test_a_watch_from_a_future_revision_is_refused(kind: type[Script]) -> None:
     """It is refused; one that the cluster has come to is not, though the server that is asked has not."""
     with FakeServer(kind()) as server:
         async with Client(server.address) as client:

@@ -191,7 +191,7 @@ def test_an_applications_bytes_are_its_own() -> None:
     assert bench.diary.lines == [looks_like_one]
 
 
-def test_queries_together() -> None:
+def test_queries_of_one_request_each_get_their_own_outcome() -> None:
     """One outcome each; a failure is its own.  What does not fit into the answer is asked for again."""
     bench = Bench()
     bench.machine.apply(RAW + b"line")
@@ -207,7 +207,7 @@ def test_queries_together() -> None:
     ]
 
 
-def test_long_queries_among_short_ones() -> None:
+def test_long_queries_do_not_hold_up_short_ones() -> None:
     """A key that is asked for together with lists comes with the first few of them; the others are asked again."""
     store = KeyValueStore()
     for number in range(100):
@@ -228,7 +228,7 @@ def test_queries_that_pass_over_many_keys_are_spread_over_turns() -> None:
     assert decode_outcomes(answer).count(NOT_NOW) == 36
 
 
-def test_large_answers_to_queries_together() -> None:
+def test_an_answer_too_large_to_share_a_frame_is_asked_for_alone() -> None:
     """What fits into no frame with the others is asked again alone, and what fits into none is refused in words."""
     bench = Bench()
     queries = [b"x3000000", b"x14000000", b"x10"]

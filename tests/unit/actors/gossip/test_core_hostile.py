@@ -91,7 +91,9 @@ def test_every_message_is_heard() -> None:
 @pytest.mark.parametrize("cluster_id", ["c0", ""])
 @settings(max_examples=50)
 @given(messages=st.lists(st.tuples(TEXTS, MESSAGES, st.sampled_from([0.0, 0.01, 1.0, 30.0])), max_size=12))
-def test_28_any_message_at_any_time(cluster_id: str, messages: list[tuple[str, object, float]]) -> None:
+def test_28_the_core_survives_any_message_at_any_time(
+    cluster_id: str, messages: list[tuple[str, object, float]]
+) -> None:
     """Whatever comes, the core goes on, and what it wants sent can be sent."""
     lone = Lone("a", "b", cluster_id=cluster_id)
     lone.core.join(lone.now, ["x:1"])
@@ -118,7 +120,7 @@ def test_an_unsound_claim_is_dropped_and_said_once() -> None:
     assert lone.core.report.status(lone.now)["counters"]["unsound claims"] == 10
 
 
-def test_no_more_members_than_fit() -> None:
+def test_a_flood_of_members_ends_at_the_limit() -> None:
     """A flood of invented members ends at the limit, and the log says so."""
     lone = Lone("b")
     for start in range(0, MEMBERS_MAX + 1000, 250):
@@ -128,7 +130,7 @@ def test_no_more_members_than_fit() -> None:
     assert f"more than {MEMBERS_MAX} members are known" in notes(lone.effects)
 
 
-def test_no_more_relays_than_fit() -> None:
+def test_relays_beyond_the_limit_are_dropped() -> None:
     """A flood of requests to relay is dropped beyond the limit."""
     lone = Lone("a", "b")
     for number in range(RELAYS_MAX + 100):

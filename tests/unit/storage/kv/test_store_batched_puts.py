@@ -52,7 +52,7 @@ def some_command(rng):
 
 @pytest.mark.parametrize("level", [1, 2])
 @pytest.mark.parametrize("limits", [None, SessionLimits(sequences_max=30), SessionLimits(session_bytes_max=2_000)])
-def test_both_ways_agree(level, limits):
+def test_batched_puts_give_the_results_and_state_of_single_ones(level, limits):
     """Also with other commands among them, with copies, with gaps, and in a session that is nearly full."""
     rng = Random(level)
     (quick, session), (plain, _) = opened(KeyValueStore(), level, limits), opened(OneByOne(), level, limits)

@@ -24,7 +24,7 @@ from tests.unit.transport.client.harness import until
 from transport.protocol import SESSION_OPEN, Request, Response
 
 
-async def test_the_key_value_store() -> None:
+async def test_calls_of_the_store_return_plain_types() -> None:
     """put, get, delete, cas and list, with the types a program wants."""
     with FakeServer(Script()) as server:
         async with Client(server.address) as client:
@@ -47,7 +47,7 @@ async def test_the_key_value_store() -> None:
                 await client.kv.put("a", bytes(2 << 20))
 
 
-async def test_many_keys_at_once() -> None:
+async def test_many_keys_are_written_in_one_revision() -> None:
     """All of them, and one revision."""
     with FakeServer(Script()) as server:
         async with Client(server.address) as client:
@@ -237,7 +237,7 @@ async def test_a_server_that_comes_back_is_used_again() -> None:
         await client.close()
 
 
-async def test_no_server_at_all() -> None:
+async def test_a_call_without_a_server_times_out_and_names_the_address() -> None:
     """Said at the time-out, with the address."""
     address = f"127.0.0.1:{free_ports(1)}"
     with pytest.raises(Unreachable, match=address):

@@ -28,7 +28,7 @@ def key() -> ClusterKey:
     return keys.parse(keys.generate().encode(), "generated")
 
 
-async def test_a_server_that_ran_without_its_key_for_once(key: ClusterKey) -> None:
+async def test_a_client_goes_on_when_its_server_has_its_key_again(key: ClusterKey) -> None:
     """A client that lived through it goes on when the server has its key again."""
     port, script = free_ports(1), Script()
     with FakeServer(script, port, key) as server:
@@ -147,7 +147,7 @@ def test_a_program_without_a_key_reads_how_it_gives_one(key: ClusterKey) -> None
         client.call("status")
 
 
-def test_a_blocking_client_whose_server_was_restarted_between_two_calls() -> None:
+def test_a_blocking_client_survives_a_restart_between_two_calls() -> None:
     """That its old connection broke says nothing about the request on the new one."""
     port = free_ports(1)
     with OneServerClient(f"127.0.0.1:{port}", timeout_s=20) as client:

@@ -23,7 +23,7 @@ from actors.raft.core.journal import Journal
 from storage.disk.raft_messages import HardState, RaftLoaded
 from tests.unit.project import sources as project
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[5]
 PREFIX = "_SyncObj__"
 
 

@@ -44,7 +44,7 @@ class Watchers:
 
     def __init__(self) -> None:
         self.told = 0
-        self._faults = 0
+        self._wrong_responses = 0
         self._owed = 0
         self._has_all = asyncio.Event()
 
@@ -54,7 +54,9 @@ class Watchers:
 
         def take(response: Any) -> None:
             version = versions[response.watch_id] = versions.get(response.watch_id, -1) + 1
-            self._faults += response.canceled or [one.kv.version for one in response.events] != [version][:version]
+            self._wrong_responses += (
+                response.canceled or [one.kv.version for one in response.events] != [version][:version]
+            )
             self.told += 1
             if self.told >= self._owed:
                 self._has_all.set()
@@ -67,8 +69,8 @@ class Watchers:
         if self.told < self._owed:
             self._has_all.clear()
             await asyncio.wait_for(self._has_all.wait(), TIMEOUT_S)
-        if self._faults:
-            raise SampleError(f"{self._faults} responses do not have their watcher's next version")
+        if self._wrong_responses:
+            raise SampleError(f"{self._wrong_responses} responses do not have their watcher's next version")
 
 
 async def event_ms(address: str, pid: int, key: bytes, streams: int) -> float:

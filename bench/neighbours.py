@@ -114,12 +114,12 @@ def misbehave(server: SecuredServer, port: str, name: str, pipe: Pipe) -> None:
     """Go on until this process is killed.  First tell the pipe what is wrong with the call alone, or ""."""
     how, connect = MISBEHAVIOURS[name], PORTS[port]
     first = connect(server, how.user)
-    call, fault = how.call(first), ""
+    call, problem = how.call(first), ""
     if how.is_refused is not None:
         first.send(call)
         if bool(why := first.refusal()) != how.is_refused:
-            fault = f"the call alone got {why or 'no refusal'}"
-    pipe.send(fault)
+            problem = f"the call alone got {why or 'no refusal'}"
+    pipe.send(problem)
     each = 1 if how.manner in ("pinging", "flooding", "in parts") else min(how.at_once, first.calls_max)
 
     def use_one_connection() -> None:
@@ -153,8 +153,8 @@ def misbehaving(server: SecuredServer, port: str, name: str) -> Iterator[None]:
     process = context.Process(target=misbehave, args=(server, port, name, theirs))
     process.start()
     try:
-        if fault := ours.recv() if ours.poll(TIMEOUT_S) else "the misbehaving client did not begin":
-            raise ConnectionError(fault)
+        if problem := ours.recv() if ours.poll(TIMEOUT_S) else "the misbehaving client did not begin":
+            raise ConnectionError(problem)
         yield
     finally:
         process.kill()

@@ -3,7 +3,7 @@
 What lives here: a tick every few milliseconds that notes when it comes late, a thread that looks where the loop is
 meanwhile, and reading the notes from outside.  What does not: the server (bench/adapters/watched_server.py).
 
-A late tick on a busy machine need not be the server's fault.  So each stall says how much of it the loop's thread was
+A late tick on a busy machine need not be due to the server.  So each stall says how much of it the loop's thread was
 computing (``cpu_ms``, with the collector's share ``gc_ms``) and how much it was ready to run and had no processor
 (``queued_ms``, from the kernel); the rest it waited for the disk or for the interpreter's lock.
 """

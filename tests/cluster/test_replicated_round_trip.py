@@ -58,16 +58,16 @@ def test_a_command_leaves_what_plain_python_would_or_is_refused(client: SyncClie
     for number in range(seed, seed + stories):
         story = Story(client, number, uuid4().hex)
         if failure := story.play():
-            pytest.fail(f"{failure.fault}; this program shows it:\n\n{failure.script}", pytrace=False)
+            pytest.fail(f"{failure.defect}; this program shows it:\n\n{failure.script}", pytrace=False)
         counts += story.counts
     assert counts["accepted"] > 4 * counts["refused"], counts
 
 
 @pytest.mark.slow
-def test_the_stories_find_the_faults_of_0_3_0(previous: tuple[str, str], address: str) -> None:
+def test_the_stories_find_the_defects_of_0_3_0(previous: tuple[str, str], address: str) -> None:
     """It changes what a method has left, and gives one record's unknown fields to another."""
-    faults = {result["fault"] for result in played_by(previous, address, range(60), "faults").values()}
-    assert faults >= {"the next call does not read what the method left", "the other version reads something else"}
+    defects = {result["defect"] for result in played_by(previous, address, range(60), "defects").values()}
+    assert defects >= {"the next call does not read what the method left", "the other version reads something else"}
 
 
 @pytest.mark.parametrize("stories", [6, pytest.param(200, marks=pytest.mark.long)])

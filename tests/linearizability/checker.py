@@ -68,8 +68,8 @@ def check(history: History, model: Model[Any], budget_steps: int = BUDGET_STEPS)
     budget_steps: for all keys together; what small keys do not need goes to the larger ones.
     """
     for operation in history:
-        if fault := model.fault(operation):
-            raise HistoryError(f"operation #{operation.number}: {fault}")
+        if error := model.error(operation):
+            raise HistoryError(f"operation #{operation.number}: {error}")
     parts = sorted(history.by_key().items(), key=lambda part: len(part[1]))
     judgements = []
     for count, (key, operations) in enumerate(parts):

@@ -37,12 +37,12 @@ def _checked(operations: Iterable[Operation]) -> tuple[Operation, ...]:
         if operation.number in numbers:
             raise HistoryError(f"operation #{operation.number} is there twice")
         numbers.add(operation.number)
-        if fault := _fault(operation):
-            raise HistoryError(f"operation #{operation.number}: {fault}")
+        if error := _operation_error(operation):
+            raise HistoryError(f"operation #{operation.number}: {error}")
     return found
 
 
-def _fault(operation: Operation) -> str:
+def _operation_error(operation: Operation) -> str:
     if not isfinite(operation.invoked_s):
         return f"it was invoked at {operation.invoked_s}"
     if not operation.invoked_s <= operation.returned_s:

@@ -46,7 +46,7 @@ class Model(ABC, Generic[State]):
     def apply(self, state: State, operation: Operation) -> tuple[State, Value]:
         """The state after the operation and the result it gives. The recorded result plays no part."""
 
-    def fault(self, operation: Operation) -> str:
+    def error(self, operation: Operation) -> str:
         """Why the operation is none of this model's, "" if it is."""
         return ""
 
@@ -107,7 +107,7 @@ class Register(Model[Value]):
             case _:
                 return None, state is not None
 
-    def fault(self, operation: Operation) -> str:
+    def error(self, operation: Operation) -> str:
         """Another function, or a count of arguments or a result that the function does not have."""
         arguments = {"read": 0, "write": 1, "cas": 2, "delete": 0}.get(operation.function)
         if arguments is None:

@@ -149,8 +149,8 @@ class Browser:
         """What the browser has complained about since the last look."""
         return [str(entry["message"]) for entry in self._driver.execute(Command.GET_LOG, {"type": "browser"})["value"]]
 
-    def faults(self) -> list[str]:
-        """The complaints that are the page's fault: broken policy, errors of scripts; not that a server was away."""
+    def problems(self) -> list[str]:
+        """The complaints that the page has caused: broken policy, errors of scripts; not that a server was away."""
         return [line for line in self.log() if "Failed to load resource" not in line]
 
     def save(self, path: Path) -> None:

@@ -26,6 +26,6 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 def browser(chromium: Browser) -> Iterator[Browser]:
     """The browser, which at the end of every test must have had nothing to say against the page itself."""
     yield chromium
-    faults = chromium.faults()
+    problems = chromium.problems()
     chromium.forget()
-    assert faults == []
+    assert problems == []

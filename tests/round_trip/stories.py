@@ -21,7 +21,7 @@ VERSIONS = "old", "new"
 COMMANDS = 12
 
 SCRIPT = '''\
-"""Seed {seed}: {fault}."""
+"""Seed {seed}: {defect}."""
 from quorate import SyncClient
 from quorate.testing import Servers
 
@@ -47,7 +47,7 @@ with Servers() as servers, SyncClient(servers.addresses[0]) as client:
 class Failure(NamedTuple):
     """A broken promise, with a program that shows it in one command."""
 
-    fault: str
+    defect: str
     script: str
 
 
@@ -92,10 +92,10 @@ class Story:
     def _judge(self, change: Change, before: str) -> Failure | None:
         stored, names, body = self._stored(), self._names[change.version], "\n".join(change.lines)
 
-        def failure(fault: str, wanted: Any, got: Any) -> Failure:
+        def failure(defect: str, wanted: Any, got: Any) -> Failure:
             sources = {version: self.schema.source(version) for version in VERSIONS}
-            facts = {"seed": self.seed, "fault": fault, "stored": stored, "wanted": wanted, "got": got}
-            return Failure(fault, SCRIPT.format(change=body, version=change.version, **sources, **facts))
+            facts = {"seed": self.seed, "defect": defect, "stored": stored, "wanted": wanted, "got": got}
+            return Failure(defect, SCRIPT.format(change=body, version=change.version, **sources, **facts))
 
         try:
             self._shops[change.version].do(lambda shop: exec(body, names | {"self": shop}))
@@ -109,23 +109,23 @@ class Story:
             return None
         self.counts.update(["accepted", *(f"{change.version} {name}" for name in change.names)])
         other = "new" if change.version == "old" else "old"
-        faults = {other: "the other version reads something else"} if not self.schema.upgrades else {}
+        defects = {other: "the other version reads something else"} if not self.schema.upgrades else {}
         own = "new" if self.schema.upgrades else change.version
-        for version, fault in ({own: "the next call does not read what the method left"} | faults).items():
+        for version, defect in ({own: "the next call does not read what the method left"} | defects).items():
             wanted, got = self._oracle.show(self._oracle.shop, version), self.read(version)
             if got != wanted:
-                return failure(fault, wanted, got)
+                return failure(defect, wanted, got)
         return None
 
 
 def main(address: str, first: str, last: str, instance: str) -> None:
-    """Print each seed's fault, if any, and what both versions read in the end."""
+    """Print each seed's defect, if any, and what both versions read in the end."""
     with SyncClient(address, timeout_s=120) as client:
         told = {}
         for seed in range(int(first), int(last) + 1):
             story = Story(client, seed, instance)
             failure = story.play()
-            told[seed] = {"fault": failure and failure.fault} | {version: story.read(version) for version in VERSIONS}
+            told[seed] = {"defect": failure and failure.defect} | {version: story.read(version) for version in VERSIONS}
     json.dump({"code": quorate.__file__, "seeds": told}, sys.stdout)
 
 

@@ -38,7 +38,7 @@ class Call(msgspec.Struct):
 
 
 def check(history: Iterable[Call], journal: list[str], final: str) -> None:
-    """Raise AnomalyError at the first fault. The last record of each call counts."""
+    """Raise AnomalyError at the first violation. The last record of each call counts."""
     calls = {call.id: call for call in history}
     applied = set(journal)
     if len(applied) < len(journal):

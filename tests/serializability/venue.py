@@ -1,6 +1,6 @@
 """The checked program: transfers, bookings and a queue, written once for a replicated class and for plain Python.
 
-Each command appends its id to a journal. An append reads nothing, so it causes no conflict that could hide a fault.
+Each command appends its id to a journal. An append reads nothing, so it causes no conflict that could hide a violation.
 """
 
 from __future__ import annotations

@@ -72,7 +72,7 @@ def test_a_value_out_of_nowhere_is_found(mix: Mix, seed: int) -> None:
 @FEW
 @given(mixes(), SEEDS)
 def test_longer_operations_take_no_order_away(mix: Mix, seed: int) -> None:
-    """A client that looks at the clock too early and too late can only hide a fault, never make one up."""
+    """A client that looks at the clock too early and too late can only hide a violation, never make one up."""
     history = lived(mix, seed)
     stretched = [
         evolve(operation, invoked_s=operation.invoked_s - 1.0, returned_s=operation.returned_s + 1.0)

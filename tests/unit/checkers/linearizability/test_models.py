@@ -73,7 +73,7 @@ def test_what_an_open_operation_was_spent_on_can_be_had_for_less() -> None:
 
 
 @pytest.mark.parametrize(
-    ("operation", "fault"),
+    ("operation", "error"),
     [
         (ok("a", (0, 1), "increment"), "no function 'increment'"),
         (ok("a", (0, 1), "write"), "takes 1 arguments, not 0"),
@@ -82,7 +82,7 @@ def test_what_an_open_operation_was_spent_on_can_be_had_for_less() -> None:
         (ok("a", (0, 1), "delete", gives="x"), "delete does not return 'x'"),
     ],
 )
-def test_what_is_no_operation_of_a_register_is_no_verdict(operation: Operation, fault: str) -> None:
+def test_what_is_no_operation_of_a_register_is_no_verdict(operation: Operation, error: str) -> None:
     """A recorder's mistake must not look like the cluster's."""
-    with pytest.raises(HistoryError, match=f"#1: .*{fault}"):
+    with pytest.raises(HistoryError, match=f"#1: .*{error}"):
         check(tell(operation), Register())

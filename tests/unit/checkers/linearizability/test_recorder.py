@@ -43,7 +43,7 @@ def test_a_block_that_ends_is_an_operation_that_was_carried_out(recorder: Record
         (TimeoutError(), Outcome.UNKNOWN),
         (asyncio.CancelledError(), Outcome.UNKNOWN),
         (KeyboardInterrupt(), Outcome.UNKNOWN),
-        (AssertionError("a fault of the client"), Outcome.UNKNOWN),
+        (AssertionError("a bug in the client"), Outcome.UNKNOWN),
     ],
 )
 def test_an_error_tells_what_became_of_the_operation(

@@ -81,7 +81,7 @@ def test_a_search_that_takes_too_long_ends_undecided() -> None:
 
 
 def test_an_undecided_key_hides_no_violation_at_another() -> None:
-    """A fault is a fault, and small keys are judged before large ones spend the budget."""
+    """One violation is enough, and small keys are judged before large ones spend the budget."""
     writes = [ok(f"c{number}", (0, 1), "write", number, key="large") for number in range(20)]
     history = tell(
         *writes,

@@ -11,6 +11,7 @@ from tests.support.patient import PATIENT
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 
+@pytest.mark.slow
 def test_the_leader_is_stopped_and_comes_back(cluster: Cluster, seed: int) -> None:
     """SIGSTOP of the leader: another one takes over, and the old one serves nobody from the past when it goes on."""
     with chaos(cluster, seed) as story:

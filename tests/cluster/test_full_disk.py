@@ -54,6 +54,7 @@ def says_so(server: Server) -> None:
     assert "[-]disk: " in text
 
 
+@pytest.mark.slow
 @first_way
 def test_a_full_leader_hands_over_and_comes_back(cluster: Cluster, way: Way) -> None:
     """Another one leads, nobody calls an election for as long as it is full, and nothing is lost."""

@@ -156,6 +156,7 @@ async def test_a_lock_outlives_the_leader(cluster: Cluster) -> None:
         assert await client.holder("kept") is None
 
 
+@pytest.mark.slow
 async def test_a_lock_that_is_taken_away_ends_the_work_under_it(shared: Cluster) -> None:
     """The body is cancelled, and what it was guarding is safe from it: the token does not fit any more."""
     async with Client(*addresses(shared)) as client:

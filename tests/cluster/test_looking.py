@@ -48,6 +48,7 @@ def test_top_on_a_terminal_ends_with_q(shared: Cluster) -> None:
         os.close(master)
 
 
+@pytest.mark.slow
 def test_a_bundle_has_every_server_and_no_secret(cluster: Cluster, tmp_path: Path) -> None:
     """A server that was killed is in it with the reason; what must not travel is in no file of it."""
     key = tmp_path / "key"

@@ -346,6 +346,7 @@ def test_status_shows_what_waits_for_the_last_old_server(cluster: Cluster, old: 
     wait_until("nothing waits", is_done)
 
 
+@pytest.mark.slow
 def test_an_older_file_of_a_release_before_is_not_opened_with_a_newer_log(
     cluster: Cluster, old: tuple[str, str], tmp_path: Path
 ) -> None:

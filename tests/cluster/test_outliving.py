@@ -22,6 +22,7 @@ def recover(server: Server) -> None:
     server.start()
 
 
+@pytest.mark.slow
 async def test_clients_live_through_a_recovery(cluster: Cluster) -> None:
     """Old clients get an error that says why; a new one finds the keys, but not their past."""
     (server,) = cluster.form(1).servers

@@ -37,6 +37,7 @@ def saved(server, path):
         return [chunk for chunks in BackupReader(file, "it").chunks() for chunk in chunks]
 
 
+@pytest.mark.slow
 def test_a_state_is_taken_back(cluster, tmp_path):
     """It is larger than a command may be."""
     server, file = start(cluster), tmp_path / "backup"

@@ -89,6 +89,7 @@ def test_a_log_of_json_has_nothing_else(cluster: Cluster) -> None:
     assert any("in use" in line for line in said)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["$PATH", "/nowhere"], ids=["prlimit", "sh"])
 def test_a_handler_gets_the_limits_that_the_server_was_started_with(cluster, path):
     """A handler that does not exist is still reported as such."""

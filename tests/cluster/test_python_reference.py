@@ -40,6 +40,7 @@ async def run_example(example: str, names: dict[str, object]) -> None:
         await asyncio.to_thread(exec, code, names)
 
 
+@pytest.mark.slow
 async def test_every_example_runs(cluster: Cluster, tmp_path, monkeypatch) -> None:
     """With the public names, a connected `client`, and a writer for the watches.  Results in comments hold."""
     monkeypatch.chdir(tmp_path)

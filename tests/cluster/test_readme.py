@@ -79,6 +79,7 @@ def test_three_servers_a_killed_leader_and_the_store(shell: Terminals) -> None:
     shell.until(etcdctl, "^greeting\nhello again$")
 
 
+@pytest.mark.slow
 def test_the_line_for_three_machines(shell: Terminals) -> None:
     """The same line with three addresses founds one cluster."""
     generate, start = blocks("README.md", "Three servers")[-1].commands

@@ -126,6 +126,7 @@ async def test_no_batch_is_lost_torn_or_made_twice_while_leaders_are_killed(clus
     assert sorted(batches.revisions) == list(range(1, sum(batches.counts) + 1)), f"seed {SEED}"
 
 
+@pytest.mark.slow
 async def test_a_session_outlives_every_server_and_a_snapshot(cluster: Cluster) -> None:
     """Killed together and started again, from a snapshot and the log: the session of a client that waits goes on."""
     await asyncio.to_thread(cluster.form)
@@ -163,6 +164,7 @@ async def open_sessions(client: Client) -> None:
     await asyncio.gather(*(client._ask(SESSION_OPEN, os.urandom(NONCE_BYTES), 120.0)[1] for _ in range(SESSIONS_MAX)))
 
 
+@pytest.mark.slow
 async def test_an_expired_session_is_replaced_unless_its_command_is_in_doubt(cluster: Cluster) -> None:
     """Many other sessions later: a new command goes in a new session, and one tried again ends in words."""
     for _ in range(3):

@@ -111,6 +111,7 @@ def test_a_follower_whose_disk_hangs_loses_its_vote_and_regains_it(
     leader.wait_status("it votes again", lambda said: len(said["voters"]) == 4)
 
 
+@pytest.mark.slow
 def test_a_commit_in_the_thread_meets_an_error_a_crash_a_stop_and_a_kill(cluster: Cluster, program: Path) -> None:
     """After each, the server has what it acknowledged and takes writes again."""
     ((server, disk),) = on_slow_disks(cluster, 1, program).items()

@@ -67,6 +67,7 @@ def crowd(server: Server) -> Iterator[list[Reader]]:
         context.destroy(linger=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_crowd_that_asks_for_a_gigabyte_and_reads_nothing(shared: Cluster, tmp_path: Path, role: str) -> None:
     """The server keeps a part of it, tells the others to come again, and goes on with writes and small reads."""

@@ -97,6 +97,7 @@ def test_a_stale_backup_takes_the_right_to_read_all_keys(tmp_path: Path) -> None
         cluster.close()
 
 
+@pytest.mark.slow
 def test_stale_backups_neither_remove_others_nor_count_for_the_alert(cluster: Cluster, tmp_path: Path) -> None:
     """The server may have been cut off for days."""
     (server,) = cluster.form(1).servers

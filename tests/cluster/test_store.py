@@ -63,6 +63,7 @@ def test_stale_reads_are_local(shared: Cluster) -> None:
         assert server.cli("kv", "get", "stale/key", "--consistency", "stale", "--format", "json").json["age_s"] >= 0
 
 
+@pytest.mark.slow
 def test_kv_commands_print_results_and_set_exit_codes(shared: Cluster) -> None:
     """put, get, cas, list, delete, with their exit codes; data on stdout, talk on stderr."""
     server, other = shared.followers()

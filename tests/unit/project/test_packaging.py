@@ -105,6 +105,7 @@ def test_the_checkouts_names_do_not_leak(installed: Path, tmp_path: Path) -> Non
     assert leaked == "[]\n"
 
 
+@pytest.mark.slow
 def test_the_wheel_has_the_messages_of_grpc(installed: Path, tmp_path: Path) -> None:
     """They are a file of data beside the modules."""
     ask = (

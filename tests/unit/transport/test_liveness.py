@@ -44,6 +44,7 @@ async def slow_client(script: Script | None = None) -> AsyncIterator[tuple[SlowW
                 yield way, client
 
 
+@pytest.mark.slow
 async def test_a_large_answer_arrives_however_long_it_takes() -> None:
     """As long as some of it comes, the server lives: the connection lasts."""
     async with slow_client() as (way, client):

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from storage.disk.data_dir import DataDir
 from storage.disk.serf_db import SerfState
 
@@ -14,6 +16,7 @@ ROOT = Path(__file__).resolve().parents[4]
 ROUNDS = 6
 
 
+@pytest.mark.slow
 def test_41_incarnation_and_clock_never_go_back(tmp_path: Path, seed: int) -> None:
     """S41: each run begins above all that any run before it has said, whenever that was killed.
 

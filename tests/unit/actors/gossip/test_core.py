@@ -159,6 +159,7 @@ def test_a_stopped_server_is_back(seed: int) -> None:
     assert net.took(lambda: net.agree(hosts), 10) < 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("minutes", [1, 20])
 def test_a_partition_of_any_length_heals(minutes: int, seed: int) -> None:
     """Both sides see the other as failed, long past gossip to the dead; then they merge again (memberlist#222)."""

@@ -59,6 +59,7 @@ def test_an_explanation_is_true_and_small(operations: list[Operation]) -> None:
         assert explanation.culprit.returned_s == explanation.until_s
 
 
+@pytest.mark.slow
 def test_one_stale_read_among_2000_operations_is_explained_by_a_few(seed: int) -> None:
     """Who wrote or saw the value, who wrote or saw another one since, and who read it again."""
     history = lived(Mix(operations=2_000, clients=50, lost=20, failed=20), seed)

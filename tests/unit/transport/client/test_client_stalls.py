@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import pytest
+
 from quorate import Client
 from tests.unit.transport.client.fakes import FakeServer, Script, count, row
 from tests.unit.transport.client.harness import until
@@ -37,6 +39,7 @@ async def test_a_leader_that_keeps_quiet_is_left_when_there_is_another() -> None
         assert sorted(await asyncio.gather(client.kv.put("b", "2"), first)) == [1, 2]
 
 
+@pytest.mark.slow
 async def test_a_server_that_keeps_quiet_is_not_asked_who_leads() -> None:
     """While the others elect a leader they know none; to wait for the stopped one's word would only take time."""
     async with kept_waiting() as (one, two, _, served, client, first):

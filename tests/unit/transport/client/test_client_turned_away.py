@@ -84,6 +84,7 @@ async def test_a_client_whose_key_is_retired_waits_no_longer(key: ClusterKey) ->
     assert all(f"does not accept the key {key.fingerprint}" in str(end) for end in ends)
 
 
+@pytest.mark.slow
 async def test_a_proxy_without_a_server_behind_it_is_waited_for(key: ClusterKey) -> None:
     """It hangs up too, while every server is being restarted; it says nothing of keys, so nothing is over."""
     port, script = free_ports(1), Script()

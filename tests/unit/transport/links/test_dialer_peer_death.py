@@ -71,6 +71,7 @@ async def test_an_address_nobody_listens_on_is_reported() -> None:
         assert server.dropped("held too long") == 1
 
 
+@pytest.mark.slow
 async def test_a_stopped_process_is_not_reported_dead() -> None:
     """A process that does not answer may come back: only heartbeats cut the link, and nothing is claimed."""
     address = f"127.0.0.1:{free_port()}"

@@ -147,6 +147,7 @@ async def test_a_server_that_was_off_knows_one_key(old: ClusterKey, new: Cluster
         await talks(two, one, b"back")
 
 
+@pytest.mark.slow
 async def test_a_slow_handshake_is_no_refusal(old: ClusterKey, new: ClusterKey) -> None:
     """Across a wide-area network a handshake takes longer than any look at the port: the key is not given up for it."""
     ring = Ring(old, new, Stage.USING)

@@ -73,6 +73,7 @@ def connections(server: Server) -> int:
     return sum(1 for _ in accepted(server))
 
 
+@pytest.mark.slow
 @RINGS
 async def test_the_connection_of_a_client_that_stands_still_ends(ring: Ring | None) -> None:
     """Its kernel goes on taking what is sent there.  One that lives may be silent for as long as it likes."""

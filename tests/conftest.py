@@ -65,5 +65,5 @@ def seed(request: pytest.FixtureRequest) -> int:
     """
     wanted = os.environ.get("QUORATE_SEED") or crc32(request.node.nodeid.encode())
     chosen = secrets.randbits(32) if wanted == "random" else int(wanted)
-    print(f"replay with: QUORATE_SEED={chosen} python -m pytest '{request.node.nodeid}'")
+    print(f"replay with: QUORATE_SEED={chosen} python -m pytest -m '' '{request.node.nodeid}'")
     return chosen

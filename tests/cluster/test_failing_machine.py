@@ -17,6 +17,8 @@ from tests.support.waiting import DEADLINE_S, wait_until
 from tests.unit.project.sources import ROOT
 from transport.errors import QuorateError
 
+pytestmark = pytest.mark.cluster
+
 
 @pytest.fixture
 def config(tmp_path: Path) -> NodeConfig:

@@ -18,7 +18,7 @@ from tests.support.cluster import Cluster
 from tests.support.command import environment
 from tests.support.waiting import pass_time, wait_until
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 WORKER = """
 import os, sys

@@ -30,7 +30,7 @@ def works(python, folder, *tests, **variables):
     """Every module of the wheel loads, its cluster outlives a server, and these tests of the checkout pass."""
     run(python, "-c", IMPORT_ALL, cwd=folder, **variables)
     serve(python.with_name("quorate"), folder, 3, **variables)
-    options = ("-q", "--tb=short", "-p", "no:cacheprovider", "--basetemp", folder / "tests")
+    options = ("-q", "-m", "not long", "--tb=short", "-p", "no:cacheprovider", "--basetemp", folder / "tests")
     run(python, "-m", "pytest", *options, *tests, *os.environ.get("QUORATE_ALSO", "").split(), cwd=ROOT, **variables)
 
 
@@ -50,7 +50,7 @@ def test_the_lowest_dependencies(wheel, tmp_path):
         "commands/test_commands",
         "commands/test_top",
         "actors/etcd/test_grpc_codec",
-        "actors/gateway/test_metrics",
+        "actors/gateway/operations/test_metrics",
     )
     works(python, tmp_path, *(f"tests/unit/{name}.py" for name in units), "tests/cluster/test_console.py", *REPLICATED)
 

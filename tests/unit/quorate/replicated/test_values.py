@@ -7,6 +7,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
 from functools import cached_property
+from importlib.metadata import version
 from typing import Annotated, Any, Generic, NamedTuple, TypeVar
 from zoneinfo import ZoneInfo
 
@@ -103,9 +104,9 @@ class Slotted(Noted):
     number: int
 
 
-@attrs.define
+@attrs.define(slots=not version("attrs").startswith("23.1."))
 class Square:
-    """attrs keeps its cached property in a slot."""
+    """attrs keeps its cached property in a slot. Its release 23.1 cannot."""
 
     side: int
 

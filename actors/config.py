@@ -38,6 +38,9 @@ VOTERS_MIN_DEFAULT = 3
 BOOTSTRAP_EXPECT_MAX = 64
 DEAD_SERVER_TIMEOUT_DEFAULT_S = 72 * 3600.0
 """As long as gossip tries to reach a failed member (Consul's reconnect timeout)."""
+STOP_TIMEOUT_DEFAULT_S = 9.0
+"""Most platforms send SIGKILL ten seconds after SIGTERM."""
+STOP_TIMEOUT_MAX_S = 86_400.0
 HISTORY_AGE_DEFAULT_S = 15 * 60.0
 """Kubernetes relies on ten minutes: every five it compacts to the revision of five minutes before."""
 HISTORY_SIZE_DEFAULT = 256 << 20
@@ -159,6 +162,7 @@ class NodeConfig:
     min_voters: a failed or stopping server keeps its vote if fewer would vote without it.
     dead_server_timeout: a server that has failed for so many seconds (0 for never) is removed, unless it has to vote.
     leave_on_stop: whether a server that is stopped leaves the cluster, unless no other server stays.
+    stop_timeout: a stop takes at most so many seconds, with its handover and a final backup.
     replay: whether a server that joins gets the latest user events, too.
     event_handlers: commands that are run on events, each FILTER=COMMAND.
     app: the state machine as MODULE:CLASS, the same on all servers; "" for the key-value store, or the Node's own.
@@ -210,6 +214,7 @@ class NodeConfig:
     tls_client_names: bool = False
     history_age: float = HISTORY_AGE_DEFAULT_S
     history_size: int | None = None
+    stop_timeout: float = STOP_TIMEOUT_DEFAULT_S
 
     @property
     def advertised(self) -> str:
@@ -301,6 +306,8 @@ class NodeConfig:
             yield f"{len(self.handlers)} event handlers are given: at most {HANDLERS_MAX} are allowed"
         yield from self._errors_of_voters()
         yield from self._errors_of_limits()
+        if not 0 < self.stop_timeout <= STOP_TIMEOUT_MAX_S:
+            yield f"--stop-timeout must be above 0 and at most {STOP_TIMEOUT_MAX_S:g} s, not {self.stop_timeout:g}"
         if not self.dead_server_timeout >= 0:
             yield f"--dead-server-timeout must be 0 (never) or more, not {self.dead_server_timeout:g}"
 

@@ -66,6 +66,7 @@ if TYPE_CHECKING:
 
 EXIT_OK = 0
 EXIT_GAVE_UP = 70
+EXIT_NO_FINAL_BACKUP = 74
 ANSWER_GRACE_S = 0.3
 """How long the process goes on after a leave, so that the answer reaches its client."""
 _LOOK_S = 0.5
@@ -238,21 +239,26 @@ class Node:
             # The node was stopped meanwhile, which ends its start like a cancellation.
             raise asyncio.CancelledError
 
-    async def stop(self) -> None:
-        """Hand leadership over, answer open requests, and stop all actors.  It leaves only with `leave_on_stop`."""
+    async def stop(self) -> int:
+        """Hand leadership over, answer open requests, and stop all actors.  It leaves only with `leave_on_stop`.
+
+        Returns an exit code: 0, or 74 if the cluster has ended with this stop and `backup_to` has no final backup.
+        """
         if not self._is_open:
-            return
+            return EXIT_OK
         self._is_open = False
+        is_saved = True
         try:
             async with self._restarting:
                 if self._supervisors and not self.is_starting and not self._gave_up and self._failure is None:
-                    await Stopping(self.system, self.identity, self.config).run()
+                    is_saved = await Stopping(self.system, self.identity, self.config).run()
         finally:
             if self._survivor is not None:
                 self._survivor.cancel()
             await self._stop_actors()
             self._data_dir.close()
             self.logs.close()
+        return EXIT_OK if is_saved else EXIT_NO_FINAL_BACKUP
 
     async def _stop_actors(self) -> None:
         for supervisor in self._supervisors:

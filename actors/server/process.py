@@ -156,12 +156,13 @@ async def run(config: NodeConfig, reload_settings: Callable[[], None] = lambda: 
         chores = systemd.feed_watchdog(), systemd.report(node.health), _reload(reload, reload_settings, node, systemd)
         tasks = [loop.create_task(chore) for chore in chores]
         try:
-            return await _serve(node)
+            code = await _serve(node)
         finally:
             for task in tasks:
                 task.cancel()
             systemd.notify("STOPPING=1", "STATUS=")
-            await node.stop()
+            stop_code = await node.stop()
+    return code or stop_code
 
 
 async def _serve(node: Node) -> int:

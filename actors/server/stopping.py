@@ -33,10 +33,8 @@ if TYPE_CHECKING:
     from actors.identity import Identity
     from actors.runtime.system import System
 
-LIMIT_S: Final = 9.0
-"""The time limit of the whole stop: most platforms send SIGKILL ten seconds after SIGTERM."""
 ANSWERS_S: Final = 3.0
-"""The part of LIMIT_S that is reserved for answers, however long the transfer takes."""
+"""The part of a stop that is reserved for answers, however long the transfer takes; of a short stop a third."""
 LAST_HANDOVER_S: Final = 1.0
 ASK_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.01
@@ -52,25 +50,28 @@ class Stopping:
         self._system = system
         self._identity = identity
         self._config = config
-        self._patience_s = min(config.raft_timing.election_max_s, ANSWERS_S)
+        self._limit_s = config.stop_timeout
+        self._answers_s = min(ANSWERS_S, self._limit_s / 3)
+        self._patience_s = min(config.raft_timing.election_max_s, self._answers_s)
         """How long the others may take to know the new leader, and open requests to be answered.  An election timeout
         fits, since it is longer where servers are far apart."""
         self._followers: list[str] = []
         """The addresses of the servers that may still take this one for their leader."""
 
-    async def run(self) -> None:
-        """Take the steps.  One that fails, or takes too long, is logged."""
-        end = asyncio.get_running_loop().time() + LIMIT_S
-        await self._try("giving up its place", self._resign(), end - ANSWERS_S)
-        await self._try("the handover", self._hand_over(), end - ANSWERS_S)
+    async def run(self) -> bool:
+        """Take the steps; one that fails, or takes too long, is logged.  Returns False if a final backup is missing."""
+        end = asyncio.get_running_loop().time() + self._limit_s
+        await self._try("giving up its place", self._resign(), end - self._answers_s)
+        await self._try("the handover", self._hand_over(), end - self._answers_s)
         await self._try("answering clients", self._answer(), end)
         if self._identity.app != STORE:
-            await self._try("the snapshot", self._snapshot(), end - LAST_HANDOVER_S)
+            await self._try("the snapshot", self._snapshot(), end - min(LAST_HANDOVER_S, self._answers_s / 3))
         await self._try("the last handover", self._hand_over(), end)
+        return True
 
     async def pause(self) -> None:
         """Answer the open requests, and skip the rest of a stop: the actors start again at once."""
-        await self._try("answering clients", self._answer(), asyncio.get_running_loop().time() + LIMIT_S)
+        await self._try("answering clients", self._answer(), asyncio.get_running_loop().time() + self._limit_s)
 
     async def _try(self, what: str, step: Coroutine[Any, Any, None], until: float) -> None:
         """Run a step until it ends or its time is up; never raises."""
@@ -119,7 +120,7 @@ class Stopping:
 
     async def _snapshot(self) -> None:
         """Save the state, so that a new version of the program does not apply the old commands by its new rules."""
-        await self._ask("raft", TakeSnapshot(only_if_used=True), LIMIT_S)
+        await self._ask("raft", TakeSnapshot(only_if_used=True), self._limit_s)
 
     async def _hand_over(self) -> None:
         """Transfer leadership, if this server still leads and is not alone, and wait until the others know."""
@@ -140,7 +141,7 @@ class Stopping:
         peers = (await self._ask("raft", RaftStatusRequest())).value["peers"]
         self._followers = [peer["address"] for peer in peers if peer["id"] != self._identity.id]
         # Raft has a shorter limit of its own.
-        return (await self._ask("raft", TransferLeadership(name), LIMIT_S)).value
+        return (await self._ask("raft", TransferLeadership(name), self._limit_s)).value
 
     async def _await_new_leader(self, address: str) -> None:
         """Wait until the gateway at `address` forwards nothing to this server any more.

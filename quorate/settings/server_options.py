@@ -199,6 +199,14 @@ _OPTIONS: Final[list[click.Parameter]] = [
         help="Leave the cluster when stopped, so that an autoscaler can shrink it.  The last server stays.",
     ),
     _option(
+        "--stop-timeout",
+        type=Seconds(min=0),
+        show_default=True,
+        metavar="SECONDS",
+        help="End within this time after SIGTERM, with the handover and a final backup.  Keep it below the time after "
+        "which your platform kills.",
+    ),
+    _option(
         "--quota",
         type=Size(),
         help="Refuse puts and new leases once keys and values reach this size, such as 2GiB or 500MB.  Like etcd's "

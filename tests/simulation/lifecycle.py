@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from actors import leaving
+from actors.config import STOP_TIMEOUT_DEFAULT_S
 from actors.gateway.operations.reports import health_report
 from actors.gossip.member import Status
 from actors.gossip.messages import MembersView
@@ -75,7 +76,7 @@ class Lifecycle:
             yield WAITING_PASS_S
 
     def _stop(self, end: Callable[[], None], *, leaves: bool) -> Task:
-        deadline = self._simulation.clock.now + stopping.LIMIT_S
+        deadline = self._simulation.clock.now + STOP_TIMEOUT_DEFAULT_S
         yield from self._until(deadline - stopping.ANSWERS_S, self._resign(leaves=leaves))
         yield from self._until(deadline, self._hand_over())
         yield self._ask_s()

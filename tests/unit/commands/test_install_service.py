@@ -6,8 +6,7 @@ import re
 
 import pytest
 
-from actors.config import NodeConfig
-from actors.server.stopping import LIMIT_S
+from actors.config import STOP_TIMEOUT_DEFAULT_S, NodeConfig
 from commands.install_service import KEY, SAMPLES, configuration
 from commands.start import start
 from commands.status import status
@@ -42,4 +41,4 @@ def test_no_server_is_killed_during_its_handover(file):
     text = (SAMPLES.parent / file).read_text()
     (seconds,) = re.findall(r"(?:TimeoutStopSec=|stop_grace_period: |GracePeriodSeconds: )(\d+)", text)
 
-    assert int(seconds) >= 2 * LIMIT_S
+    assert int(seconds) >= 2 * STOP_TIMEOUT_DEFAULT_S

@@ -611,6 +611,24 @@ class FoundCluster(Effect, frozen=True):
     voters: list[tuple[str, str, str]]
 
 
+@message("backups.may_found")
+class MayFound(Effect, frozen=True):
+    """To the backups actor: may this cluster be founded (an ask, answered by FoundingAnswer)?
+
+    Every founder asks, with the same id, once all are ready. It asks again and again until the answer is yes, and with
+    another id when the founders change.
+    """
+
+    cluster_id: str
+
+
+@message("gossip.founding_answer")
+class FoundingAnswer(Struct, frozen=True):
+    """why_not: why the founders have to wait, for people; "" lets them found the cluster now."""
+
+    why_not: str = ""
+
+
 class Send(Effect, frozen=True):
     """Tell the gossip actor of the server at `address`. It may get lost."""
 

@@ -19,6 +19,7 @@ from actors.events.handlers import HANDLERS_MAX, Handler, parse_handler
 from actors.exposure import refusals
 from actors.gossip.member import NAME_CHARS_MAX
 from actors.gossip.tags import tags_error
+from storage.backup.location import LocationError, parse_location
 from transport.address import PORT_MAX, Address, parse_address
 from transport.errors import QuorateError
 from transport.util.memory import memory_limit
@@ -46,6 +47,9 @@ HISTORY_AGE_DEFAULT_S = 15 * 60.0
 HISTORY_SIZE_DEFAULT = 256 << 20
 MEMORY_PER_HISTORY = 12
 """The default is at most a twelfth of a memory limit.  A history takes up to 2.5 times its size (docs/storage.md)."""
+BACKUP_EVERY_DEFAULT_S = 300.0
+BACKUP_EVERY_MAX_S = 366 * 86_400
+BACKUP_KEEP_DEFAULT = 24
 HISTORY_SIZE_MIN = 8 << 20
 """With less, a few large values would end watches that are up to date."""
 
@@ -110,6 +114,11 @@ def _path(given: str | PathLike[str]) -> Path:
         return cast("Path", given)
 
 
+def _path_or_url(given: str | PathLike[str]) -> str:
+    """The text of a path.  Anything else is left for `check`."""
+    return fspath(given) if isinstance(given, PathLike) else given
+
+
 def _is_site(name: str) -> bool:
     """Whether it is a host, or HOST:PORT."""
     try:
@@ -172,6 +181,8 @@ class NodeConfig:
     history_age, history_size: changes are kept for so many seconds, as far as they fit into so many bytes.  None is
         256 MiB, or a twelfth of the process's memory limit if that is less.
     snapshot_count: entries of the log after which a snapshot is due; 0 for the default.
+    backup_to: a folder or s3://BUCKET/PREFIX, to which the leader backs up; "" for none.
+    backup_every, backup_keep: the seconds between two backups, and how many of them are kept.
     fault_hooks: cut links and crash actors on request, for local clusters and tests.
     """
 
@@ -214,6 +225,9 @@ class NodeConfig:
     tls_client_names: bool = False
     history_age: float = HISTORY_AGE_DEFAULT_S
     history_size: int | None = None
+    backup_to: str = field(default="", converter=_path_or_url)
+    backup_every: float = BACKUP_EVERY_DEFAULT_S
+    backup_keep: int = BACKUP_KEEP_DEFAULT
     stop_timeout: float = STOP_TIMEOUT_DEFAULT_S
 
     @property
@@ -306,6 +320,7 @@ class NodeConfig:
             yield f"{len(self.handlers)} event handlers are given: at most {HANDLERS_MAX} are allowed"
         yield from self._errors_of_voters()
         yield from self._errors_of_limits()
+        yield from self._errors_of_backups()
         if not 0 < self.stop_timeout <= STOP_TIMEOUT_MAX_S:
             yield f"--stop-timeout must be above 0 and at most {STOP_TIMEOUT_MAX_S:g} s, not {self.stop_timeout:g}"
         if not self.dead_server_timeout >= 0:
@@ -411,6 +426,16 @@ class NodeConfig:
                 yield f"--{name.replace('_', '-')} must be 0, or from 1 to 2**63 - 1"
         if self.history_size is not None and self.history_size < HISTORY_SIZE_MIN:
             yield f"--history-size must be at least {HISTORY_SIZE_MIN >> 20}MiB, or watches could not keep up"
+
+    def _errors_of_backups(self) -> Iterator[str]:
+        try:
+            parse_location(self.backup_to)
+        except LocationError as error:
+            yield f"--backup-to: {error}"
+        if not 1 <= self.backup_every <= BACKUP_EVERY_MAX_S:
+            yield f"--backup-every must be from 1 s to a year, not {self.backup_every:g} s"
+        if self.backup_keep < 1:
+            yield f"--backup-keep must be at least 1, not {self.backup_keep}"
 
     def _errors_of_voters(self) -> Iterator[str]:
         if self.max_voters < 1:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from click.types import StringParamType
 
+from storage.backup.location import LocationError, parse_location
 from transport.address import parse_address
 from transport.util.paths import expand_home, is_quoted
 from transport.util.text import is_utf8, shortened
@@ -202,6 +203,21 @@ class OutputPath(NonEmptyPath):
         return path
 
 
+class Place(StringParamType):
+    """A folder or a URL for backups.  Its errors never quote it: a URL may have credentials in it."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """The text, or the usage error."""
+        text = super().convert(value, param, ctx)
+        try:
+            parse_location(non_empty(text))
+        except EmptyError as error:
+            self.fail(f"{error}{_or_leave_out(param)}", param, ctx)
+        except LocationError as error:
+            self.fail(str(error), param, ctx)
+        return text
+
+
 class OpenInput(click.File):
     """A file that is open for reading bytes; - is stdin."""
 
@@ -215,6 +231,7 @@ class OpenInput(click.File):
 TEXT: Final = Text()
 NON_EMPTY: Final = Text(non_empty)
 HOST_PORT: Final = Text(_host_port)
+PLACE: Final = Place()
 TAGS: Final = Tags()
 TIMEOUT: Final = Seconds(0, SECONDS_MAX, min_open=True)
 FILE: Final = NonEmptyPath(dir_okay=False, path_type=Path)

@@ -27,6 +27,7 @@ from quorate.settings.option_types import (
     FILE,
     FOLDER,
     NON_EMPTY,
+    PLACE,
     TAGS,
     TEXT,
     Choice,
@@ -246,6 +247,27 @@ _OPTIONS: Final[list[click.Parameter]] = [
         metavar="N",
         help="Write a snapshot and shorten the log after N entries, or 64 MiB, once they have half the size of the "
         f"last snapshot.  [default: {RaftTiming().snapshot_entries}]",
+    ),
+    _option(
+        "--backup-to",
+        type=PLACE,
+        metavar="DIR|URL",
+        help="Back up to this folder, which all servers share, or to s3://BUCKET/PREFIX.  A bucket needs the extra s3, "
+        "and takes its credentials from the AWS_* variables.",
+    ),
+    _option(
+        "--backup-every",
+        type=Seconds(),
+        show_default="5min",
+        metavar="SECONDS",
+        help="Back up at this interval, if the store has changed.",
+    ),
+    _option(
+        "--backup-keep",
+        type=click.IntRange(min=1),
+        show_default=True,
+        metavar="N",
+        help="Keep the N latest backups at --backup-to.",
     ),
     _option(
         "--event-handler",

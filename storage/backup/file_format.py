@@ -88,6 +88,8 @@ class Head(msgspec.Struct, tag="head", array_like=True, frozen=True, omit_defaul
     stale: Staleness | None = None
     doubt: str = ""
     """Why the copy that was read may be damaged, as its server said; "" if nothing spoke against it."""
+    final: bool = False
+    """Whether its cluster refused all writes from then on, so that it has every acknowledged one."""
 
 
 class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):

@@ -1,0 +1,104 @@
+"""The names of the backups at a target, which of them is the latest, and which may be pruned.
+
+    quorate-NUMBER-TIME-CLUSTER-DIGEST[-final][-doubt].backup    the series that servers write
+    quorate-TIME-CLUSTER[-stale][-doubt].backup                  what the command `backup` writes elsewhere
+
+A writer takes the number after the highest that it has listed, and only then reads the store. So a higher number has
+a later state, whatever the clocks say, and from one cluster to its successor. The digest is of the content without
+locks: it tells any server whether the store has changed since. Files with other names are never touched.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
+from typing import Final
+
+from attrs import frozen
+
+from storage.backup.file_format import Head
+from storage.backup.target import Entry
+
+CLUSTER_CHARS: Final = 8
+DIGEST_CHARS: Final = 20
+
+_TIME: Final = "%Y%m%dT%H%M%SZ"
+_NAME: Final = re.compile(
+    r"quorate-(?:(?P<number>\d{8,})-)?(?P<time>\d{8}T\d{6}Z)-(?P<cluster>\w{1,8})(?(number)-(?P<digest>[0-9a-f]+))"
+    r"(?P<final>-final)?(?P<stale>-stale)?(?P<doubt>-doubt)?\.backup",
+    re.ASCII,
+)
+
+
+@frozen
+class Backup:
+    """A backup as its name describes it. number: 0 outside the series. cluster: the beginning of its id."""
+
+    entry: Entry
+    number: int
+    made_at: float
+    cluster: str
+    digest: str
+    is_final: bool
+    is_stale: bool
+    is_in_doubt: bool
+
+    @property
+    def name(self) -> str:
+        """Its name at the target."""
+        return self.entry.name
+
+    @property
+    def is_good(self) -> bool:
+        """Whether no mark speaks against it."""
+        return not (self.is_stale or self.is_in_doubt)
+
+    def is_of(self, cluster_id: str) -> bool:
+        """Whether it was made of this cluster."""
+        return self.cluster == cluster_id[:CLUSTER_CHARS]
+
+
+def backups_in(entries: Iterable[Entry]) -> list[Backup]:
+    """The backups in a listing, the latest last. The series comes after all others."""
+    found = filter(None, map(_parse, entries))
+    return sorted(found, key=lambda one: (one.number, one.is_final, one.made_at, one.is_good, one.name))
+
+
+def next_number(backups: Sequence[Backup]) -> int:
+    """The number of a backup that begins after this listing."""
+    return backups[-1].number + 1 if backups else 1
+
+
+def name_of(head: Head, number: int = 0, digest: str = "") -> str:
+    """The name of a backup; with a number, in the series."""
+    when, cluster = time.strftime(_TIME, time.gmtime(head.made_at)), head.cluster_id[:CLUSTER_CHARS]
+    parts = [f"{number:08d}", when, cluster, digest[:DIGEST_CHARS]] if number else [when, cluster]
+    marks = [mark for mark, has in (("final", head.final), ("stale", head.stale), ("doubt", head.doubt)) if has]
+    return f"quorate-{'-'.join(parts + marks)}.backup"
+
+
+def surplus(backups: Sequence[Backup], keep: int, cluster_id: str) -> list[Backup]:
+    """What a cluster prunes of the series, the oldest first.
+
+    Backups in doubt are counted apart, so that they never push out good ones. The last good backup of the cluster
+    before stays too: if this one began without that data, it is the only way back.
+    """
+    good = [one for one in backups if one.number and one.is_good]
+    in_doubt = [one for one in backups if one.number and not one.is_good]
+    inherited = [one for one in good if not one.is_of(cluster_id)][-1:]
+    kept = {*good[-keep:], *in_doubt[-keep:], *inherited}
+    return [one for one in backups if one.number and one not in kept]
+
+
+def _parse(entry: Entry) -> Backup | None:
+    name = _NAME.fullmatch(entry.name)
+    if name is None:
+        return None
+    try:
+        made_at = datetime.strptime(name["time"], _TIME).replace(tzinfo=UTC).timestamp()
+    except ValueError:
+        return None
+    marks = (bool(name[mark]) for mark in ("final", "stale", "doubt"))
+    return Backup(entry, int(name["number"] or 0), made_at, name["cluster"], name["digest"] or "", *marks)

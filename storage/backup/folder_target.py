@@ -1,0 +1,157 @@
+"""A folder as the target of backups, shared by processes of one host or of several.
+
+A file is written under a hidden name, synced and renamed. A conditional put compares and renames under a lock on a
+file, so it is right wherever `flock` is: on a local disk, and on NFS unless it is mounted with local locks.
+
+The folder is made if its parent exists. A missing parent, or a folder that has gone since, may be a volume that is not
+mounted, and never counts as empty.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import secrets
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import BinaryIO, Final
+
+from storage.backup.target import SMALL_BYTES_MAX, Call, Entry, LostRaceError, Stored, Target
+from storage.disk.sqlite_file import sync
+
+_LOCK: Final = ".quorate-target.lock"
+_DRAFT: Final = ".quorate-target.{}.part"
+_LEFT_OVER_S: Final = 3600.0
+"""A draft that was not written to for so long is that of a killed process."""
+_SYNC_BYTES: Final = 16 << 20
+"""Syncing as it goes keeps the last sync short, and with it those of a Raft log on the same disk."""
+
+
+class FolderTarget(Target):
+    """The files of one folder."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder.absolute()
+        self._was_there = False
+        super().__init__(str(self._folder))
+
+    def _read(self, name: str) -> Stored | None:
+        # Opening the folder also makes NFS check what it has cached of absent names.
+        if not self._exists():
+            return None
+        try:
+            with (self._folder / name).open("rb") as file:
+                data = file.read(SMALL_BYTES_MAX + 1)
+        except FileNotFoundError:
+            if name in os.listdir(self._folder):
+                raise
+            return None
+        if len(data) > SMALL_BYTES_MAX:
+            raise OSError("it is too large to be Quorate's")
+        return Stored(data, _version(data))
+
+    def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str:
+        with self._draft([data]) as draft, self._locked(call):
+            found = self._read(name)
+            if (found and found.version) != replaces:
+                raise LostRaceError(f"another process has written {name} at {self}")
+            call.check()
+            draft.replace(self._folder / name)
+            sync(self._folder)
+        return _version(data)
+
+    def _upload(self, call: Call, name: str, file: BinaryIO) -> None:
+        with self._draft(call.pieces(file)) as draft:
+            call.step()
+            now = draft.stat().st_mtime  # by the clock that has dated the others
+            draft.replace(self._folder / name)
+        sync(self._folder)
+        for other in self._folder.glob(_DRAFT.format("*")):
+            with suppress(OSError):
+                if other.stat().st_mtime < now - _LEFT_OVER_S:
+                    other.unlink()
+
+    def _download(self, call: Call, name: str) -> Iterator[bytes]:
+        with (self._folder / name).open("rb") as file:
+            yield from call.pieces(file)
+
+    def _entries(self) -> list[Entry]:
+        entries = []
+        for path in self._folder.iterdir() if self._exists() else ():
+            if path.name.startswith(".") or path.is_dir():
+                continue
+            try:
+                found = path.stat()
+            except FileNotFoundError:
+                if not path.is_symlink():
+                    continue  # it was pruned just now
+                found = path.lstat()
+            entries.append(Entry(path.name, found.st_size, found.st_mtime))
+        return entries
+
+    def _delete(self, name: str) -> None:
+        (self._folder / name).unlink(missing_ok=True)
+
+    def _exists(self) -> bool:
+        """False only for a folder that is yet to be made."""
+        try:
+            os.close(os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY))
+        except FileNotFoundError:
+            if self._was_there or self._folder.is_symlink():
+                raise OSError("the folder has gone: mount its volume, or make it again") from None
+            if not self._folder.parent.is_dir():
+                raise OSError(f"there is no folder {self._folder.parent}: mount its volume, or make it") from None
+            return False
+        self._was_there = True
+        return True
+
+    @contextmanager
+    def _draft(self, pieces: Iterable[bytes]) -> Iterator[Path]:
+        """A hidden file with these bytes on disk. It is removed unless it was renamed."""
+        if not self._exists():
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            with suppress(PermissionError):  # a directory that cannot be read cannot be synced
+                sync(self._folder.parent)
+        draft = self._folder / _DRAFT.format(secrets.token_hex(8))
+        try:
+            with open(draft, "xb", opener=_private) as file:
+                synced = 0
+                for piece in pieces:
+                    file.write(piece)
+                    if file.tell() >= synced + _SYNC_BYTES:
+                        os.fsync(file.fileno())
+                        synced = file.tell()
+                file.flush()
+                os.fsync(file.fileno())
+            yield draft
+        finally:
+            with suppress(OSError):
+                draft.unlink()
+
+    @contextmanager
+    def _locked(self, call: Call) -> Iterator[None]:
+        with open(self._folder / _LOCK, "ab", opener=_private) as lock:
+            while True:
+                try:
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                except BlockingIOError:
+                    call.check()
+                    time.sleep(0.005)
+                except OSError as error:
+                    raise OSError(f"it has no file locks ({error.strerror}): use another folder or a bucket") from None
+            try:
+                yield
+            finally:
+                fcntl.flock(lock, fcntl.LOCK_UN)  # closing is not enough if the process has forked meanwhile
+
+
+def _private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
+def _version(data: bytes) -> str:
+    return sha256(data).hexdigest()

@@ -1,0 +1,215 @@
+"""A place for backups, a folder or a bucket, behind one interface that never blocks the event loop.
+
+Each call runs in a thread of its own, which nobody joins: a file system that hangs must not keep a server from
+stopping. A call that is cancelled, or makes no progress for `patience_s`, is abandoned. It ends at its next step, but
+a write that was under way may still take effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from threading import BoundedSemaphore, Thread
+from typing import BinaryIO, Final, TypeVar
+
+from attrs import frozen
+
+from storage.backup.file_format import BackupError
+from storage.backup.location import parse_location
+
+PATIENCE_S: Final = 20.0
+TRANSFER_PATIENCE: Final = 6
+"""An upload or a download gets this many times the patience for each piece."""
+PIECE_BYTES: Final = 1 << 20
+SMALL_BYTES_MAX: Final = 1 << 20
+"""The most that `read` returns."""
+THREADS_MAX: Final = 16
+
+T = TypeVar("T")
+
+
+class TargetError(BackupError):
+    """The target has failed or does not answer. A write may have taken effect all the same."""
+
+
+class LostRaceError(BackupError):
+    """A conditional put has found another version. That may be its own, if it was sent twice: read to see."""
+
+
+@frozen
+class Stored:
+    """A small object. Equal data may have equal versions, so a writer must never repeat itself."""
+
+    data: bytes
+    version: str
+
+
+@frozen
+class Entry:
+    """An object in a listing. modified_at: by the target's clock, in seconds since the epoch."""
+
+    name: str
+    size: int
+    modified_at: float
+
+
+class Call:
+    """What a thread and the coroutine that waits for it know of each other."""
+
+    def __init__(self) -> None:
+        self.stepped_at = time.monotonic()
+        self.is_abandoned = False
+
+    def check(self) -> None:
+        """Raise TargetError if nobody waits for the call."""
+        if self.is_abandoned:
+            raise TargetError("the call was abandoned")
+
+    def step(self) -> None:
+        """Note progress, and `check`."""
+        self.stepped_at = time.monotonic()
+        self.check()
+
+    def pieces(self, file: BinaryIO) -> Iterator[bytes]:
+        """A file from its beginning, with a step for each piece."""
+        file.seek(0)
+        while piece := file.read(PIECE_BYTES):
+            self.step()
+            yield piece
+        self.step()
+
+
+class Target(ABC):
+    """Objects with plain names, side by side. Every method raises TargetError. `str` gives the place, for people."""
+
+    def __init__(self, shown: str) -> None:
+        self.patience_s = PATIENCE_S
+        self._shown = shown
+        self._threads = BoundedSemaphore(THREADS_MAX)
+
+    def __str__(self) -> str:
+        return self._shown
+
+    async def read(self, name: str) -> Stored | None:
+        """A small object; None only if it is certainly absent."""
+        return await self._run(f"read {name} at", lambda _: self._read(name))
+
+    async def put(self, name: str, data: bytes, *, replaces: str | None) -> str:
+        """Write a small object if its version is `replaces`, or for None if it is absent; returns the new version.
+
+        Raises LostRaceError otherwise.
+        """
+        return await self._run(f"write {name} to", lambda call: self._put(call, name, data, replaces))
+
+    async def upload(self, name: str, file: BinaryIO) -> None:
+        """Store a file from its beginning. The name appears when all of it is stored."""
+        await self._run("upload a backup to", lambda call: self._upload(call, name, file), TRANSFER_PATIENCE)
+
+    async def download(self, name: str, file: BinaryIO) -> None:
+        """Write an object into an empty file, and rewind that."""
+
+        def copy(call: Call) -> None:
+            for piece in self._download(call, name):
+                call.step()
+                file.write(piece)
+            file.seek(0)
+
+        await self._run(f"download {name} from", copy, TRANSFER_PATIENCE)
+
+    async def entries(self) -> list[Entry]:
+        """All objects, by name, without those in folders below. Empty only if there certainly are none."""
+        return sorted(await self._run("list", lambda _: self._entries()), key=lambda entry: entry.name)
+
+    async def delete(self, name: str) -> None:
+        """Remove an object, if it is there."""
+        await self._run(f"delete {name} at", lambda _: self._delete(name))
+
+    async def _run(self, what: str, work: Callable[[Call], T], patience: int = 1) -> T:
+        if not self._threads.acquire(blocking=False):
+            raise TargetError(f"cannot {what} {self}: {THREADS_MAX} earlier calls still hang")
+        call, limit_s = Call(), self.patience_s * patience
+
+        def run() -> T:
+            try:
+                return work(call)
+            except (LostRaceError, MemoryError):
+                raise
+            except Exception as error:
+                raise TargetError(f"cannot {what} {self}: {self._explain(error)}") from None
+            finally:
+                self._threads.release()
+
+        try:
+            outcome = in_thread(run)
+        except RuntimeError as error:
+            self._threads.release()
+            raise TargetError(f"cannot {what} {self}: {error}") from None
+        try:
+            while not outcome.done():
+                left_s = call.stepped_at + limit_s - time.monotonic()
+                if left_s <= 0:
+                    raise TargetError(f"cannot {what} {self}: it has not answered for {limit_s:g} s")
+                await asyncio.wait([outcome], timeout=left_s)
+            return outcome.result()
+        finally:
+            call.is_abandoned = True
+            outcome.cancel()
+
+    def _explain(self, error: Exception) -> str:
+        """Why a call has failed, in one line without credentials."""
+        return (error.strerror if isinstance(error, OSError) else "") or str(error)
+
+    # These block, and raise what they like.
+
+    @abstractmethod
+    def _read(self, name: str) -> Stored | None: ...
+
+    @abstractmethod
+    def _put(self, call: Call, name: str, data: bytes, replaces: str | None) -> str: ...
+
+    @abstractmethod
+    def _upload(self, call: Call, name: str, file: BinaryIO) -> None: ...
+
+    @abstractmethod
+    def _download(self, call: Call, name: str) -> Iterator[bytes]: ...
+
+    @abstractmethod
+    def _entries(self) -> list[Entry]: ...
+
+    @abstractmethod
+    def _delete(self, name: str) -> None: ...
+
+
+def open_target(text: str) -> Target:
+    """The target that a folder's path or a URL names. It is not touched yet. Raises LocationError."""
+    from storage.backup.bucket_target import BucketTarget
+    from storage.backup.folder_target import FolderTarget
+
+    location = parse_location(text)
+    return FolderTarget(location) if isinstance(location, Path) else BucketTarget(location)
+
+
+def in_thread(work: Callable[[], T]) -> asyncio.Future[T]:
+    """Like `asyncio.to_thread`, but neither the loop nor the process waits for the thread at its end."""
+    loop = asyncio.get_running_loop()
+    outcome: asyncio.Future[T] = loop.create_future()
+
+    def settle(setter: Callable[[object], None], value: object) -> None:
+        if not outcome.done():
+            setter(value)
+
+    def run() -> None:
+        ending: tuple[Callable[..., None], object]
+        try:
+            ending = outcome.set_result, work()
+        except BaseException as error:
+            ending = outcome.set_exception, error
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(settle, *ending)
+
+    Thread(target=run, name="quorate-backups", daemon=True).start()
+    return outcome

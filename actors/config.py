@@ -131,6 +131,7 @@ def _is_site(name: str) -> bool:
 _SETTING_TYPES: Mapping[Any, tuple[str, tuple[type, ...]]] = {
     str: ("text", (str,)),
     bool: ("True or False", (bool,)),
+    bool | None: ("True or False", (bool, NoneType)),
     int: ("a whole number", (int,)),
     int | None: ("a whole number", (int, NoneType)),
     float: ("a number", (float, int)),
@@ -156,7 +157,8 @@ class NodeConfig:
     insecure_port, insecure_http: let other machines use the port without a key, or HTTP without tokens.
     insecure: both.
     secure: require a key and tokens, on loopback too.
-    http: `HOST:PORT`, `off`, or "" for loopback and the port after that of `bind`.
+    closed: answer only the probes without a key or a token.  None is open, except under `quorate run` with a key.
+    http: `HOST:PORT`, `off`, or "" for the port after that of `bind`: on loopback, or on a closed server's wildcard.
     http_tokens: the file of those who may use HTTP; None for everybody.
     http_hosts: names under which browsers reach HTTP through a proxy, with the port if they show one.
     etcd: `HOST:PORT` for etcd's API; "" for none.  The tokens, names and `insecure_http` of HTTP hold there too.
@@ -228,6 +230,7 @@ class NodeConfig:
     backup_to: str = field(default="", converter=_path_or_url)
     backup_every: float = BACKUP_EVERY_DEFAULT_S
     backup_keep: int = BACKUP_KEEP_DEFAULT
+    closed: bool | None = None
     stop_timeout: float = STOP_TIMEOUT_DEFAULT_S
 
     @property
@@ -268,7 +271,12 @@ class NodeConfig:
         """The address of HTTP; None when it is off."""
         if self.http == "off":
             return None
-        return self.http or f"127.0.0.1:{parse_address(self.bind).port + HTTP_PORT_OFFSET}"
+        if self.http:
+            return self.http
+        bind = parse_address(self.bind)
+        # A platform probes from outside the container.
+        host = bind.host if self.closed and bind.is_wildcard else "127.0.0.1"
+        return str(Address(host, bind.port + HTTP_PORT_OFFSET))
 
     @property
     def etcd_advertised(self) -> str:

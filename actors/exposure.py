@@ -31,6 +31,8 @@ def refusals(config: NodeConfig) -> Iterator[str]:
         yield "--secure and --insecure contradict each other: leave one of them out"
     if config.secure and config.key_file is None:
         yield "--secure needs --key FILE, the same file on every server: `keys generate` makes one"
+    if config.closed:
+        yield from _refusals_of_closed(config)
     for api, address in _apis(config):
         if _is_exposed(config, address, _authenticates_apis(config), config.insecure_http):
             yield (
@@ -43,6 +45,22 @@ def refusals(config: NodeConfig) -> Iterator[str]:
             f"refusing to listen on {bind} without a key: everybody in the network could command the cluster; "
             "give --key FILE (`keys generate` makes one), or --insecure-port if that is what you want"
         )
+
+
+def _refusals_of_closed(config: NodeConfig) -> Iterator[str]:
+    if config.key_file is None:
+        yield "--closed needs --key FILE, the same file on every server: `keys generate` makes one"
+    if config.insecure or config.insecure_http:
+        yield f"--closed and --insecure{'-http' * config.insecure_http} contradict each other: leave one of them out"
+    if config.monitor_port:
+        yield (
+            "a closed server has no console, since that has no password: leave --monitor-port out, or give --no-closed"
+        )
+
+
+def needs_tokens(config: NodeConfig) -> bool:
+    """Whether HTTP and etcd's API ask for a token.  On a closed server, client certificates alone will do too."""
+    return config.secure or config.http_tokens is not None or bool(config.closed and config.tls_client_ca is None)
 
 
 def _apis(config: NodeConfig) -> list[tuple[str, str]]:
@@ -84,7 +102,7 @@ def warn_of_exposure(config: NodeConfig) -> None:
 
 
 def _authenticates_apis(config: NodeConfig) -> bool:
-    return config.secure or config.http_tokens is not None or config.tls_client_ca is not None
+    return needs_tokens(config) or config.tls_client_ca is not None
 
 
 def _whom(address: str) -> str:

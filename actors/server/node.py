@@ -26,7 +26,7 @@ from attrs import evolve
 from actors.app import STORE, app_name, load_app
 from actors.config import DEFAULT_PORT, ConfigError, NodeConfig
 from actors.console.ports import check_console_ports
-from actors.exposure import warn_of_exposure
+from actors.exposure import needs_tokens, warn_of_exposure
 from actors.gateway.data.local_client import Requests
 from actors.gateway.operations.log_tap import LogTap
 from actors.gossip.actor import Process
@@ -546,7 +546,7 @@ def _is_cancelled() -> bool:
 
 def _read_tokens(config: NodeConfig) -> Tokens | None:
     """Load the tokens of HTTP.  Raises TokenFileError."""
-    if config.http_tokens is None and not config.secure:
+    if not needs_tokens(config):
         return None
     # Most servers have no tokens, and import this module only after they have joined.
     from actors.gateway.admission.tokens import Tokens

@@ -91,7 +91,7 @@ def _protecting_options(config: NodeConfig, newer_key: str) -> Iterator[str]:
             yield f" --{name.replace('_', '-')} {quote(str(path))}"
     if config.http == "off":
         yield " --http off"
-    for name in ("tls_client_names", "secure", "insecure", "insecure_port", "insecure_http"):
+    for name in ("tls_client_names", "secure", "closed", "insecure", "insecure_port", "insecure_http"):
         if getattr(config, name):
             yield f" --{name.replace('_', '-')}"
 

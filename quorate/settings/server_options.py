@@ -104,6 +104,13 @@ _OPTIONS: Final[list[click.Parameter]] = [
     ),
     _option("--key", "key_file", type=FILE, help="The key file of the cluster."),
     _option("--secure", is_flag=True, help="Refuse everybody without a key or a token, also on this machine."),
+    Setting(
+        ["--closed/--no-closed"],
+        envvar=environment("--closed"),
+        default=None,
+        help="Answer only /health and /ready without a key or a token, and tell no details there.  With a wildcard in "
+        "--bind, other machines reach these too.  [default: closed under 'run' with a key, else not]",
+    ),
     _option("--insecure-port", is_flag=True, help="Listen beyond this machine without a key."),
     _option("--insecure-http", is_flag=True, help="Serve HTTP and --etcd beyond this machine without tokens."),
     _option("--insecure", is_flag=True, help="The same as --insecure-port and --insecure-http together."),
@@ -331,6 +338,12 @@ def config_of(tags: tuple[dict[str, str], ...], **options: Any) -> NodeConfig:
     config = NodeConfig(tags=joined(tags), **{name: value for name, value in options.items() if value is not None})
     config.check()
     return config
+
+
+def closed_by_default(options: dict[str, Any]) -> dict[str, Any]:
+    """The parsed options of `SERVER`, closed if they have a key and do not ask for an open server."""
+    is_decided = options["closed"] is not None or options["insecure"] or options["insecure_http"]
+    return options if is_decided or options["key_file"] is None else options | {"closed": True}
 
 
 def environment_warnings(config: NodeConfig) -> list[str]:

@@ -13,11 +13,12 @@ import click
 
 from commands.backups.backup import report_of, summary, warn_of_marks
 from commands.backups.restore_batches import restore_batches
-from commands.backups.restore_keys import Survey, restore_keys
+from commands.backups.restore_keys import restore_keys
 from commands.backups.restore_state import restore_state
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import INPUT_PATH, STDIO
 from storage.backup.file_format import BackupError, BackupReader
+from storage.backup.upload import Survey
 
 
 @click.command()

@@ -17,11 +17,12 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from actors.etcd.store_client import result_of
 from commands.backups.backup_source import Progress, Source
-from commands.backups.restore_keys import HAS_KEYS, Survey, check_cluster, new_epoch
+from commands.backups.restore_keys import HAS_KEYS, check_cluster, new_epoch
 from commands.common.remote import Remote
 from quorate.errors import Conflict, StoreFull
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
 from storage.backup.staging import STAGING_LEVEL
+from storage.backup.upload import Survey
 from storage.kv.etcd_protocol import EtcdError, LeaseGrantRequest, LoadRequest, RaiseRevision
 from storage.kv.keys import key_bytes
 from storage.kv.leases import TTL_MAX_MS

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-import secrets
 from contextlib import closing
 from typing import BinaryIO
 
 from commands.backups.backup_source import state_page
-from commands.backups.restore_keys import new_epoch
+from commands.backups.restore_keys import warn_of_clock
 from commands.backups.restore_upload import Cluster, current_status
 from commands.common.remote import Remote
 from storage.backup.file_format import BackupError, BackupReader, Head
-from storage.backup.staging import STAGING_LEVEL, Begin, StorePlan
-from transport.protocol import encode_payload
+from storage.backup.staging import STAGING_LEVEL
+from storage.backup.upload import upload_of_state
 from transport.util.text import shortened
 
 
 def restore_state(remote: Remote, file: BinaryIO, checked: BackupReader, *, force: bool, replace: bool) -> None:
     """Make a backup, which `checked` has read to its end, the state of a cluster."""
-    head, upload = checked.head, secrets.randbits(63)
+    head = checked.head
     with closing(Cluster(remote)) as cluster:
         status = cluster.ask(lambda client: client.call("status"), 0)
         if "app" in status and status["app"] != head.app:
@@ -33,14 +32,13 @@ def restore_state(remote: Remote, file: BinaryIO, checked: BackupReader, *, forc
         may_replace = replace and (force or status["cluster_id"] == head.cluster_id)
         if not may_replace:  # also here, so that a mistaken command does not end another restore
             _check_empty(cluster, head, status["cluster_id"], replace=replace)
-        # A subclass of the store begins a new epoch, and needs the time for that.
-        plan = StorePlan("replace", new_epoch(head, 0)[0], 0, 0) if status.get("has_keys") else None
-        begin = Begin(upload, head.app, checked.parts, head.time_ms, plan)
+        begin, parts = upload_of_state(file, checked, has_keys=bool(status.get("has_keys")))
+        if begin.plan:
+            warn_of_clock(head)
         with cluster.uploading(begin, revision=head.revision, force=force, replace=replace):
             if not may_replace:  # the servers notice every write after the beginning
                 _check_empty(cluster, head, status["cluster_id"], replace=replace)
-            file.seek(0)
-            cluster.send_parts(begin, map(encode_payload, BackupReader(file, "the backup").chunks()))
+            cluster.send_parts(begin, parts)
             cluster.commit(begin, replace=may_replace)
 
 

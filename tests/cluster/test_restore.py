@@ -3,10 +3,11 @@
 import pytest
 
 from actors.etcd.store_client import result_of
-from commands.backups.restore_keys import Survey, restore_keys
+from commands.backups.restore_keys import restore_keys
 from commands.common.remote import Remote
 from quorate import NotFound, SyncClient
 from storage.backup.file_format import BackupReader, BackupWriter, Head
+from storage.backup.upload import Survey
 from storage.kv.etcd_protocol import RangeRequest
 from storage.kv.protocol import encode
 from tests.support.bank import Bank

@@ -1,0 +1,41 @@
+"""What the actors of a server ask of its `mark` actor (mark_actor.py).  Each ask is answered with a `Permit`."""
+
+from typing import Final
+
+from msgspec import Struct
+
+from transport.wire import message
+
+ASK_TIMEOUT_S: Final = 60.0
+"""An answer takes a read and a write at the target, after those that are under way."""
+
+
+@message("mark.hold", retry=False)
+class Hold(Struct, frozen=True):
+    """Renew the mark now, or claim it if this cluster may.  That ends a release.  Only the leader gets a yes."""
+
+
+@message("mark.record", retry=False)
+class Record(Struct, frozen=True):
+    """Name a backup that was uploaded in the mark.  After a yes, those before it may be pruned."""
+
+    name: str
+
+
+@message("mark.release", retry=False)
+class Release(Struct, frozen=True):
+    """The cluster takes no more writes, and its final backup is at the target: founders need not wait."""
+
+
+@message("mark.permit", retry=False)
+class Permit(Struct, frozen=True):
+    """The answer.
+
+    why_not: one line for people; "" for a yes.
+    number: for a backup whose state is read from now on.  It is above all that the mark has given to any cluster.
+    latest: the name of the backup that was recorded last; "" if none was.
+    """
+
+    why_not: str = ""
+    number: int = 0
+    latest: str = ""

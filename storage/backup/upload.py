@@ -1,0 +1,133 @@
+"""A backup file as an upload: the step that begins it, and its parts (staging.py).  `restore` and founders send these.
+
+The key-value store's backup becomes records, which servers gather in a draft.
+
+Keys keep their revisions, version and lease, with these exceptions:
+
+- A lock's key gets a new revision. So it queues behind each live holder, and its old token passes no guard.
+- If a lease is alive in the store, its owner has given up the keys that it lacks. A lock's key is then left out, and
+  others get a new lease, which that owner does not renew.
+- The backup of an earlier release has none of these fields. Its keys get new revisions, and a lease for each TTL.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+import time
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Collection, Iterator
+from itertools import accumulate, chain, islice, repeat
+from typing import BinaryIO, Final
+
+from storage.backup.file_format import BackupError, BackupReader, Head, Pair
+from storage.backup.staging import Begin, StorePlan
+from storage.backup.store_draft import PART_KEYS_MAX, Records
+from storage.kv.etcd_protocol import KeyValue
+from storage.kv.keys import all_key_bytes, key_bytes
+from storage.kv.keyspace import PLAUSIBLE_US, Keyspace
+from storage.kv.protocol import OLD_VALUE_BYTES_MAX
+from storage.kv.records import first_head, is_lock, key_value, record_of
+from transport.protocol import encode_payload
+
+PART_BYTES: Final = 900 << 10
+"""A part with several keys stays below this, and so fits into one command."""
+
+_KEY_OVERHEAD_BYTES: Final = 64
+"""The longest head, a lease's TTL, and the lengths."""
+_QUEUE_ITEM: Final = re.compile(r"replicated/[^/]+/[^/]+/[^/]+/[0-9]{24,}")
+
+
+class Survey:
+    """What must be known of a backup before its first part is sent.  Making it reads and checks the whole file."""
+
+    def __init__(self, backup: BackupReader) -> None:
+        self.head = backup.head
+        self.parts = 0
+        self.large_key = ""
+        """A key whose value is too large for a cluster below level 3."""
+        self.has_queues = False
+        renumbered = []
+        for pairs in backup.pairs():
+            self.large_key = next((key for key, value in pairs if len(value) > OLD_VALUE_BYTES_MAX), self.large_key)
+            self.has_queues = self.has_queues or any(_QUEUE_ITEM.fullmatch(key) for key, _ in pairs)
+            self.parts += len([*_cuts(pairs)])
+            renumbered += [
+                (kv.create_revision, kv.key)
+                for _, _, kv in _leased(backup, pairs)
+                if not kv.lease or is_lock(kv.key, kv.lease)
+            ]
+        self.places = {key: place for place, (_, key) in enumerate(sorted(renumbered), 1)}
+        """The leased keys that get new revisions, in their old order."""
+
+
+def next_epoch(head: Head, revision: int) -> tuple[int, int]:
+    """The wall time in microseconds, and the first revision of a restore into a store that is at `revision`."""
+    now_us, trial = time.time_ns() // 1000, Keyspace()
+    if now_us not in PLAUSIBLE_US:
+        raise BackupError(f"this machine's clock says {time.strftime('%F')}, and revisions go on from it: set it right")
+    trial.begin_epoch(now_us, max(revision, head.revision))
+    return now_us, trial.revision
+
+
+def upload_of_keys(
+    file: BinaryIO, survey: Survey, app: str, plan: StorePlan, *, alive: Collection[int] = (), parts_min: int = 0
+) -> tuple[Begin, Iterator[bytes]]:
+    """The upload of a backup of keys.  alive: the store's leases.  parts_min: empty parts fill it up to so many."""
+    total = max(survey.parts, parts_min)
+    parts = islice(chain(_parts(file, survey, plan, alive), repeat(Records())), total)
+    return Begin(secrets.randbits(63), app, total, 0, plan), map(encode_payload, parts)
+
+
+def upload_of_state(file: BinaryIO, checked: BackupReader, *, has_keys: bool) -> tuple[Begin, Iterator[bytes]]:
+    """The upload of a program's own state, which `checked` has read to its end."""
+    head = checked.head
+    # A subclass of the store begins a new epoch, and needs the time for that.
+    plan = StorePlan("replace", next_epoch(head, 0)[0], 0, 0) if has_keys else None
+    file.seek(0)
+    parts = map(encode_payload, BackupReader(file, "the backup").chunks())
+    return Begin(secrets.randbits(63), head.app, checked.parts, head.time_ms, plan), parts
+
+
+def _parts(file: BinaryIO, survey: Survey, plan: StorePlan, alive: Collection[int]) -> Iterator[Records]:
+    file.seek(0)
+    backup = BackupReader(file, "the backup")
+    new_ids: defaultdict[tuple[int, int], int] = defaultdict(lambda: 1 << 51 | secrets.randbits(51))
+    for pairs in backup.pairs():
+        keys = all_key_bytes([key for key, _ in pairs])
+        heads = backup.heads or [first_head(plan.first_revision)] * len(pairs)
+        records = [head + value for head, (_, value) in zip(heads, pairs, strict=True)]
+        leases, left_out = {}, set()
+        for at, ttl_ms, kv in _leased(backup, pairs):
+            if kv.lease in alive and is_lock(kv.key, kv.lease):
+                left_out.add(at)
+                continue
+            if kv.key in survey.places:
+                kv.create_revision = kv.mod_revision = plan.first_revision + survey.places[kv.key]
+            if not kv.lease or kv.lease in alive:
+                kv.lease = new_ids[kv.lease, ttl_ms]
+            records[at], leases[at] = record_of(kv), (kv.lease, ttl_ms)
+        for cut in _cuts(pairs):
+            sent = [at for at in cut if at not in left_out]
+            ttls_ms = dict(leases[at] for at in sent if at in leases)
+            yield Records([keys[at] for at in sent], [records[at] for at in sent], ttls_ms)
+
+
+def _leased(backup: BackupReader, pairs: list[Pair]) -> Iterator[tuple[int, int, KeyValue]]:
+    """The position, the TTL and the fields of each leased key among the pairs that were read last."""
+    for at, (key, value) in enumerate(pairs if backup.ttls_ms else ()):
+        if key in backup.ttls_ms:
+            head = backup.heads[at] if backup.heads else first_head(0)
+            yield at, backup.ttls_ms[key], key_value(key_bytes(key), head + value)
+
+
+def _cuts(pairs: list[Pair]) -> Iterator[range]:
+    """The positions of the pairs, divided into parts."""
+    sizes = [0, *accumulate([len(key.encode()) + len(value) + _KEY_OVERHEAD_BYTES for key, value in pairs])]
+    start = 0
+    while start < len(pairs):
+        fitting = bisect_right(sizes, sizes[start] + PART_BYTES) - 1
+        end = min(max(fitting, start + 1), start + PART_KEYS_MAX)
+        yield range(start, end)
+        start = end

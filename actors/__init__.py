@@ -5,6 +5,7 @@
 - gateway/: the requests of all clients, on their way to Raft
 - gossip/, raft/: membership and consensus; reconciler/: brings Raft's configuration in line with gossip's members
 - events/, keyring/, console/: event streams and handlers, the cluster's keys, a look inside
+- backups/: backups to a folder or a bucket
 - persistence.py, links.py: the disk and the network
 - runtime/: how actors get messages, take turns and are restarted
 - config.py, identity.py, app.py: a server's settings, its identity and its state machine

@@ -1,0 +1,221 @@
+"""The actor of --backup-to: on the leader it backs up on a schedule, skips an unchanged store, and prunes.
+
+All that a new leader needs is in the names at the target (storage/backup/catalog.py). The other servers only ask the
+leader how it goes, so that `health` tells the same everywhere. No write of a client waits for this actor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from actors.backups.messages import BackupStatus, BackupStatusRequest
+from actors.backups.schedule import first_wait_s, next_wait_s, retry_wait_s
+from actors.backups.spool import OwnCopy, Position, Spool
+from actors.config import NodeConfig
+from actors.identity import Identity
+from actors.raft.core.messages import LeaderChanged, WhoLeads
+from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
+from storage.backup.catalog import Backup, backups_in, name_of, next_number, surplus
+from storage.backup.file_format import BackupError, BackupReader
+from storage.backup.target import Target, TargetError, in_thread
+from transport.errors import QuorateError
+from transport.telemetry.logs import logger
+from transport.util.text import amount
+
+ASK_LEADER_EVERY_S: Final = 2.0
+HELD_BACK_S: Final = 0.25
+"""How soon a leader that may not write asks again."""
+
+_log = logger("quorate.backups")
+
+
+class BackupsActor(Actor):
+    """Makes one backup at a time."""
+
+    def __init__(self, context: Context, *, identity: Identity, config: NodeConfig, target: Target) -> None:
+        super().__init__(context)
+        self._identity, self._config, self._target = identity, config, target
+        self._copy = OwnCopy(context, identity, config.data_dir)
+        self._leader = LeaderChanged(term=0, leader="", address="", is_me=False, ready=False)
+        self._status = BackupStatus(str(target))
+        self._schedule: asyncio.Task[None] | None = None
+        self._one_at_a_time = asyncio.Lock()
+        self._whole: Backup | None = None
+        """The backup that this server has last written, or read through."""
+        self._saved: tuple[Position, str] | None = None
+        """Where the state was when it was last read, and its digest."""
+
+    async def on_start(self) -> None:
+        """Ask who leads."""
+        self.context.watch("raft")
+        self.context.ref("raft").tell(WhoLeads(subscribe=True))
+        self.context.spawn(self._follow(), name="follow")
+
+    @handles(Died)
+    def _on_raft_died(self, msg: Died, sender: Sender) -> None:
+        self._on_leader(LeaderChanged(term=0, leader="", address="", is_me=False, ready=False), sender)
+        self.context.ref("raft").tell(WhoLeads(subscribe=True))
+
+    @handles(LeaderChanged)
+    def _on_leader(self, msg: LeaderChanged, sender: Sender) -> None:
+        self._leader = msg
+        if not msg.ready:
+            self._end_schedule()
+        elif self._schedule is None:
+            self._begin_schedule()
+
+    @handles(BackupStatusRequest)
+    def _on_status(self, msg: BackupStatusRequest, sender: Sender) -> BackupStatus:
+        return self._status
+
+    async def _follow(self) -> None:
+        while True:
+            await asyncio.sleep(ASK_LEADER_EVERY_S)
+            leader = self._leader
+            if leader.address and not leader.is_me:
+                with suppress(AskError):
+                    there = self.context.ref(self.context.name, leader.address)
+                    status = await there.ask(BackupStatusRequest(), timeout_s=ASK_LEADER_EVERY_S)
+                    self._status = status if self._leader == leader else self._status
+
+    # --- the schedule ---
+
+    def _begin_schedule(self) -> None:
+        self._schedule = self.context.spawn(self._keep_schedule(), name="schedule")
+
+    def _end_schedule(self) -> None:
+        if self._schedule is not None:
+            self._schedule.cancel()
+            self._schedule = None
+
+    async def _keep_schedule(self) -> None:
+        every_s, failures, is_new = self._config.backup_every, 0, True
+        while True:
+            if await self._why_not_write():
+                is_new = True
+                await asyncio.sleep(HELD_BACK_S)
+                continue
+            began = self.context.now()
+            try:
+                if is_new:
+                    latest = next(reversed(await self._list()), None)
+                    wait_s, is_new = first_wait_s(latest, self._identity.cluster_id, every_s, time.time()), False
+                    if wait_s:
+                        self._note_error("")
+                else:
+                    await self.back_up(final=False)
+                    failures, wait_s = 0, next_wait_s(every_s, self.context.now() - began)
+            except Exception as error:
+                # Crashes would add up and end the server, which is worse than having no backup.
+                if not isinstance(error, BackupError) and not failures:
+                    _log.exception("a backup has failed unexpectedly")
+                self._note_error(str(error) if isinstance(error, BackupError) else type(error).__name__)
+                failures += 1
+                wait_s = retry_wait_s(every_s, failures)
+            await asyncio.sleep(wait_s)
+
+    def _note_error(self, error: str) -> None:
+        if error and not self._status.error:
+            _log.warning("backups fail, and are tried again: %s", error)
+        elif self._status.error and not error:
+            _log.info("backups to %s work again", self._target)
+        self._status = replace(self._status, error=error)
+
+    # --- one backup ---
+
+    async def back_up(self, final: bool) -> str:
+        """Have the target hold every write acknowledged so far; returns the backup's name. Raises BackupError.
+
+        A final backup breaks off a scheduled one, is written even if nothing has changed, and leaves the pruning to
+        the next. Only the caller limits its time.
+        """
+        if final:
+            self._end_schedule()
+        try:
+            async with self._one_at_a_time:
+                name = await self._store(final=final)
+                if not final:
+                    await self._prune()
+        except (QuorateError, AskError) as error:
+            raise error if isinstance(error, BackupError) else BackupError(f"cannot read the store: {error}") from None
+        finally:
+            if final and self._leader.ready and self._schedule is None and not self.context.has_ended:
+                self._schedule = self.context.spawn(self._resume_schedule(), name="schedule")
+        self._note_error("")
+        return name
+
+    async def _resume_schedule(self) -> None:
+        """For a server that goes on after all. The pause lets the caller of a final backup release the target."""
+        await asyncio.sleep(self._config.stop_timeout)
+        await self._keep_schedule()
+
+    async def _store(self, *, final: bool) -> str:
+        await self._check_may_write()
+        backups = await self._list()  # before the store is read: that is what orders the numbers
+        began_at, position = time.time(), await self._copy.catch_up()
+        latest = backups[-1] if backups and not final else None
+        if not (latest and self._saved and self._saved[0] == position and await self._holds(latest, *self._saved)):
+            async with self._copy.spooled(position, final=final) as spool:
+                self._saved = position, spool.digest
+                if not (latest and await self._holds(latest, *self._saved)):
+                    latest = await self._upload(spool, next_number(backups))
+        if not position.doubt:  # it must not silence the alert about missing backups
+            self._status = replace(self._status, current_at=began_at)
+        return latest.name
+
+    async def _holds(self, backup: Backup, position: Position, digest: str) -> bool:
+        """Whether a new backup would add nothing to this one."""
+        is_alike = (backup.digest, backup.is_in_doubt, backup.is_final) == (digest, bool(position.doubt), False)
+        return is_alike and backup.is_of(self._identity.cluster_id) and await self._is_whole(backup)
+
+    async def _is_whole(self, backup: Backup) -> bool:
+        """A damaged backup of a store that never changes would else stay the latest for ever."""
+        if backup != self._whole:
+            async with self._copy.scratch_file() as file:
+                await self._target.download(backup.name, file)
+                try:
+                    await in_thread(lambda: BackupReader(file, backup.name).check())
+                except BackupError as error:
+                    _log.warning("a new backup is made, since %s", error)
+                    return False
+            self._whole = backup
+        return True
+
+    async def _upload(self, spool: Spool, number: int) -> Backup:
+        name = name_of(spool.head, number, spool.digest)
+        await in_thread(spool.check)
+        await self._check_may_write()
+        await self._target.upload(name, spool.file)
+        stored = next((one for one in await self._list() if one.name == name), None)
+        if stored is None or stored.entry.size != spool.size:
+            raise TargetError(f"{self._target} has taken {name}, but does not list it with its {spool.size} bytes")
+        self._whole = stored
+        _log.info("backed up revision %d, %s, to %s/%s", spool.head.revision, amount(spool.size), self._target, name)
+        if spool.head.doubt:
+            _log.warning("the backup is marked as in doubt: %s", spool.head.doubt)
+        return stored
+
+    async def _prune(self) -> None:
+        for old in surplus(await self._list(), self._config.backup_keep, self._identity.cluster_id):
+            await self._check_may_write()
+            if old != self._whole:
+                await self._target.delete(old.name)
+
+    async def _list(self) -> list[Backup]:
+        backups = backups_in(await self._target.entries())
+        name, made_at = (backups[-1].name, backups[-1].made_at) if backups else ("", 0.0)
+        self._status = replace(self._status, target=str(self._target), latest=name, latest_at=made_at)
+        return backups
+
+    async def _check_may_write(self) -> None:
+        if why_not := await self._why_not_write():
+            raise BackupError(why_not)
+
+    async def _why_not_write(self) -> str:
+        """Why this cluster may not write or prune at the target now; "" if it may."""
+        return ""

@@ -1,0 +1,34 @@
+"""When the next backup is due. Pure: times come in as arguments.
+
+A new leader takes the schedule from the latest backup at the target, so elections neither add backups nor put them off.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from storage.backup.catalog import Backup
+
+RETRY_MIN_S: Final = 1.0
+RETRY_MAX_S: Final = 30.0
+
+
+def first_wait_s(latest: Backup | None, cluster_id: str, every_s: float, wall_now: float) -> float:
+    """How long a new leader waits for its first backup.
+
+    Not at all after a final backup, which would else pass for complete while the cluster takes writes again.
+    """
+    if latest is None or latest.is_final or not latest.is_of(cluster_id):
+        return 0.0
+    age_s = wall_now - latest.made_at
+    return every_s - age_s if 0 <= age_s < every_s else 0.0
+
+
+def next_wait_s(every_s: float, took_s: float) -> float:
+    """The pause after a backup. A store too large for its interval is still left alone half of the time."""
+    return max(every_s - took_s, min(took_s, every_s))
+
+
+def retry_wait_s(every_s: float, failures: int) -> float:
+    """The pause after so many failures in a row."""
+    return min(every_s, RETRY_MAX_S, RETRY_MIN_S * 2.0 ** min(failures - 1, 16))

@@ -1,0 +1,164 @@
+"""Writing this server's state into a backup file, a page at a time, from a frozen view (actors/raft/apply/backups.py).
+
+The file has no name, so a crash leaves nothing behind. It is in the data directory, since /tmp may be memory. A thread
+encodes and writes each page.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import tempfile
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from hashlib import sha256
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from attrs import frozen
+from msgspec.msgpack import encode
+
+from actors.app import STORE
+from actors.gateway.data.local_client import Requests
+from actors.gateway.data.requests import READ
+from actors.identity import Identity
+from actors.raft.core.messages import BackupRequest, RaftStatusRequest
+from actors.runtime.actor import Context
+from storage.backup.catalog import DIGEST_CHARS
+from storage.backup.file_format import BackupError, BackupPage, BackupReader, BackupWriter, Head, StatePage
+from storage.backup.target import in_thread
+from storage.kv.keys import key_bytes
+from storage.kv.protocol import Page, decode_result, list_keys
+from storage.kv.records import is_lock, key_value
+from transport.protocol import LINEARIZABLE
+from transport.version import __version__
+
+ASK_TIMEOUT_S: Final = 10.0
+RESERVE_BYTES: Final = 128 << 20
+"""Left free for Raft's log, or a twentieth of a small disk."""
+
+
+@frozen
+class Position:
+    """How far the state has come. It has not changed while this stays the same. doubt: as in `Head`."""
+
+    revision: int
+    doubt: str
+
+
+class Spool:
+    """A backup in a file on this server."""
+
+    def __init__(self, file: BinaryIO, head: Head) -> None:
+        self.file, self.head = file, head
+        self.size = 0
+        self._writer = BackupWriter(file, head)
+        self._hash = sha256(head.app.encode())
+
+    @property
+    def digest(self) -> str:
+        """Of the content, without locks: these come and go in a store in which nothing else happens."""
+        return self._hash.hexdigest()[:DIGEST_CHARS]
+
+    def add(self, page: BackupPage | StatePage) -> None:
+        """Write a page, and after the last one the end. It blocks."""
+        disk = os.fstatvfs(self.file.fileno())
+        if disk.f_bavail * disk.f_frsize < min(RESERVE_BYTES, disk.f_blocks * disk.f_frsize // 20):
+            raise OSError("its disk is nearly full, and the rest is kept for the log")
+        if isinstance(page, StatePage):
+            self._writer.add_chunks(page.chunks)
+            self._hash.update(b"".join(map(encode, page.chunks)))
+        else:
+            self._writer.add(page.pairs, page.ttls_ms, page.heads)
+            rows = zip(page.pairs, page.heads, strict=True)
+            kept = (row for row in rows if not (row[0][0] in page.ttls_ms and _is_lock(row[0][0], row[1])))
+            self._hash.update(b"".join(map(encode, kept)))
+        if not page.next:
+            self._writer.end()
+            self.file.flush()
+            self.size = self.file.tell()
+
+    def check(self) -> None:
+        """Read the file back. It blocks, and raises BackupError."""
+        self.file.seek(0)
+        BackupReader(self.file, "the backup that was just written").check()
+
+
+def _is_lock(key: str, head: bytes) -> bool:
+    fields = key_value(key_bytes(key), head)
+    return not fields.lease or is_lock(fields.key, fields.lease)  # a view does not name a lease that has ended
+
+
+class OwnCopy:
+    """This server's copy of the state. Its methods raise BackupError, ClientError or AskError."""
+
+    def __init__(self, context: Context, identity: Identity, folder: Path) -> None:
+        self._identity, self._folder = identity, folder
+        self._raft = context.ref("raft")
+        self._requests = Requests(lambda: context.ref("gateway"))
+
+    async def catch_up(self) -> Position:
+        """Wait until the copy has every write that was acknowledged before this call. It takes a quorum."""
+        queries = [list_keys(limit=1)] if self._identity.app == STORE else []
+        answers, index, _ = await self._requests.send(READ, [queries, LINEARIZABLE], ASK_TIMEOUT_S)
+        deadline = time.monotonic() + ASK_TIMEOUT_S
+        while (status := await self._status())["applied_index"] < index:
+            if time.monotonic() > deadline:
+                raise BackupError("this server stays behind its cluster")
+            await asyncio.sleep(0.02)
+        page = decode_result(answers[0]) if queries else None
+        return Position(page.revision if isinstance(page, Page) else index, status["doubt"])
+
+    @asynccontextmanager
+    async def spooled(self, position: Position, *, final: bool) -> AsyncIterator[Spool]:
+        """A backup of the copy as it is now. A subclass of the store is saved whole, as any program's own state."""
+        view = secrets.randbits(63)
+        page = await self._page(view, "")
+        if isinstance(page, StatePage):
+            revision, app, time_ms = page.index, self._identity.app, page.time_ms
+        else:
+            revision, app, time_ms = page.revision, "", 0
+        cluster_id = self._identity.cluster_id
+        head = Head(revision, cluster_id, time.time(), __version__, app, time_ms, None, position.doubt, final)
+        async with self.scratch_file() as file:
+            spool = Spool(file, head)
+            await in_thread(partial(spool.add, page))
+            while page.next:
+                page = await self._page(view, page.next)
+                await in_thread(partial(spool.add, page))
+            if not head.doubt and (await self._status())["doubt"]:
+                raise BackupError("this server's copy has come into doubt while it was read")
+            yield spool
+
+    @asynccontextmanager
+    async def scratch_file(self) -> AsyncIterator[BinaryIO]:
+        """An empty file in the data directory."""
+        try:
+            file = await in_thread(partial(tempfile.TemporaryFile, dir=self._folder))
+            try:
+                yield file
+            finally:
+                in_thread(partial(_close, file))  # freeing a large file takes time, and a thread may still be in it
+        except OSError as error:
+            raise BackupError(f"cannot hold a backup in {self._folder.absolute()}: {error.strerror or error}") from None
+
+    async def _status(self) -> Any:
+        return (await self._raft.ask(RaftStatusRequest(), timeout_s=ASK_TIMEOUT_S)).value
+
+    async def _page(self, view: int, start: str) -> BackupPage | StatePage:
+        of_keys = self._identity.app == STORE
+        request = BackupRequest(view, start, "keys" if of_keys else "state")
+        page = (await self._raft.ask(request, timeout_s=ASK_TIMEOUT_S)).value
+        if page is None:
+            raise BackupError("this server's copy is being repaired, or too many other backups read it")
+        if not isinstance(page, BackupPage | StatePage):
+            raise BackupError(page["reason"])
+        return page
+
+
+def _close(file: BinaryIO) -> None:
+    with suppress(OSError):
+        file.close()

@@ -18,6 +18,8 @@ def main() -> None:
     is_heard = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     if is_heard:
         signal.signal(signal.SIGINT, lambda *_: os._exit(130))
+    if os.getpid() == 1:  # It has no default actions, and would miss a stop during the imports.
+        signal.signal(signal.SIGTERM, lambda *_: os._exit(143))
     try:
         from commands.root import main as run
 

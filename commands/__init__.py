@@ -6,6 +6,7 @@
 Servers on this machine:
 
 - start.py: `start` runs a server in this process
+- run/: `run` runs a server and an application as one unit
 - cluster.py, local_cluster.py: `cluster` starts and stops several servers
 - install_service.py: `install-service` sets a server up under systemd
 - check.py, recover.py: `check` and `recover` work on the data directory of a stopped server; `check` also reads backups

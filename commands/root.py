@@ -27,6 +27,7 @@ CHECKOUT_SCRIPT = "cli.py"
 
 COMMANDS: Final = {
     "start": "start",
+    "run": "run.command",
     "status": "status",
     "health": "status",
     "verify": "verify",

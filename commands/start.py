@@ -100,14 +100,14 @@ def start(**options: Any) -> None:
     context.with_resource(exported_traces())
     from actors.server.process import run
 
-    context.exit(asyncio.run(run(config, lambda: _reload_settings(context))))
+    context.exit(asyncio.run(run(config, lambda: reload_settings(context))))
 
 
-def _reload_settings(started: click.Context) -> None:
+def reload_settings(started: click.Context) -> None:
     """Read the configuration file again: take its log level, and name the changes that need a restart."""
-    now = click.Context(start)
+    now = click.Context(started.command)
     try:
-        start.parse_args(now, list(started.meta[ARGUMENTS]))
+        started.command.parse_args(now, list(started.meta[ARGUMENTS]))
         config = config_of(**now.params)
     except (QuorateError, click.UsageError) as error:
         why = error.format_message() if isinstance(error, click.UsageError) else str(error)

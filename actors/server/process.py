@@ -153,7 +153,8 @@ async def run(config: NodeConfig, reload_settings: Callable[[], None] = lambda: 
         for number in (signal.SIGUSR1, signal.SIGHUP) if systemd.address else (signal.SIGUSR1,):
             loop.add_signal_handler(number, reload.set)
         await node.start()
-        chores = systemd.feed_watchdog(), systemd.report(node.health), _reload(reload, reload_settings, node, systemd)
+        reloads = reload_when_asked(reload, reload_settings, node, systemd)
+        chores = systemd.feed_watchdog(), systemd.report(node.health), reloads
         tasks = [loop.create_task(chore) for chore in chores]
         try:
             code = await _serve(node)
@@ -174,7 +175,10 @@ async def _serve(node: Node) -> int:
     return await node.wait()
 
 
-async def _reload(asked: asyncio.Event, reload_settings: Callable[[], None], node: Node, systemd: Systemd) -> None:
+async def reload_when_asked(
+    asked: asyncio.Event, reload_settings: Callable[[], None], node: Node, systemd: Systemd
+) -> None:
+    """Reload the settings, tokens and certificates each time that the event is set."""
     while await asked.wait():
         asked.clear()
         with systemd.reloading():

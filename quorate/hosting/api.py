@@ -15,11 +15,11 @@ from attrs import asdict, evolve
 
 from actors.config import NodeConfig
 from quorate.client import Client
+from quorate.hosting.guest import Guest, find_run, local_address
 from quorate.hosting.worker import Worker
 from quorate.internals import HostedClient, async_client, hosted_sync_client
 from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
-from transport.address import format_address, parse_address
 from transport.client.blocking import give_back
 
 
@@ -33,6 +33,7 @@ def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s:
     this process ends.
 
     Processes with the same data directory share the server.  It is restarted if it dies, and stops after the last one.
+    Under `quorate run` they use the server of `run`.
 
     config: the server's settings, or a TOML file of them.  The QUORATE_… variables of `quorate start` win over both.
     timeout_s: how long each call of the client may take.
@@ -50,7 +51,7 @@ class Hosted:
     def __init__(self, config: NodeConfig | str | PathLike[str] | None, timeout_s: float) -> None:
         self._config = config
         self._timeout_s = timeout_s
-        self._worker: Worker | None = None
+        self._worker: Worker | Guest | None = None
 
     def start(self) -> SyncClient:
         """Keep the server until this process ends; returns a client.  Use it where no `with` fits, as in Flask."""
@@ -68,7 +69,7 @@ class Hosted:
             stack.callback(_run, self._leave())
             _run(worker.join())
             config = worker.config
-            client = hosted_sync_client(worker, _address(config), key=config.key_file, timeout_s=self._timeout_s)
+            client = hosted_sync_client(worker, local_address(config), key=config.key_file, timeout_s=self._timeout_s)
             stack.enter_context(client)
             async_client(client)  # It connects now, to know the other hosts before this one's server dies.
             self._stack = stack.pop_all()
@@ -83,7 +84,7 @@ class Hosted:
             stack.push_async_callback(_run_async, self._leave())
             await _run_async(worker.join())
             config = worker.config
-            client = HostedClient(worker, _address(config), key=config.key_file, timeout_s=self._timeout_s)
+            client = HostedClient(worker, local_address(config), key=config.key_file, timeout_s=self._timeout_s)
             await stack.enter_async_context(client)
             self._async_stack = stack.pop_all()
         return client
@@ -91,9 +92,12 @@ class Hosted:
     async def __aexit__(self, *_error: object) -> None:
         await self._async_stack.aclose()
 
-    def _make_worker(self) -> Worker:
+    def _make_worker(self) -> Worker | Guest:
         if self._worker is not None:
             raise RuntimeError("this hosted() is in use already: share its client, or call hosted() again")
+        if guest := find_run(self._config):
+            self._worker = guest
+            return guest
         config = read_settings(self._config)
         # The program may change its directory before a restart of the server.
         paths: dict[str, Any] = {name: one.absolute() for name, one in asdict(config).items() if isinstance(one, Path)}
@@ -108,12 +112,6 @@ class Hosted:
     def _end_with_process(self) -> None:
         give_back()  # Locks and leases need the server for their end.
         _run(self._leave())
-
-
-def _address(config: NodeConfig) -> str:
-    """Where this host reaches its server.  The advertised address may work only from outside."""
-    bind = parse_address(config.bind)
-    return format_address("::1" if ":" in bind.host else "127.0.0.1", bind.port) if bind.is_wildcard else config.bind
 
 
 def _run(pauses: Iterator[float]) -> None:

@@ -24,6 +24,8 @@ ERROR: Final = "error"
 """The note that says why the last server has ended."""
 RECOVERED: Final = "recovered"
 """The note with the ids of the server's clusters, if it has moved by a recovery.  The present one is last."""
+RUN: Final = "run"
+"""The note that describes the server of `quorate run`."""
 MANAGER: Final = "manager-"
 """With a process's name, a note which says that this process may start more workers."""
 
@@ -37,6 +39,8 @@ class Flag(IntEnum):
     """The worker that starts the server takes it, and passes it on."""
     SERVING = 2
     READY = 3
+    RUN = 4
+    """`quorate run` has it for as long as it lives."""
 
 
 class Locks:
@@ -84,9 +88,9 @@ class Folder:
     def __init__(self, data_dir: Path) -> None:
         self.path = data_dir / "hosted"
 
-    def open_locks(self) -> Locks:
+    def open_locks(self, *, creates: bool = True) -> Locks:
         """Open the lock file.  Raises OSError."""
-        return Locks(os.open(self.path / "locks", os.O_RDWR | os.O_CREAT, 0o600))
+        return Locks(os.open(self.path / "locks", os.O_RDWR | (os.O_CREAT if creates else 0), 0o600))
 
     def read(self, note: str) -> str:
         """The text of a note; "" if there is none."""

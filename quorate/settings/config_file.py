@@ -107,6 +107,7 @@ def _options(command: click.Command) -> dict[str, click.Parameter]:
     """The options that a file may set, by their long names without the dashes."""
     options = {option[2:]: parameter for parameter in command.params for option in parameter.opts if option[:2] == "--"}
     del options["config"]
+    options.pop("grace", None)  # `start` and `hosted` read the same file as `run`, and would refuse it.
     return options
 
 

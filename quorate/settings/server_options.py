@@ -308,7 +308,7 @@ SERVER: Final = click.Command("start", params=_OPTIONS)
 config_option()(SERVER)
 
 
-def read_settings(given: NodeConfig | str | os.PathLike[str] | None) -> NodeConfig:
+def read_settings(given: NodeConfig | str | os.PathLike[str] | None, *, warns: bool = True) -> NodeConfig:
     """The settings of a program's own server: those given, or those of a file, with the environment's over them.
 
     Raises ConfigError.
@@ -328,7 +328,7 @@ def read_settings(given: NodeConfig | str | os.PathLike[str] | None) -> NodeConf
         raise ConfigError(error.format_message() if isinstance(error, click.UsageError) else str(error)) from None
     config = evolve(given if isinstance(given, NodeConfig) else DEFAULTS, **options)
     config.check()
-    for line in environment_warnings(config):
+    for line in environment_warnings(config) if warns else ():
         _log.warning("%s", line)
     return config
 

@@ -1,0 +1,125 @@
+"""The command `run`: check the settings, claim the data directory, and become the supervisor."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+import click
+from click.core import ParameterSource
+
+from actors.config import STOP_TIMEOUT_MAX_S, ConfigError, NodeConfig
+from commands.run import supervisor
+from commands.start import ARGUMENTS, LoggedCommand
+from quorate.hosting.guest import VARIABLE, announce
+from quorate.settings.environment import Setting, environment
+from quorate.settings.option_types import Seconds
+from quorate.settings.server_options import SERVER, closed_by_default, config_of, environment_warnings
+from transport.errors import QuorateError
+from transport.util.text import shortened
+
+GRACE_DEFAULT_S: Final = 10.0
+"""Docker's time between SIGTERM and SIGKILL.  Other platforms give as much or more."""
+SERVER_SHARE_MAX_S: Final = 10.0
+"""The server is sure of half of the grace, but needs no more than this."""
+MARGIN_S: Final = 0.3
+"""So long before the end of the grace `run` kills the server, to end with an exit code of its own."""
+
+# The path is passed on, since `python cli.py` and `python -m quorate` find this package by theirs.
+_SERVER: Final = f"import sys; sys.path[:] = sys.argv.pop(1).split(':'); from {__package__}.server import main; main()"
+
+
+class CannotRunError(QuorateError):
+    """The application's file cannot be executed."""
+
+    exit_code = supervisor.EXIT_CANNOT_RUN
+
+
+class NotFoundError(QuorateError):
+    """There is no such application."""
+
+    exit_code = supervisor.EXIT_NOT_FOUND
+
+
+class _RunCommand(LoggedCommand):
+    allow_interspersed_args = False  # The options after the application's name are its own.
+
+
+_GRACE: Final = Setting(
+    ["--grace"],
+    envvar=environment("--grace"),
+    type=Seconds(min=2, max=STOP_TIMEOUT_MAX_S),
+    default=GRACE_DEFAULT_S,
+    show_default=True,
+    metavar="SECONDS",
+    help="End within this time after SIGTERM: set it to the time after which your platform kills.  The server is sure "
+    f"of --stop-timeout if that is given, else of half of it and at most {SERVER_SHARE_MAX_S:g} s.  An application "
+    "that needs more than the rest is killed.  It cannot be in the file of --config.",
+)
+
+
+@click.command(cls=_RunCommand, params=[_GRACE, *SERVER.params])
+@click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
+def run(command: tuple[str, ...], grace: float, **options: Any) -> None:
+    """Run a server and an application as one unit: quorate run -- gunicorn app:app
+
+    The application starts when the server answers, and hosted() in it uses that server.  It gets the terminal and all
+    signals.  A server that dies is restarted.
+
+    On SIGTERM the application stops first, and then the server hands over.  The application's own end stops the server
+    too.  The exit code is the application's, or the server's if only that has failed.
+    """
+    context = click.get_current_context()
+    given = [name for name in options if context.get_parameter_source(name) is not ParameterSource.DEFAULT]
+    config = config_of(**closed_by_default(options))
+    environment_warnings(config)  # It raises for a misspelt peer.  The server logs the warnings.
+    application_s = _application_share(grace, config.stop_timeout if "stop_timeout" in given else None)
+    _check_command(command[0])
+    lock, variables = announce(config, given)
+    plan = supervisor.Plan(
+        server=_server_line(context.meta[ARGUMENTS][: -len(command)], config),
+        variables=variables,
+        application_s=application_s,
+        total_s=grace - MARGIN_S,
+        lock=lock,
+        log_format=config.log_format,
+        is_quiet=config.log_level in ("warning", "error"),
+    )
+    os.set_inheritable(lock, True)
+    signal.pthread_sigmask(signal.SIG_BLOCK, supervisor.HEARD)
+    # A new interpreter, without this one's imports, takes a quarter of the memory.
+    line = [sys.executable, "-S", "-P", supervisor.__file__, *command]
+    os.execve(sys.executable, line, {**os.environ, VARIABLE: variables[VARIABLE], supervisor.PLAN: json.dumps(plan)})
+
+
+def _application_share(grace: float, stop_timeout: float | None) -> float:
+    if stop_timeout is None:
+        return grace - min(grace / 2, SERVER_SHARE_MAX_S)
+    if grace - stop_timeout < 2:
+        raise ConfigError(
+            f"--stop-timeout {stop_timeout:g} leaves the application no time of --grace {grace:g}: raise --grace to "
+            f"{stop_timeout + 2:g} or more, or leave --stop-timeout out"
+        )
+    return grace - stop_timeout - 1  # The server's process needs a moment to end.
+
+
+def _check_command(name: str) -> None:
+    """Refuse before the server starts: it would join its cluster only to leave it."""
+    if shutil.which(name):
+        return
+    if name and (Path(name).exists() if os.sep in name else shutil.which(name, os.F_OK)):
+        raise CannotRunError(f"cannot run {shortened(name)}: it is not an executable file; try chmod +x")
+    hint = "give each argument as a word of its own" if " " in name else "check its name and PATH"
+    raise NotFoundError(f"cannot run {shortened(name)}: there is no such command; {hint}")
+
+
+def _server_line(arguments: list[str], config: NodeConfig) -> list[str]:
+    """The server's command line.  It stays where the application knows it, even if the file of --config is edited."""
+    options = arguments[:-1] if arguments[-1:] == ["--"] else arguments
+    place = ["--bind", config.bind, "--data-dir", str(config.data_dir.absolute())]
+    return [sys.executable, "-P", "-c", _SERVER, ":".join(sys.path), *options, *place]

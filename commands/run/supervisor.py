@@ -1,0 +1,497 @@
+"""The two small processes of `run`.  They run this file alone, and import nothing else of Quorate.
+
+    front ── supervisor ─┬─ application
+                         └─ server
+
+The front is the process that the user has started, and process 1 of a container.  It hands its signals to the
+supervisor, which does the work.  They are two so that either can end all the rest when the other is killed.
+
+Both stay in one process group with the application.  A shell treats them as one job, so the application has the
+terminal, Ctrl-C and Ctrl-Z without any help.  The server has a session of its own, and stops when its socket to the
+supervisor says so or ends.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import json
+import os
+import select
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from math import inf
+from typing import Any, Final, NamedTuple
+
+PLAN: Final = "_QUORATE_PLAN"
+"""The variable that has the `Plan`, as JSON."""
+CHANNEL: Final = "_QUORATE_CHANNEL"
+"""The variable that has the server's descriptor of its `Channel`."""
+
+STOPS: Final = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGQUIT})
+"""The signals that begin the grace, unless they come from the keyboard."""
+_SUSPENDS: Final = frozenset({signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU})
+_OTHERS: Final = {signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGALRM, signal.SIGCONT}
+PASSED: Final = STOPS | _SUSPENDS | _OTHERS
+"""The signals that the application gets."""
+HEARD: Final = PASSED | {signal.SIGCHLD, signal.SIGIO}
+
+EXIT_SERVER_FAILED: Final = 70
+EXIT_CANNOT_RUN: Final = 126
+EXIT_NOT_FOUND: Final = 127
+
+_PAUSES_S: Final = (0, 1, 2, 4, 8)
+"""The pauses before the restarts of a server that fails again and again.  The last one is repeated."""
+_STABLE_S: Final = 10.0
+"""A server that has served for so long is restarted at once again."""
+_ECHO_S: Final = 0.1
+"""How long a signal is held back, to see whether its sender gives it to all processes, one after the other."""
+_ECHO_AGE_S: Final = 2.0
+_POLL_S: Final = 0.05
+_KILL_S: Final = 0.5
+"""How long to wait for killed processes.  One of another user cannot be killed."""
+
+
+class Plan(NamedTuple):
+    """What `run` has worked out.
+
+    server: the server's command line.
+    variables: what the application gets beside the environment of `run`.
+    application_s, total_s: how long after the begin of a stop the application is killed, and the server.
+    lock: the descriptor whose lock tells `hosted` that `run` lives.
+    """
+
+    server: list[str]
+    variables: dict[str, str]
+    application_s: float
+    total_s: float
+    lock: int
+    log_format: str
+    is_quiet: bool
+
+
+class Channel:
+    """One end of a socket pair that carries lists, each as a line of JSON."""
+
+    def __init__(self, end: socket.socket) -> None:
+        self.socket = end
+        self.is_open = True
+        self._rest = b""
+
+    def send(self, *message: object) -> None:
+        """Send without waiting.  The message is dropped if the other process has ended, or has long read nothing."""
+        with suppress(OSError):
+            self.socket.send(json.dumps(message).encode() + b"\n", socket.MSG_DONTWAIT)
+
+    def receive(self) -> list[list[Any]]:
+        """The messages that have arrived.  It never waits."""
+        with suppress(BlockingIOError):
+            while self.is_open:
+                try:
+                    data = self.socket.recv(4096, socket.MSG_DONTWAIT)
+                except ConnectionError:
+                    data = b""
+                self._rest += data
+                self.is_open = bool(data)
+        *lines, self._rest = self._rest.split(b"\n")
+        return [json.loads(line) for line in lines]
+
+
+# --- the front ---
+
+
+def main(command: list[str]) -> int:
+    """Run the unit; returns the exit code.  The signals of HEARD are blocked since before this program."""
+    plan = Plan(*json.loads(os.environ.pop(PLAN)))
+    os.set_inheritable(plan.lock, False)
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    _adopt_orphans()
+    parent = os.getppid()
+    ours, theirs = socket.socketpair()
+    supervisor = os.fork()
+    if supervisor == 0:
+        ours.close()
+        return Supervisor(plan, command, Channel(theirs), parent).run()
+    theirs.close()
+    code = _relay(supervisor, Channel(ours))
+    if code < 0:
+        _log(plan, "error", f"the supervising process {_ending(code)}: killing the application and the server")
+        _kill_descendants()
+    return _exit_code(code)
+
+
+def _relay(supervisor: int, channel: Channel) -> int:
+    """Hand signals in and notifications out, and reap orphans, until the supervisor ends; returns how it has."""
+    fcntl.fcntl(channel.socket, fcntl.F_SETOWN, os.getpid())
+    fcntl.fcntl(channel.socket, fcntl.F_SETFL, os.O_ASYNC)
+    while True:
+        code = _reap().get(supervisor)
+        for (text,) in channel.receive():
+            _notify_systemd(text)
+        if code is not None:
+            return code
+        number, sender, is_from_terminal = _next_signal()
+        if number in PASSED:
+            channel.send(number, sender, is_from_terminal)
+        # A shell sees only this process, so it has to stop with its job.  A TTIN from `kill` is meant for gunicorn.
+        if number == signal.SIGTSTP or (number in _SUSPENDS and is_from_terminal):
+            signal.raise_signal(number)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})
+            signal.pthread_sigmask(signal.SIG_BLOCK, {number})
+
+
+def _notify_systemd(text: str) -> None:
+    """By default systemd listens only to the process that it has started."""
+    if address := os.environ.get("NOTIFY_SOCKET"):
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            sender.sendto(text.encode(), socket.MSG_DONTWAIT, "\0" + address[1:] if address[0] == "@" else address)
+
+
+# --- the supervisor ---
+
+
+class _Signal(NamedTuple):
+    """A signal that the front has got."""
+
+    number: int
+    sender: int
+    is_from_terminal: bool
+    due: float
+
+
+class Supervisor:
+    """Starts the server and then the application, and ends them in the opposite order.
+
+    parent: the process that has started `run`.
+    """
+
+    def __init__(self, plan: Plan, command: list[str], front: Channel, parent: int) -> None:
+        self._plan = plan
+        self._command = command
+        self._front = front
+        self._parent = parent
+        # nohup, and shells for background jobs, have signals ignored, and the application inherits that.
+        self._ignored = {number for number in HEARD if signal.getsignal(number) is signal.SIG_IGN}
+        self._wakeup, self._waker = socket.socketpair()
+        self._held: list[_Signal] = []
+        self._echoes: dict[int, float] = {}
+        """When this process has last got each signal itself."""
+
+        self._application = 0
+        self._code: int | None = None
+        """The application's exit code."""
+        self._stop_at = inf
+        """When the stop began."""
+        self._stop_signal = 0
+
+        self._server = 0
+        self._channel: Channel | None = None
+        self._server_code = 0
+        self._serves_since = inf
+        self._restart_at = inf
+        self._restarts = 0
+
+    def run(self) -> int:
+        """Run both until one ends or a signal says so; returns the exit code."""
+        _adopt_orphans()
+        self._hear_signals()
+        self._start_server()
+        self._wait(lambda: self._serves_since < inf or not self._server or self._stop_at < inf)
+        if not self._server:
+            if self._server_code <= 0:  # Otherwise it has said why.
+                self._log("error", f"the server {_ending(self._server_code)} while it started")
+            _kill_descendants()
+            return _exit_code(self._server_code) or EXIT_SERVER_FAILED
+        if self._stop_at == inf:
+            self._application = self._spawn(self._command, self._prepare_application)
+            self._wait(lambda: self._code is not None or self._stop_at < inf)
+            self._begin_stop()
+            self._end_application()
+        self._end_server()
+        _kill_descendants()
+        return self._outcome()
+
+    def _outcome(self) -> int:
+        """The application's exit code, or the server's if only that has failed."""
+        code = 128 + self._stop_signal if self._code is None else self._code
+        is_clean = code in (0, 128 + self._stop_signal, 128 + signal.SIGINT)
+        if is_clean and self._server_code:
+            return self._server_code if self._server_code > 0 else EXIT_SERVER_FAILED
+        return code
+
+    # --- events ---
+
+    def _hear_signals(self) -> None:
+        self._waker.setblocking(False)
+        signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
+        for number in HEARD:
+            signal.signal(number, lambda *_: None)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
+
+    def _wait(self, is_done: Callable[[], bool], until: float = inf, poll_s: float = inf) -> bool:
+        """Handle events until the condition holds or the time is over; returns whether it holds."""
+        while not is_done():
+            now = time.monotonic()
+            if now >= until:
+                return False
+            due = min(until, now + poll_s, self._restart_at, *(held.due for held in self._held))
+            ends = [channel.socket for channel in (self._front, self._channel) if channel and channel.is_open]
+            select.select([self._wakeup, *ends], [], [], None if due == inf else max(0, due - now))
+            self._handle_events(time.monotonic())
+        return True
+
+    def _handle_events(self, now: float) -> None:
+        with suppress(BlockingIOError):
+            self._echoes.update(dict.fromkeys(self._wakeup.recv(4096, socket.MSG_DONTWAIT), now))
+        self._hear_front(now)
+        while self._held and self._held[0].due <= now:
+            self._pass_on(self._held.pop(0))
+        ended = _reap()
+        for kind, *details in self._channel.receive() if self._channel else ():
+            if kind == "serving":
+                self._serves_since = now
+            elif self._stop_at == inf or details == ["WATCHDOG=1"]:
+                self._front.send(*details)
+        if self._application in ended:
+            self._code, self._application = _exit_code(ended[self._application]), 0
+        if self._server in ended:
+            self._on_server_end(ended[self._server], now)
+        if now >= self._restart_at:
+            self._start_server()
+
+    def _hear_front(self, now: float) -> None:
+        if not self._front.is_open:
+            return
+        for number, sender, is_from_terminal in self._front.receive():
+            self._held.append(_Signal(number, sender, is_from_terminal, now + _ECHO_S))
+        if not self._front.is_open:
+            self._log("error", "`run` was killed: killing the application, and stopping the server")
+            self._begin_stop()
+            self._signal_application(signal.SIGKILL)
+
+    def _pass_on(self, got: _Signal) -> None:
+        """Give the application a signal, unless it has got it already: a second Ctrl-C often means to quit at once."""
+        has_echo = self._echoes.pop(got.number, -inf) > got.due - _ECHO_AGE_S
+        if self._application:
+            # A terminal, a shell and systemd signal all of us.  Another sender may have picked processes by name.
+            is_for_all = has_echo and got.sender in (0, self._parent, self._application)
+            with suppress(OSError):
+                if not is_for_all or os.getpgid(self._application) != os.getpgrp():
+                    os.kill(self._application, got.number)
+            # An interactive program goes on after Ctrl-C.
+            is_stop = got.number in STOPS and not got.is_from_terminal
+        else:
+            is_stop = got.number in STOPS or got.number == signal.SIGHUP
+        if is_stop and got.number not in self._ignored and self._stop_at == inf:
+            self._stop_signal = got.number
+            self._begin_stop(got.due - _ECHO_S)
+            self._log("info", f"got {signal.Signals(got.number).name}: stopping within {self._plan.total_s:g} s")
+
+    def _begin_stop(self, at: float = inf) -> None:
+        if self._stop_at == inf:
+            self._stop_at = min(at, time.monotonic())
+            self._front.send("STOPPING=1\nSTATUS=")
+
+    # --- the application ---
+
+    def _prepare_application(self) -> None:
+        os.environ.update(self._plan.variables)
+        for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"):
+            os.environ.pop(name, None)
+        if "LISTEN_PID" in os.environ:  # The sockets that systemd has opened are the application's.
+            os.environ["LISTEN_PID"] = str(os.getpid())
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
+
+    def _end_application(self) -> None:
+        """Wait for the application, then end the processes that it has left.  What overstays is killed."""
+        until = self._stop_at + self._plan.application_s
+        if self._wait(lambda: self._code is not None, until):
+            if self._code and not self._stop_signal:
+                self._log("warning", f"the application has ended with exit code {self._code}: stopping the server")
+            self._signal_application(signal.SIGTERM)
+            self._signal_application(signal.SIGCONT)
+        if not self._wait(self._is_application_gone, until, _POLL_S):
+            seconds = self._plan.application_s
+            self._log("warning", f"the application has not ended in {seconds:g} s, its share of --grace: killing it")
+            self._signal_application(signal.SIGKILL)
+            self._wait(self._is_application_gone, time.monotonic() + _KILL_S, _POLL_S)
+
+    def _is_application_gone(self) -> bool:
+        return not self._application and not _descendants(but=self._server)
+
+    def _signal_application(self, number: int) -> None:
+        for process in {self._application, *_descendants(but=self._server)} - {0}:
+            with suppress(OSError):
+                os.kill(process, number)
+
+    # --- the server ---
+
+    def _start_server(self) -> None:
+        ours, theirs = socket.socketpair()
+
+        def prepare() -> None:
+            # Its signals stay blocked until it has handlers.
+            os.setsid()
+            os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+            os.dup2(2, 1)  # The standard output is the application's alone.
+            os.closerange(3, theirs.fileno())
+            os.closerange(theirs.fileno() + 1, _descriptors_end())
+            theirs.set_inheritable(True)
+            os.environ[CHANNEL] = str(theirs.fileno())
+            os.environ.pop("WATCHDOG_PID", None)
+
+        self._channel, self._restart_at = Channel(ours), inf
+        with theirs:
+            self._server = self._spawn(self._plan.server, prepare)
+
+    def _on_server_end(self, code: int, now: float) -> None:
+        if now > self._serves_since + _STABLE_S:
+            self._restarts = 0
+        if self._channel:
+            self._channel.socket.close()
+        self._server, self._channel, self._server_code, self._serves_since = 0, None, code, inf
+        if not self._application:
+            return
+        if code != 0:
+            pause_s = _PAUSES_S[min(self._restarts, len(_PAUSES_S) - 1)]
+            self._restarts += 1
+            self._restart_at = now + pause_s
+            self._log("error", f"the server {_ending(code)}: restarting it" + (f" in {pause_s} s" if pause_s else ""))
+        elif self._stop_at == inf:
+            self._log("info", "the server has left the cluster: stopping the application")
+            self._pass_on(_Signal(signal.SIGTERM, os.getpid(), False, now + _ECHO_S))
+
+    def _end_server(self) -> None:
+        """Stop the server in all the time that is left."""
+        self._restart_at = inf
+        until = self._stop_at + self._plan.total_s
+        if self._channel is None:
+            if self._server_code:
+                self._log("error", "the server is down, so it hands nothing over")
+            return
+        self._channel.send(until)
+        if not self._wait(lambda: not self._server, until):
+            self._log("error", "the server has not stopped within --grace: killing it")
+            os.kill(self._server, signal.SIGKILL)
+            self._server_code = -signal.SIGKILL
+
+    # --- both ---
+
+    def _spawn(self, command: list[str], prepare: Callable[[], None]) -> int:
+        """Start a process, with the signal handling from before Python changed it; returns its id."""
+        signal.pthread_sigmask(signal.SIG_BLOCK, HEARD)
+        if process := os.fork():
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
+            return process
+        code = EXIT_CANNOT_RUN
+        try:
+            signal.set_wakeup_fd(-1)
+            for number in (*HEARD, signal.SIGPIPE, signal.SIGXFSZ):
+                signal.signal(number, signal.SIG_IGN if number in self._ignored else signal.SIG_DFL)
+            prepare()
+            os.execvp(command[0], command)
+        except OSError as error:
+            self._log("error", f"cannot run {command[0]!r}: {error.strerror}")
+            code = EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else code
+        finally:
+            os._exit(code)
+
+    def _log(self, level: str, message: str) -> None:
+        _log(self._plan, level, message)
+
+
+def _reap() -> dict[int, int]:
+    """Collect the children that have ended: their exit codes, or -N for signal N, by process id."""
+    ended = {}
+    with suppress(ChildProcessError):
+        while (child := os.waitpid(-1, os.WNOHANG))[0]:
+            ended[child[0]] = os.waitstatus_to_exitcode(child[1])
+    return ended
+
+
+def _kill_descendants() -> None:
+    until = time.monotonic() + _KILL_S
+    while (processes := _descendants()) and time.monotonic() < until:
+        for process in processes:
+            with suppress(OSError):
+                os.kill(process, signal.SIGKILL)
+        time.sleep(_POLL_S / 5)
+        _reap()
+
+
+def _exit_code(code: int) -> int:
+    return code if code >= 0 else 128 - code
+
+
+def _ending(code: int) -> str:
+    return f"was killed by signal {-code}" if code < 0 else f"has ended with exit code {code}"
+
+
+def _log(plan: Plan, level: str, message: str) -> None:
+    """Write a line like those of the server's log."""
+    if level == "info" and plan.is_quiet:
+        return
+    seconds, milliseconds = divmod(time.time_ns() // 1_000_000, 1000)
+    if plan.log_format == "json":
+        at = f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(seconds))}.{milliseconds:03}+00:00"
+        line = json.dumps({"time": at, "level": level, "logger": "quorate.run", "message": message})
+    else:
+        at = time.strftime("%H:%M:%S" if os.isatty(2) else "%Y-%m-%d %H:%M:%S", time.localtime(seconds))
+        line = f"{at}.{milliseconds:03} {level.upper():7} quorate.run: {message}"
+    # A terminal may answer the output of a background job with SIGTTOU.
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
+    with suppress(OSError):
+        os.write(2, f"{line}\n".encode(errors="replace"))
+    signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+# --- what only Linux has ---
+
+_PR_SET_CHILD_SUBREAPER: Final = 36
+_SI_KERNEL: Final = 0x80
+
+
+def _adopt_orphans() -> None:
+    """Become the parent of each descendant whose own parent ends, so that none escapes."""
+    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+
+
+def _next_signal() -> tuple[int, int, bool]:
+    """Wait for a signal: its number, its sender or 0, and whether it is from the terminal.
+
+    Process 1 gets a blocked signal too, although it has no default actions.
+    """
+    got = signal.sigwaitinfo(HEARD)
+    return got.si_signo, got.si_pid, got.si_code == _SI_KERNEL
+
+
+def _descriptors_end() -> int:
+    """A number above all open descriptors.  Their limit can be a billion in a container."""
+    try:
+        return max(map(int, os.listdir("/proc/self/fd"))) + 1
+    except OSError:
+        return 1024
+
+
+def _descendants(but: int = 0) -> list[int]:
+    """All processes below this one, without `but` and those below that."""
+    children: dict[int, list[int]] = {}
+    with suppress(OSError):
+        # The /proc of another PID namespace has other numbers.
+        names = os.listdir("/proc") if os.readlink("/proc/self") == str(os.getpid()) else []
+        for name in filter(str.isdigit, names):
+            with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:
+                # After the program's name, which may have blanks and parentheses, come its state and its parent.
+                children.setdefault(int(file.read().rpartition(b")")[2].split()[1]), []).append(int(name))
+    found = [os.getpid()]
+    for process in found:
+        found += (child for child in children.get(process, ()) if child != but)
+    return found[1:]
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,170 @@
+"""`hosted` under `quorate run`: a guest uses the server that `run` keeps, and never starts or stops one.
+
+`run` describes its server in a variable for the application, and in a note for other processes of the host.  A guest
+keeps no thread and no open file, so a fork changes nothing for it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from os import PathLike
+from pathlib import Path
+from typing import Final
+
+from attrs import evolve, fields
+
+from actors.config import ConfigError, NodeConfig
+from quorate.hosting.folder import ERROR, RECOVERED, RUN, Flag, Folder
+from quorate.settings.environment import environment
+from quorate.settings.server_options import DEFAULTS, read_settings
+from storage.disk.data_dir import make_folder
+from transport.address import format_address, parse_address
+from transport.errors import QuorateError
+from transport.telemetry.logs import logger
+
+VARIABLE: Final = "QUORATE_RUN"
+_CHOOSE_THE_STORE: Final = frozenset({"data_dir", "bind", "peers", "bootstrap_expect", "key_file", "app", "backup_to"})
+"""The settings without which a program would work on other data than it means."""
+_POLL_S: Final = 0.05
+_JOIN_S: Final = 20.0
+"""How long a new guest waits for a server that is being restarted.  gunicorn gives a worker 30 s to boot."""
+
+_log = logger("quorate.hosted")
+
+
+def announce(config: NodeConfig, given: list[str]) -> tuple[int, dict[str, str]]:
+    """Claim the data directory for `run`.  Raises QuorateError.
+
+    given: the settings that `run` has from an option, a variable or a file.
+    Returns the descriptor that has the claim, and the variables for the application.
+    """
+    data_dir = config.data_dir.absolute()
+    folder = Folder(data_dir)
+    try:
+        make_folder(data_dir)
+        make_folder(folder.path)
+        locks = folder.open_locks()
+    except OSError as error:
+        raise QuorateError(
+            f"cannot use data directory {data_dir}: {error.strerror}; choose another with --data-dir"
+        ) from None
+    if not locks.take(Flag.RUN):
+        raise QuorateError(f"another `quorate run` uses {data_dir}: stop it, or choose another --data-dir and --bind")
+    key_file = config.key_file and str(config.key_file.absolute())
+    note = json.dumps({"data_dir": str(data_dir), "bind": config.bind, "key_file": key_file, "given": given})
+    folder.write(RUN, note)
+    # With these, `Client()` and the commands of `quorate` reach the server too.
+    address = environment("--address")
+    variables = {VARIABLE: note, address: os.environ.get(address) or local_address(config)}
+    if key_file and os.path.isfile(key_file):  # A key's text is in a variable already.
+        variables[environment("--key")] = key_file
+    return locks.descriptor, variables
+
+
+def local_address(config: NodeConfig) -> str:
+    """Where this host reaches its server.  The advertised address may work only from outside."""
+    bind = parse_address(config.bind)
+    return format_address("::1" if ":" in bind.host else "127.0.0.1", bind.port) if bind.is_wildcard else config.bind
+
+
+def find_run(own: NodeConfig | str | PathLike[str] | None) -> Guest | None:
+    """A guest of the `run` that this process is under or beside; None if there is none.  Raises ConfigError."""
+    note = os.environ.get(VARIABLE) or _note_beside(own)
+    if not note:
+        return None
+    try:
+        settings = json.loads(note)
+        given = set(settings.pop("given"))
+        guest = Guest(evolve(DEFAULTS, **settings))
+    except (ValueError, TypeError, KeyError, AttributeError):
+        raise ConfigError(f"{VARIABLE} is not as `quorate run` sets it: leave that variable out") from None
+    if own is not None:
+        _compare_settings(own if isinstance(own, NodeConfig) else read_settings(own, warns=False), given)
+    return guest
+
+
+def _note_beside(own: NodeConfig | str | PathLike[str] | None) -> str:
+    """The note of a `run` that has not started this process, as with `docker exec`; "" if there is none."""
+    data_dir = read_settings(own, warns=False).data_dir
+    folder = Folder(data_dir)
+    if _is_taken(folder, Flag.RUN):
+        return folder.read(RUN)
+    if VARIABLE not in os.environ and not data_dir.is_absolute():
+        # The container's `run` may have its directory from an option, or from another working directory.
+        with suppress(OSError):
+            for entry in Path("/proc/1/environ").read_bytes().split(b"\0"):
+                name, _, value = os.fsdecode(entry).partition("=")
+                if name == VARIABLE:
+                    return value
+    return ""
+
+
+def _compare_settings(own: NodeConfig, given: set[str]) -> None:
+    """The settings of `run` win, as variables do.  Those that only the program has are not in force."""
+    names = [one.name for one in fields(NodeConfig) if one.name not in given]
+    missing = [name for name in names if getattr(own, name) != getattr(DEFAULTS, name)]
+    line = (
+        f"hosted() has settings that the server of `quorate run` lacks ({', '.join(missing)}): give them to `run`, by "
+        "its options, QUORATE_… variables or --config"
+    )
+    if _CHOOSE_THE_STORE.intersection(missing):
+        raise ConfigError(line)
+    if missing:
+        _log.warning("%s", line)
+
+
+def _is_taken(folder: Folder, flag: Flag) -> bool:
+    try:
+        with closing(folder.open_locks(creates=False)) as locks:
+            return locks.is_taken(flag)
+    except OSError:
+        return False
+
+
+class Guest:
+    """This process's use of the server of `run`.  `config` says where that is, and has its key."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self.config = config
+        self._folder = Folder(config.data_dir)
+
+    @property
+    def failure(self) -> str:
+        """Why the server does not serve; "" while it does."""
+        if _is_taken(self._folder, Flag.SERVING):
+            return ""
+        if not _is_taken(self._folder, Flag.RUN):
+            return f"the `quorate run` of {self.config.data_dir} has ended"
+        return f"the server of `quorate run` is down: {self._folder.read(ERROR) or 'it is being started'}"
+
+    def join(self) -> Iterator[float]:
+        """Wait until the server answers; yields the seconds to sleep.  Raises QuorateError."""
+        try:
+            self._folder.open_locks(creates=False).close()
+        except OSError as error:
+            raise QuorateError(
+                f"cannot use the server of `quorate run` in {self.config.data_dir}: {error.strerror}; start `run` as "
+                "the application's user"
+            ) from None
+        deadline = time.monotonic() + _JOIN_S
+        while failure := self.failure:
+            if time.monotonic() > deadline or not _is_taken(self._folder, Flag.RUN):
+                raise QuorateError(failure)
+            yield _POLL_S
+
+    def leave(self) -> Iterator[float]:
+        """There is nothing to wait for: `run` stops the server."""
+        return iter(())
+
+    def is_ready(self) -> bool:
+        """Whether the server says that it is ready."""
+        return _is_taken(self._folder, Flag.READY)
+
+    def recovered_as(self, cluster_id: str) -> str:
+        """The cluster that the server has moved to from this one by a recovery; "" if it has not."""
+        ids = self._folder.read(RECOVERED).split()
+        return ids[-1] if cluster_id in ids and cluster_id != ids[-1] else ""

@@ -13,23 +13,26 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from actors.backups.messages import BackupStatus, BackupStatusRequest
+from actors.backups.mark_messages import ASK_TIMEOUT_S as MARK_TIMEOUT_S
+from actors.backups.mark_messages import Hold, Permit, Record
+from actors.backups.messages import BackUp, BackupStatus, BackupStatusRequest
 from actors.backups.schedule import first_wait_s, next_wait_s, retry_wait_s
 from actors.backups.spool import OwnCopy, Position, Spool
 from actors.config import NodeConfig
 from actors.identity import Identity
 from actors.raft.core.messages import LeaderChanged, WhoLeads
-from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
+from actors.runtime.actor import Actor, ActorDied, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in, name_of, next_number, surplus
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.target import Target, TargetError, in_thread
 from transport.errors import QuorateError
 from transport.telemetry.logs import logger
 from transport.util.text import amount
+from transport.wire import Json
 
 ASK_LEADER_EVERY_S: Final = 2.0
 HELD_BACK_S: Final = 0.25
-"""How soon a leader that may not write asks again."""
+"""How soon a leader looks again whether its cluster is still being restored, or sealed."""
 
 _log = logger("quorate.backups")
 
@@ -73,6 +76,16 @@ class BackupsActor(Actor):
     def _on_status(self, msg: BackupStatusRequest, sender: Sender) -> BackupStatus:
         return self._status
 
+    @handles(BackUp)
+    async def _on_back_up(self, msg: BackUp, sender: Sender) -> Json:
+        if not sender.is_local:
+            return Json("only this server's own actors can ask for a backup")
+        try:
+            await self.back_up(msg.final)
+        except BackupError as error:
+            return Json(str(error))
+        return Json("")
+
     async def _follow(self) -> None:
         while True:
             await asyncio.sleep(ASK_LEADER_EVERY_S)
@@ -96,25 +109,20 @@ class BackupsActor(Actor):
     async def _keep_schedule(self) -> None:
         every_s, failures, is_new = self._config.backup_every, 0, True
         while True:
-            if await self._why_not_write():
-                is_new = True
-                await asyncio.sleep(HELD_BACK_S)
-                continue
             began = self.context.now()
             try:
-                if is_new:
+                if await self._copy.is_held_back():
+                    wait_s, is_new = HELD_BACK_S, True
+                elif is_new:
                     latest = next(reversed(await self._list()), None)
                     wait_s, is_new = first_wait_s(latest, self._identity.cluster_id, every_s, time.time()), False
-                    if wait_s:
-                        self._note_error("")
+                    # The last leader's attempt may have failed at a step that a listing does not try.
+                    wait_s = 0.0 if self._status.error else wait_s
                 else:
                     await self.back_up(final=False)
                     failures, wait_s = 0, next_wait_s(every_s, self.context.now() - began)
-            except Exception as error:
-                # Crashes would add up and end the server, which is worse than having no backup.
-                if not isinstance(error, BackupError) and not failures:
-                    _log.exception("a backup has failed unexpectedly")
-                self._note_error(str(error) if isinstance(error, BackupError) else type(error).__name__)
+            except (BackupError, AskError) as error:
+                self._note_error(str(error))
                 failures += 1
                 wait_s = retry_wait_s(every_s, failures)
             await asyncio.sleep(wait_s)
@@ -128,8 +136,8 @@ class BackupsActor(Actor):
 
     # --- one backup ---
 
-    async def back_up(self, final: bool) -> str:
-        """Have the target hold every write acknowledged so far; returns the backup's name. Raises BackupError.
+    async def back_up(self, final: bool) -> None:
+        """Have the target hold every write that was acknowledged before this call. Raises BackupError.
 
         A final backup breaks off a scheduled one, is written even if nothing has changed, and leaves the pruning to
         the next. Only the caller limits its time.
@@ -138,35 +146,39 @@ class BackupsActor(Actor):
             self._end_schedule()
         try:
             async with self._one_at_a_time:
-                name = await self._store(final=final)
+                latest = await self._store(final=final)
+                await self._ask_mark(Record(latest.name))
                 if not final:
-                    await self._prune()
+                    await self._prune(below=latest.number)
+        except BackupError:
+            raise
         except (QuorateError, AskError) as error:
-            raise error if isinstance(error, BackupError) else BackupError(f"cannot read the store: {error}") from None
+            raise BackupError(f"this server cannot make a backup: {error}") from None
+        except Exception as error:
+            # Crashes would add up and end the server, which is worse than having no backup.
+            _log.exception("a backup has failed unexpectedly")
+            raise BackupError(f"this server cannot make a backup: {type(error).__name__}; see its log") from None
         finally:
             if final and self._leader.ready and self._schedule is None and not self.context.has_ended:
-                self._schedule = self.context.spawn(self._resume_schedule(), name="schedule")
+                self._begin_schedule()
         self._note_error("")
-        return name
 
-    async def _resume_schedule(self) -> None:
-        """For a server that goes on after all. The pause lets the caller of a final backup release the target."""
-        await asyncio.sleep(self._config.stop_timeout)
-        await self._keep_schedule()
-
-    async def _store(self, *, final: bool) -> str:
-        await self._check_may_write()
-        backups = await self._list()  # before the store is read: that is what orders the numbers
+    async def _store(self, *, final: bool) -> Backup:
+        if not final and await self._copy.is_held_back():
+            raise BackupError("the cluster is being restored, or has been sealed for its final backup")
+        # The number is taken before the store is read, so that a higher one has a later state.
+        permit, backups = await self._ask_mark(Hold()), await self._list()
+        number = max(permit.number, next_number(backups))
         began_at, position = time.time(), await self._copy.catch_up()
         latest = backups[-1] if backups and not final else None
         if not (latest and self._saved and self._saved[0] == position and await self._holds(latest, *self._saved)):
             async with self._copy.spooled(position, final=final) as spool:
                 self._saved = position, spool.digest
                 if not (latest and await self._holds(latest, *self._saved)):
-                    latest = await self._upload(spool, next_number(backups))
+                    latest = await self._upload(spool, number)
         if not position.doubt:  # it must not silence the alert about missing backups
             self._status = replace(self._status, current_at=began_at)
-        return latest.name
+        return latest
 
     async def _holds(self, backup: Backup, position: Position, digest: str) -> bool:
         """Whether a new backup would add nothing to this one."""
@@ -189,7 +201,6 @@ class BackupsActor(Actor):
     async def _upload(self, spool: Spool, number: int) -> Backup:
         name = name_of(spool.head, number, spool.digest)
         await in_thread(spool.check)
-        await self._check_may_write()
         await self._target.upload(name, spool.file)
         stored = next((one for one in await self._list() if one.name == name), None)
         if stored is None or stored.entry.size != spool.size:
@@ -200,10 +211,11 @@ class BackupsActor(Actor):
             _log.warning("the backup is marked as in doubt: %s", spool.head.doubt)
         return stored
 
-    async def _prune(self) -> None:
-        for old in surplus(await self._list(), self._config.backup_keep, self._identity.cluster_id):
-            await self._check_may_write()
-            if old != self._whole:
+    async def _prune(self, *, below: int) -> None:
+        """Higher numbers may be those of a successor, if this server was paused since it has asked the mark."""
+        backups = [one for one in await self._list() if one.number <= below]
+        for old in surplus(backups, self._config.backup_keep, self._identity.cluster_id):
+            if old.number < below:
                 await self._target.delete(old.name)
 
     async def _list(self) -> list[Backup]:
@@ -212,10 +224,12 @@ class BackupsActor(Actor):
         self._status = replace(self._status, target=str(self._target), latest=name, latest_at=made_at)
         return backups
 
-    async def _check_may_write(self) -> None:
-        if why_not := await self._why_not_write():
-            raise BackupError(why_not)
-
-    async def _why_not_write(self) -> str:
-        """Why this cluster may not write or prune at the target now; "" if it may."""
-        return ""
+    async def _ask_mark(self, question: Hold | Record) -> Permit:
+        """Raises BackupError unless this cluster owns the target."""
+        try:
+            permit: Permit = await self.context.ref("mark").ask(question, timeout_s=MARK_TIMEOUT_S)
+        except ActorDied:  # UNTIL THE MARK IS WIRED
+            return Permit()
+        if permit.why_not:
+            raise BackupError(permit.why_not)
+        return permit

@@ -7,6 +7,13 @@ from msgspec import Struct
 from transport.wire import message
 
 
+@message("backups.back_up", retry=False)
+class BackUp(Struct, frozen=True):
+    """Back up now. The answer is a Json with the reason for a failure, or "" once the backup is at the target."""
+
+    final: bool
+
+
 @message("backups.status")
 class BackupStatusRequest(Struct, frozen=True):
     """Ask how the backups go. The answer is a BackupStatus."""

@@ -100,6 +100,11 @@ class OwnCopy:
         self._raft = context.ref("raft")
         self._requests = Requests(lambda: context.ref("gateway"))
 
+    async def is_held_back(self) -> bool:
+        """Whether the cluster is being restored, or is sealed: a scheduled backup would hide the one that counts."""
+        status = await self._status()
+        return bool(status.get("restoring") or status.get("sealed"))
+
     async def catch_up(self) -> Position:
         """Wait until the copy has every write that was acknowledged before this call. It takes a quorum."""
         queries = [list_keys(limit=1)] if self._identity.app == STORE else []

@@ -3,9 +3,9 @@
     quorate-NUMBER-TIME-CLUSTER-DIGEST[-final][-doubt].backup    the series that servers write
     quorate-TIME-CLUSTER[-stale][-doubt].backup                  what the command `backup` writes elsewhere
 
-A writer takes the number after the highest that it has listed, and only then reads the store. So a higher number has
-a later state, whatever the clocks say, and from one cluster to its successor. The digest is of the content without
-locks: it tells any server whether the store has changed since. Files with other names are never touched.
+A writer takes a number above all that were given, and only then reads the store. So a higher number has a later
+state, whatever the clocks say, and from one cluster to its successor. The digest is of the content without locks: it
+tells any server whether the store has changed since. Files with other names are never touched.
 """
 
 from __future__ import annotations
@@ -64,6 +64,12 @@ def backups_in(entries: Iterable[Entry]) -> list[Backup]:
     """The backups in a listing, the latest last. The series comes after all others."""
     found = filter(None, map(_parse, entries))
     return sorted(found, key=lambda one: (one.number, one.is_final, one.made_at, one.is_good, one.name))
+
+
+def number_of(name: str) -> int:
+    """The number in the name of a backup; 0 for any other name."""
+    found = _NAME.fullmatch(name)
+    return int(found["number"] or 0) if found else 0
 
 
 def next_number(backups: Sequence[Backup]) -> int:

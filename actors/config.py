@@ -151,7 +151,7 @@ class NodeConfig:
     data_dir: the directory of raft.db and serf.db.
     name: the server's name, which must be unique in the cluster.
     bind: the address that the server listens on.
-    advertise: the address that others are told; "" for that of `bind`.
+    advertise: the address that others are told; "" for that of `bind`, or with a wildcard the one that peers reach.
     peers: servers to join.  Without one, a server with an empty data directory starts a new cluster.
     key_file: the cluster's key.
     insecure_port, insecure_http: let other machines use the port without a key, or HTTP without tokens.
@@ -168,7 +168,7 @@ class NodeConfig:
     tls_client_names: a client certificate's common name stands for the token of that name.
     monitor_port: the first of the console's three ports; 0 for no console.
     profile: `lan`, `wan` or `local`; "" for `local` on loopback, otherwise `lan`.
-    bootstrap_expect: so many servers, this one and its peers, start a cluster together; 0 to join one.
+    bootstrap_expect: this server and all that its peers lead to start a cluster, once they are so many; 0 to join one.
     max_voters: further servers are standbys.
     min_voters: a failed or stopping server keeps its vote if fewer would vote without it.
     dead_server_timeout: a server that has failed for so many seconds (0 for never) is removed, unless it has to vote.
@@ -375,7 +375,7 @@ class NodeConfig:
                     yield f"{option} {address}: with port 0 nobody would know where to reach it; name a port"
         if not self.http and parse_address(self.bind).port + HTTP_PORT_OFFSET > PORT_MAX:
             yield f"--bind {self.bind} leaves no port for HTTP behind it: give --http HOST:PORT or --http off"
-        if parse_address(self.advertised).is_wildcard:
+        if self.advertise and parse_address(self.advertise).is_wildcard:
             yield (
                 f"cannot advertise {self.advertised}: no other server can reach a wildcard address; "
                 "give --advertise HOST:PORT"
@@ -421,10 +421,10 @@ class NodeConfig:
         others = {peer.plain for peer in map(parse_address, self.peers) if not self._is_own(peer)}
         if expect == 1 and others:
             yield "--bootstrap-expect 1 starts a cluster of this server alone: leave --peer out"
-        if expect > 1 and len(others) < expect - 1:
+        if expect > 1 and len(others) < expect - 1 and not any(peer.is_name for peer in others):
             yield (
                 f"--bootstrap-expect {expect} needs a --peer for each of the other {expect - 1} servers, not for "
-                f"{len(others)}: they start one cluster only when all of them have answered each other"
+                f"{len(others)}, or a DNS name for all: they start one cluster only when all have answered each other"
             )
 
     def _errors_of_limits(self) -> Iterator[str]:

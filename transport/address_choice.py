@@ -41,6 +41,40 @@ async def probe_soon(address: Address, timeout_s: float) -> Answer | NoAnswer:
     return await found
 
 
+async def servers_of(name: Address, bind: Address) -> list[Address]:
+    """The addresses of a name at which equals of a server with this `bind` listen.  Raises OSError.
+
+    A host often has an address of each family, and only ``[::]`` listens at both.  Nothing waits for the thread.
+    """
+    if not name.is_name:
+        return [name]
+    loop = asyncio.get_running_loop()
+    found: asyncio.Future[list[Address] | OSError] = loop.create_future()
+
+    def settle(answer: list[Address] | OSError) -> None:
+        if not found.done():
+            found.set_result(answer)
+
+    def run() -> None:
+        answer: list[Address] | OSError
+        try:
+            answer = list(addresses_of(name))
+        except OSError as error:
+            answer = error
+        except UnicodeError:  # a label is empty or too long
+            answer = OSError("no valid host name")
+        with suppress(RuntimeError):  # the loop has ended
+            loop.call_soon_threadsafe(settle, answer)
+
+    original("_thread", "start_new_thread")(run, ())
+    addresses = await found
+    if isinstance(addresses, OSError):
+        raise addresses
+    if bind.is_wildcard and bind.is_ipv6:
+        return addresses
+    return [address for address in addresses if address.is_ipv6 == bind.is_ipv6] or addresses
+
+
 def _begin(
     loop: asyncio.AbstractEventLoop,
     address: Address,

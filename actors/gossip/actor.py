@@ -21,9 +21,10 @@ from actors.gossip.member import Claim, Intent, Liveness, Status, claim_error, f
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from actors.gossip.tags import TagsError, changed, tags_at_start, tags_error
 from actors.identity import Identity
-from actors.runtime.actor import Actor, AskError, Context, Sender, Timer, handles
+from actors.runtime.actor import Actor, ActorDied, AskError, Context, Sender, Timer, handles
 from storage.disk.serf_db import KnownMember, SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
 from transport.address import parse_address
+from transport.address_choice import servers_of
 from transport.errors import QuorateError
 from transport.telemetry.logs import logger
 from transport.util.text import counted
@@ -94,6 +95,7 @@ class GossipActor(Actor):
         """Addresses that somebody wants joined, and why they were not."""
         self._leavers: deque[Sender] = deque()
         self._tagging = asyncio.Lock()
+        self._asks_gate = False
 
     # --- life ---
 
@@ -245,10 +247,6 @@ class GossipActor(Actor):
                 (self._events if isinstance(effect, messages.Heard) else self._links).tell(effect)
             case messages.Store():
                 self._serf.store(effect)
-            case messages.ReserveIncarnations(upto):
-                self.context.spawn(self._reserve(upto), name="reserve")
-            case messages.FoundCluster():
-                self.context.spawn(self._found(effect), name="found")
             case messages.Adopt():
                 self._adopt(effect)
             case messages.JoinDone(address, reason):
@@ -259,6 +257,21 @@ class GossipActor(Actor):
                 self._process.end(IdentityTakenError(reason))
             case messages.Note(level, text):
                 _log.log(level, "%s", text)
+            case _:
+                self._begin(effect)
+
+    def _begin(self, effect: messages.Effect) -> None:
+        """Begin an effect that takes time."""
+        match effect:
+            case messages.ReserveIncarnations(upto):
+                self.context.spawn(self._reserve(upto), name="reserve")
+            case messages.LookUp(name):
+                self.context.spawn(self._look_up(name), name="look up")
+            case messages.MayFound() if not self._asks_gate:
+                self._asks_gate = True
+                self.context.spawn(self._ask_gate(effect), name="gate")
+            case messages.FoundCluster():
+                self.context.spawn(self._found(effect), name="found")
 
     def _tell_change(self, change: messages.MemberChanged) -> None:
         member = change.member
@@ -287,6 +300,26 @@ class GossipActor(Actor):
             _log.warning("%s: not acknowledged by %s", done.phase, ", ".join(done.missing))
         if self._leavers:
             self.context.reply(self._leavers.popleft(), Json({"ok": True, **asdict(done)}))
+
+    async def _look_up(self, name: str) -> None:
+        addresses, why = [], ""
+        try:
+            addresses = [*map(str, await servers_of(parse_address(name), parse_address(self._wanted.bind)))]
+        except OSError as error:
+            why = error.strerror or str(error)
+        self._carry_out(self._swim.resolved(self.context.now(), name, addresses, why))
+        self._arm()
+
+    async def _ask_gate(self, request: messages.MayFound) -> None:
+        try:
+            answer = await self.context.ref("mark").ask(request, timeout_s=FOUND_TIMEOUT_S)
+        except ActorDied:  # UNTIL THE MARK IS WIRED
+            answer = messages.FoundingAnswer()
+        except AskError as error:
+            answer = messages.FoundingAnswer(f"the backup target has not answered ({error})")
+        self._asks_gate = False
+        self._carry_out(self._swim.gate_answered(self.context.now(), request.cluster_id, answer.why_not))
+        self._arm()
 
     async def _found(self, request: messages.FoundCluster) -> None:
         """Have Raft found the cluster, and keep its id once that is on its way to the disk."""
@@ -329,6 +362,8 @@ def outlook(beginning: Beginning) -> str:
     """Describe for the log what this server is about to do."""
     cluster_id, remembered, wanted = beginning.cluster_id, beginning.remembered, beginning.wanted
     named = ", ".join(wanted.peers)
+    if not cluster_id and wanted.expect == 1:
+        return "starting a cluster of this server alone, once the backup target allows it"
     if not cluster_id and wanted.expect:
         return f"starting a cluster of {wanted.expect} servers with {named}; asking each whether it has one already"
     if not cluster_id:

@@ -1,75 +1,119 @@
-"""Starting one cluster together: ``--bootstrap-expect N``, for N equal servers that have no data.
+"""Starting one cluster together: ``--bootstrap-expect N``, for N or more equal servers that have no data.
 
-Meanwhile the `Joiner` asks every peer whether it has a cluster already; a server that is let in starts none. How one
-set of servers never makes two clusters:
+Meanwhile the `Joiner` asks every peer whether it has a cluster already; a server that is let in starts none.
 
-1. A server takes part with exactly the servers that its ``--peer``s lead to, and itself. That is its *set*, and it
-   follows from its command line. While one of them does not answer, or they are not N, it does nothing.
-2. It says that it is ready for its set only when every member has answered that it takes part too, and expects as many,
-   and no member of a living cluster has called it by `listen_s` after that (second_cluster.py). A server that was
-   called joins the caller's cluster, and is never ready.
-3. It founds only when every member has said that it is ready for the very same set. So no two sets that are founded
-   share a server, whatever peers each names: a server is ready for one set alone.
-4. What is founded follows from the set alone: the cluster's id is a digest of its members' ids, names and addresses,
-   and the first configuration is the set, all of them voters. Members found it each for itself, or join by one that
-   has, and it comes to the same. Nothing is served before a majority of them has: that is Raft's election.
+The rules:
 
-So a network that is split starts nothing, and a member that is replaced by a new one at its address makes a new set:
-the old one, if somebody founded it, has no majority that could ever agree to anything. Two groups that do not name
-each other at all are two clusters, as they were told; when they meet they stay two, and say so.
+1. A server's *set* is itself and the servers at all addresses that its ``--peer``s give.  A name gives every address
+   that DNS has for it.  Founders that go by such a name also take in each other's addresses, and each founder that asks
+   them, so hosts whose DNS differs come to one set.  They keep an address until nobody names it and it is silent.
+2. It plans a cluster only while every name has given an address, every address answers as a founder that expects as
+   many, and the set has at least N servers.  Neither silence nor a refused connection is ever passed over: a member of
+   a living cluster that is cut off or restarts looks just so.
+3. It says that it is ready once its plan has stood for `listen_s`, DNS has confirmed each name since the plan was made,
+   and no member of a cluster has called (second_cluster.py).  A server that was called joins the caller's cluster.
+4. It founds when every member of the set says that it is ready for the very same set.  With a backup target it also
+   needs the target's permission for this very cluster (`MayFound`), which one cluster at a time gets.
+5. What is founded follows from the set alone: the cluster's id is a digest of its members' ids, names and addresses,
+   and the first configuration is the set, all of them voters.  Members found it each for itself, or join by one that
+   has, and it comes to the same.  Nothing is served before a majority of them has: that is Raft's election.
+
+Why there is one cluster.  Suppose that a cluster X exists, and a set Y is founded.  By rule 4 each member of Y was
+ready for Y, and so had no cluster: a server that has one is ready for no other, ever.  By rule 2 every address that a
+member of Y knew was answered by a member of Y.  So no name of any member of Y gave the address of a server of X, be it
+alive or down, and by rule 3 no server of X reached any of them.  That holds for a cluster that is founded at the same
+moment too: a server that gives up one plan for another keeps the first one's members in its set while they answer, and
+one that has founded goes on answering for the first.  Replacements and crash loops change the set, which only makes
+founders listen again.
+
+What remains is a group of N empty servers that knows of no other server and is reached by none, for `listen_s`.  It
+cannot tell that from a first start.  Only a backup target tells it; without one it founds, and the two clusters report
+each other when they meet.
 """
 
 from __future__ import annotations
 
 from hashlib import blake2b
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
 
 from actors.gossip.context import INFO, WARNING
 from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Claim, claim_error
-from actors.gossip.messages import BootstrapStatus, FoundCluster
+from actors.gossip.messages import BootstrapStatus, FoundCluster, MayFound
 from transport.util.text import escaped, shortened
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from actors.gossip.context import Shared, Source, Wanted
     from actors.gossip.join import Joiner
     from actors.gossip.messages import Join
+    from actors.gossip.peer_names import PeerNames
+    from actors.gossip.second_cluster import FounderCalls
 
 CALLERS_MAX = 64
+FOUNDERS_MAX: Final = 64
+"""As many as Raft's configuration holds."""
+PLACES_MAX: Final = 4 * FOUNDERS_MAX
 _ID_BYTES = 8
 _READY_CHARS = 2 * _ID_BYTES
+_DEAD_ADDRESS = "no answer yet; it may be a member of a cluster, so founders wait until it answers or leaves the name"
+
+
+class _Place(Struct):
+    """An address from which a founder has to answer."""
+
+    named_at: float
+    """When this server's peers or another founder last gave it."""
+    peer: str = ""
+    """The peer that gives it at present."""
+    member_id: str = ""
+    answered_at: float = -inf
+
+
+class _Caller(Struct, frozen=True):
+    cluster_id: str
+    called_at: float
 
 
 class Bootstrap:
     """One server's part in founding a cluster, if it expects others (`Wanted.expect`)."""
 
-    def __init__(self, shared: Shared, wanted: Wanted, joiner: Joiner) -> None:
+    def __init__(self, shared: Shared, wanted: Wanted, joiner: Joiner, calls: FounderCalls, names: PeerNames) -> None:
         self._shared = shared
+        self._config = shared.config
         self._joiner = joiner
+        self._calls = calls
+        self._names = names
         self._has_key = wanted.has_key
+        self._is_gated = wanted.is_gated
         self._expect = wanted.expect
-        self._peers: dict[str, str] = {}
-        """Address as it was named to the id that answered from there, "" for nobody yet."""
+        self._peers = [peer for peer in dict.fromkeys(wanted.peers) if peer != shared.roster.own.address]
+        self._goes_by_name = len(self._peers) < wanted.expect - 1
+        """Whether a peer stands for several servers.  Otherwise the peers are a list, and the set is just that."""
+        self._places: dict[str, _Place] = {}
         self._heard: dict[str, BootstrapStatus] = {}
-        """By id, of those that have answered as peers: an answer comes first, then their questions count as well."""
-        self._callers: dict[str, str] = {}
-        """The members of living clusters that have called: address to cluster id."""
+        """By id, of those that have answered at a place: an answer comes first, then their questions count as well."""
+        self._callers: dict[str, _Caller] = {}
+        """The members of living clusters that have called, by address."""
         self._planned = ""
         """The cluster that its set would found; "" while the set is not complete."""
+        self._planned_at = inf
         self._listens_until = inf
         self._ready = ""
         """The cluster that this server is ready to found, or has founded."""
+        self._gate = ""
+        """Why the backup target holds that cluster back; "" before it is asked."""
         self._next_at = inf
         self._warns_at = inf
-        """The time after which too many named servers are an error."""
+        """From then on the log says what this server waits for."""
 
-    def begin(self, now: float, peers: Iterable[str]) -> None:
+    def begin(self, now: float) -> None:
         if self._expect:
-            own = self._shared.roster.own.address
-            self._peers = {peer: "" for peer in peers if peer != own}
             self._next_at = now
+            self._warns_at = now + 2 * (self._config.listen_s + self._config.join_timeout_s)
 
     # --- time ---
 
@@ -81,48 +125,105 @@ class Bootstrap:
         return min(self._next_at, self._listens_until) if self._is_on else inf
 
     def tick(self, now: float) -> None:
-        """Ask everybody again: a message may be lost, and a server may be another one by now."""
         if self._is_on and now >= self._listens_until:
             self._listens_until = inf
             self._consider(now)
         if self._is_on and now >= self._next_at:
-            self._ask(now)
+            self._repeat(now)
 
-    def _ask(self, now: float) -> None:
-        self._next_at = now + self._shared.config.join_timeout_s
+    def _repeat(self, now: float) -> None:
+        """Ask everybody again: a message may be lost, and a name or an address may lead to another server by now."""
+        self._next_at = now + self._config.join_timeout_s
         for peer in self._peers:
-            self._shared.send(peer, self._status(peer, is_answer=False))
+            self._names.refresh(now, peer)
+        self._ask(now, self._places)
+        self._follow_names(now)
+        self._forget_silent(now)
+        if self._gate:
+            self._shared.out.append(MayFound(self._ready))
+        self._consider(now)
+        if now >= self._warns_at and not self._callers:
+            for line in self._obstacles(now):
+                self._shared.note_once(WARNING, f"starting no cluster yet: {line}")
 
-    def _status(self, asked: str, *, is_answer: bool) -> BootstrapStatus:
-        return BootstrapStatus(
-            self._expect, self._shared.roster.own, self._ready, asked, is_answer, self._shared.config.app
-        )
+    def _ask(self, now: float, addresses: Iterable[str]) -> None:
+        for address in addresses:
+            self._shared.send(address, self._status(now, address, is_answer=False))
+
+    def _status(self, now: float, asked: str, *, is_answer: bool) -> BootstrapStatus:
+        # Only what this server knows at first hand, or founders would remind each other of a dead address for ever.
+        known = [address for address, place in self._places.items() if place.peer or self._answers(now, place)]
+        addresses = known[:PLACES_MAX] if self._goes_by_name and self._is_on else None
+        own = self._shared.roster.own
+        return BootstrapStatus(self._expect, own, self._ready, asked, is_answer, self._config.app, addresses)
+
+    # --- addresses ---
+
+    def on_resolved(self, now: float) -> None:
+        if self._is_on:
+            self._follow_names(now)
+            self._consider(now)
+
+    def _follow_names(self, now: float) -> None:
+        given = {address: peer for peer in self._peers for address in self._names.get(peer).addresses}
+        self._goes_by_name |= any(len(self._names.get(peer).addresses) > 1 for peer in self._peers)
+        for address in given:
+            self._name(now, address)
+        for address, place in list(self._places.items()):
+            place.peer = given.get(address, "")
+            is_recent = now - place.named_at < self._config.founder_silence_s or self._answers(now, place)
+            if not place.peer and not (self._goes_by_name and is_recent):
+                del self._places[address]
+
+    def _name(self, now: float, address: str) -> None:
+        if address in self._places:
+            self._places[address].named_at = now
+        elif address != self._shared.roster.own.address and len(self._places) < PLACES_MAX:
+            self._places[address] = _Place(now)
+            self._ask(now, [address])
+
+    def _answers(self, now: float, place: _Place) -> bool:
+        return now - place.answered_at < self._config.founder_silence_s
+
+    def _forget_silent(self, now: float) -> None:
+        ids = {place.member_id for place in self._places.values()}
+        self._heard = {member_id: status for member_id, status in self._heard.items() if member_id in ids}
+        if self._is_gated:
+            # The caller's cluster may have ended since.  The backup target knows that.
+            since = now - self._config.founder_silence_s
+            self._callers = {address: one for address, one in self._callers.items() if one.called_at > since}
 
     # --- messages ---
 
     def on_status(self, now: float, source: Source, status: BootstrapStatus) -> None:
-        claim, own = status.claim, self._shared.roster.own
-        is_sound = len(status.ready) in (0, _READY_CHARS) and len(status.asked) <= ADDRESS_CHARS_MAX
-        if not is_sound or claim_error(claim) or claim.id != source.id:
+        own, cluster_id = self._shared.roster.own, self._shared.cluster_id
+        if not _is_sound(status) or status.claim.id != source.id:
             self._shared.counts["ignored messages"] += 1
             return
-        if claim.id == own.id:
-            # A peer that is this server by another name.
-            self._peers.pop(status.asked, None)
-        elif self._shared.cluster_id in ("", self._ready):
+        if status.claim.id == own.id:
+            # This server by another address.  An answer would not arrive: links carry nothing to their own server.
+            self._answered(now, status)
+        elif cluster_id in ("", self._ready):
             # A server that has founded goes on answering, for those that have not heard that all are ready.
             if not status.is_answer:
-                self._shared.send(source.address, self._status(status.asked, is_answer=True))
-            self._hear(status)
+                self._shared.send(source.address, self._status(now, status.asked, is_answer=True))
+            self._hear(now, status)
         if self._is_on:
             self._consider(now)
+        elif cluster_id and status.addresses is not None and not status.is_answer and status.ready != cluster_id:
+            # The name may not give the asker's address here yet.
+            self._calls.call(now, source.address)
 
     def on_call(self, now: float, source: Source, join: Join) -> None:
         """A server asks to meet this one. If it has a cluster, this one founds none, even if it never hears more."""
         if not self._is_on or join.cluster_id in ("", self._ready) or not self._is_meant(source, join):
             return
-        if source.address not in self._callers and len(self._callers) < CALLERS_MAX:
-            cluster_id = self._callers[source.address] = escaped(join.cluster_id[:ID_CHARS_MAX])
+        is_new = source.address not in self._callers
+        if is_new and len(self._callers) >= CALLERS_MAX:
+            return
+        cluster_id = escaped(join.cluster_id[:ID_CHARS_MAX])
+        self._callers[source.address] = _Caller(cluster_id, now)
+        if is_new:
             self._shared.note(INFO, f"{join.claim.name} has called: joining its cluster {cluster_id}, starting none")
             self._joiner.call_back(now, source.address, source.id)
             self._consider(now)
@@ -134,24 +235,29 @@ class Bootstrap:
         know another one of the founders too, unless its release cannot tell.
         """
         claim = join.claim
-        if claim_error(claim) or claim.id != source.id or join.app != self._shared.config.app:
+        if claim_error(claim) or claim.id != source.id or join.app != self._config.app:
             return False
         return self._has_key or join.founders is None or any(peer in join.founders for peer in self._peers)
 
-    def _hear(self, status: BootstrapStatus) -> None:
+    def _hear(self, now: float, status: BootstrapStatus) -> None:
         claim = status.claim
-        if status.app != self._shared.config.app:
+        if status.app != self._config.app:
             self._shared.note_once(
                 WARNING,
                 f"{claim.name} at {claim.address} runs the app {shortened(status.app)}, and this server runs "
-                f"{self._shared.config.app}: no cluster is started; give all the same --app",
+                f"{self._config.app}: no cluster is started; give all the same --app",
             )
             return
-        if status.is_answer and status.asked in self._peers:
-            self._peers[status.asked] = claim.id
-        if claim.id in self._peers.values():
+        if not self._is_on:
+            return
+        if status.is_answer:
+            self._answered(now, status)
+        if any(place.member_id == claim.id for place in self._places.values()):
             self._heard[claim.id] = status
-        if self._is_on and status.expect != self._expect:
+        if self._goes_by_name and status.addresses is not None:
+            for address in (claim.address, *status.addresses):
+                self._name(now, address)
+        if status.expect != self._expect:
             other = f"expects {status.expect} servers" if status.expect else "was started without --bootstrap-expect,"
             self._shared.note_once(
                 WARNING,
@@ -159,77 +265,144 @@ class Bootstrap:
                 "started; give all the same --bootstrap-expect",
             )
 
+    def _answered(self, now: float, status: BootstrapStatus) -> None:
+        if place := self._places.get(status.asked):
+            place.member_id, place.answered_at = status.claim.id, now
+
     # --- the decision ---
 
     def _consider(self, now: float) -> None:
-        members = [] if self._callers else self._set(now)
+        members = self._set(now)
         planned = _cluster_id(members) if members else ""
         if planned != self._planned:
             # From here on, not from the start: names and routes that lead founders to each other lead callers here too.
-            self._planned = planned
-            self._listens_until = now + self._shared.config.listen_s if planned else inf
-        ready = planned if self._listens_until == inf else ""
+            self._planned, self._planned_at = planned, now
+            self._listens_until = now + self._config.listen_s if len(members) > 1 else inf
+        ready = planned if self._listens_until == inf and not self._unconfirmed_names() else ""
         if ready != self._ready:
             self._ready = ready
-            self._ask(now)
-        others = [member for member in members if member.id != self._shared.roster.own_id]
-        if ready and all(self._heard[other.id].ready == ready for other in others):
-            names = ", ".join(member.name for member in members)
-            self._shared.note(INFO, f"all {self._expect} servers are ready ({names}): starting cluster {ready}")
-            self._shared.cluster_id = ready
-            self._shared.out.append(FoundCluster(ready, [(one.id, one.name, one.address) for one in members]))
+            self._ask(now, self._places)
+        if not self._are_all_ready(members):
+            self._gate = ""
+        elif not self._is_gated:
+            self._found(members)
+        elif not self._gate:
+            self._gate = "the backup target has not answered yet"
+            self._shared.out.append(MayFound(ready))
+
+    def on_gate(self, now: float, cluster_id: str, why_not: str) -> None:
+        """The backup target's answer.  A permission holds for this moment alone."""
+        if self._is_on:
+            self._consider(now)
+        if not (self._is_on and self._gate and cluster_id == self._ready):
+            return
+        if why_not:
+            self._gate = why_not
+        else:
+            self._found(self._set(now))
+
+    def _found(self, members: list[Claim]) -> None:
+        names = ", ".join(member.name for member in members)
+        who = f"all {len(members)} servers are ready ({names})" if len(members) > 1 else f"{names} is ready"
+        self._shared.note(INFO, f"{who}: starting cluster {self._ready}")
+        self._shared.cluster_id = self._ready
+        self._shared.out.append(FoundCluster(self._ready, [(one.id, one.name, one.address) for one in members]))
 
     def _set(self, now: float) -> list[Claim]:
-        """This server and all that its peers lead to, by id; empty while one is missing."""
-        heard = [self._heard.get(member_id) for member_id in dict.fromkeys(self._peers.values())]
-        if any(status is None or status.expect != self._expect for status in heard):
+        """This server and all at its places, by id; empty while something stands in the way."""
+        if self._callers or any(self._gaps(now)):
             return []
-        members = [self._shared.roster.own, *(status.claim for status in heard if status is not None)]
-        if len(members) != self._expect:
-            self._warn_of_count(now, len(members))
+        members = self._members()
+        if fault := self._fault(members):
+            if len(members) >= self._expect:
+                self._shared.note_once(WARNING, f"{fault}: no cluster is started")
             return []
+        return members
+
+    def _members(self) -> list[Claim]:
+        ids = {place.member_id for place in self._places.values()}
+        others = [status.claim for member_id, status in self._heard.items() if member_id in ids]
+        return sorted([self._shared.roster.own, *others], key=lambda member: member.id)
+
+    def _gaps(self, now: float) -> Iterator[str]:
+        """A line for each name without an address, and each address without a founder."""
+        for peer in self._peers:
+            lookup = self._names.get(peer)
+            if not lookup.addresses:
+                yield f"{peer}: the name gives no address yet ({lookup.error or 'no answer from DNS'})"
+        for address, place in self._places.items():
+            if place.member_id == self._shared.roster.own_id:
+                continue
+            status = self._heard.get(place.member_id)
+            if status is None or not self._answers(now, place):
+                yield f"{_label(address, place)}: {_DEAD_ADDRESS if self._goes_by_name else 'no answer yet'}"
+            elif status.expect != self._expect:
+                yield f"{_label(address, place)}: expects {status.expect} servers, not {self._expect}"
+
+    def _fault(self, members: list[Claim]) -> str:
+        """Why these servers cannot be a cluster's founders, or ""."""
+        if len(members) < self._expect:
+            return f"the peers lead to {len(members)} of the {self._expect} servers that are expected"
+        if len(members) > FOUNDERS_MAX or len(self._places) >= PLACES_MAX:
+            return f"more than {FOUNDERS_MAX} servers are named; start fewer, and add the others later"
         for what, values in (("name", [m.name for m in members]), ("address", [m.address for m in members])):
             twice = next((value for value in values if values.count(value) > 1), None)
             if twice is not None:
-                self._shared.note_once(WARNING, f"two servers have the {what} {twice}: no cluster is started")
-                return []
-        return sorted(members, key=lambda member: member.id)
+                return f"two servers have the {what} {twice}"
+        return ""
 
-    def _warn_of_count(self, now: float, named: int) -> None:
-        """Say that the set has the wrong size, unless the peers found a cluster that this server can join."""
-        if any(status.ready for status in self._heard.values()):
-            return
-        if named > self._expect:
-            # The peers may be the founders.  They find each other and listen before they are ready.
-            config = self._shared.config
-            self._warns_at = min(self._warns_at, now + 2 * (config.listen_s + config.join_timeout_s))
-            if now < self._warns_at:
-                return
-        self._shared.note_once(
-            WARNING,
-            f"{named} servers are named and {self._expect} are expected: no cluster is started; "
-            "name exactly those that are to start it, or give them the right --bootstrap-expect",
-        )
+    def _unconfirmed_names(self) -> list[str]:
+        """The names whose last answer is older than the plan: they may give further servers by now."""
+        return [peer for peer in self._peers if self._names.get(peer).as_of < self._planned_at]
+
+    def _are_all_ready(self, members: list[Claim]) -> bool:
+        others = (member for member in members if member.id != self._shared.roster.own_id)
+        return bool(self._ready) and all(self._heard[other.id].ready == self._ready for other in others)
 
     # --- what can be asked ---
 
-    def missing(self) -> list[str]:
-        """Describe what this server waits for, one line per peer."""
+    def missing(self, now: float) -> list[str]:
+        """Describe what this server waits for."""
         if not self._is_on:
             return []
         if self._callers:
-            return [f"{address}: has called, so its cluster {id_} is joined" for address, id_ in self._callers.items()]
-        return [f"{peer}: {self._want(member_id)}" for peer, member_id in self._peers.items()]
+            callers = self._callers.items()
+            return [f"{address}: has called, so its cluster {one.cluster_id} is joined" for address, one in callers]
+        if obstacles := self._obstacles(now):
+            return obstacles
+        others = ((address, place) for address, place in self._places.items() if place.member_id in self._heard)
+        return [f"{_label(address, place)}: {self._want(place)}" for address, place in others]
 
-    def _want(self, member_id: str) -> str:
-        status = self._heard.get(member_id)
-        if status is None:
-            return "no answer yet"
-        if status.expect != self._expect:
-            return f"expects {status.expect} servers, not {self._expect}"
+    def _obstacles(self, now: float) -> list[str]:
+        """What may need a person's help."""
+        if self._gate:
+            return [self._gate]
+        if not self._planned:
+            return list(self._gaps(now)) or [*filter(None, [self._fault(self._members())])]
+        late = self._unconfirmed_names() if self._listens_until == inf else []
+        return [
+            f"{peer}: DNS does not confirm the name ({self._names.get(peer).error or 'no answer'})" for peer in late
+        ]
+
+    def _want(self, place: _Place) -> str:
         if self._listens_until != inf:
             return "listens for a cluster that exists already"
-        return "is ready" if status.ready and status.ready == self._ready else "waits for others"
+        return "is ready" if self._ready and self._heard[place.member_id].ready == self._ready else "waits for others"
+
+
+def _is_sound(status: BootstrapStatus) -> bool:
+    addresses = status.addresses or []
+    return (
+        not claim_error(status.claim)
+        and len(status.ready) in (0, _READY_CHARS)
+        and len(status.asked) <= ADDRESS_CHARS_MAX
+        and len(addresses) <= PLACES_MAX
+        and all(0 < len(address) <= ADDRESS_CHARS_MAX and address.isprintable() for address in addresses)
+    )
+
+
+def _label(address: str, place: _Place) -> str:
+    return address if place.peer in ("", address) else f"{place.peer} at {address}"
 
 
 def _cluster_id(members: Iterable[Claim]) -> str:

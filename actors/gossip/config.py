@@ -109,6 +109,16 @@ class GossipConfig:
         """How soon after a round of gossip the next one may follow."""
         return self.gossip_interval_s / 10
 
+    @property
+    def look_up_s(self) -> float:
+        """The shortest time between two lookups of a peer's name: members look it up for every second call."""
+        return 1.5 * self.call_interval_s
+
+    @property
+    def founder_silence_s(self) -> float:
+        """After this time a founder's last answer does not count, and an address that nobody names is forgotten."""
+        return 6 * self.join_timeout_s
+
     def push_pull_s(self, n: int) -> float:
         """The push/pull interval in a cluster of n.  It grows above 32 members, to bound each member's load."""
         return self.push_pull_interval_s * (ceil(log2(n) - 5) + 1 if n > 32 else 1)

@@ -54,6 +54,10 @@ class Wanted(Struct, frozen=True):
     """Whether a handler here answers queries of a name."""
     has_key: bool = False
     """Whether only servers with the cluster's key can reach this one."""
+    is_gated: bool = False
+    """Whether founding needs the permission of a backup target (`MayFound`)."""
+    bind: str = "0.0.0.0:0"
+    """Where this server listens.  It tells which family of a name's addresses its equals have."""
 
 
 class Beginning(Struct, frozen=True):

@@ -21,6 +21,7 @@ from actors.gossip.join import Joiner, JoinHandshake
 from actors.gossip.leave import LeaveAnnouncement, to_force
 from actors.gossip.member import PROCESS_GONE, Claim, Intent, Status
 from actors.gossip.name_conflicts import IdConflicts, NameConflicts
+from actors.gossip.peer_names import PeerNames
 from actors.gossip.report import Report
 from actors.gossip.second_cluster import FounderCalls, OtherClusters
 from actors.gossip.state import LocalMember, MemberStates
@@ -69,9 +70,10 @@ class Swim:
         self._states = MemberStates(shared, self._local)
         self._prober = Prober(shared, self._states)
         self._relays = Relays(shared)
-        self._calls = FounderCalls(shared, beginning.wanted)
+        self._names = PeerNames(shared)
+        self._calls = FounderCalls(shared, beginning.wanted, self._names)
         self._joiner = Joiner(shared, self._calls)
-        self._bootstrap = Bootstrap(shared, beginning.wanted, self._joiner)
+        self._bootstrap = Bootstrap(shared, beginning.wanted, self._joiner, self._calls, self._names)
         others = OtherClusters(shared)
         self._user_messages = UserMessages(shared, beginning)
         self._exchange = StateExchange(shared, self._states)
@@ -136,13 +138,12 @@ class Swim:
     # --- what drives it ---
 
     def start(self, now: float) -> list[Effect]:
-        peers = self._beginning.wanted.peers
         self._id_conflicts.begin(now)
         self._states.remember(now, self._beginning.remembered)
         self._local.announce(now, Intent.JOIN)
-        for peer in peers:
+        for peer in self._beginning.wanted.peers:
             self._joiner.add_peer(now, peer)
-        self._bootstrap.begin(now, peers)
+        self._bootstrap.begin(now)
         self._calls.begin(now)
         self._joiner.look_for_all(now, list(self._roster.others()))
         return self._finish(now)
@@ -250,6 +251,19 @@ class Swim:
         """Incarnations up to and with this one are on disk."""
         now = self._wake(now)
         self._local.reserved(now, upto)
+        return self._finish(now)
+
+    def resolved(self, now: float, name: str, addresses: list[str], error: str = "") -> list[Effect]:
+        """The outcome of a LookUp: all addresses of the name, or why there are none."""
+        now = self._wake(now)
+        self._names.resolved(name, addresses, error)
+        self._bootstrap.on_resolved(now)
+        return self._finish(now)
+
+    def gate_answered(self, now: float, cluster_id: str, why_not: str) -> list[Effect]:
+        """The outcome of a MayFound: why this cluster has to wait, or ""."""
+        now = self._wake(now)
+        self._bootstrap.on_gate(now, cluster_id, why_not)
         return self._finish(now)
 
     def observe_lag(self, lag_s: float) -> None:

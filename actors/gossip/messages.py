@@ -337,6 +337,8 @@ class BootstrapStatus(Struct, frozen=True):
 
     expect: how many servers the sender expects; 0: it was started to join. ready: the cluster it is ready to found, or
     "". asked: the address that the question was sent to, in its answer too. app: what the state machine is called.
+    addresses: the other founders' that the sender knows, if it goes by a name for several servers; otherwise None, as
+    from releases before 0.4.0.
     """
 
     expect: int
@@ -345,6 +347,7 @@ class BootstrapStatus(Struct, frozen=True):
     asked: str
     is_answer: bool
     app: str = ""
+    addresses: list[str] | None = None
 
 
 # --- between servers: names ---
@@ -613,7 +616,7 @@ class FoundCluster(Effect, frozen=True):
 
 @message("backups.may_found")
 class MayFound(Effect, frozen=True):
-    """To the backups actor: may this cluster be founded (an ask, answered by FoundingAnswer)?
+    """To the mark actor: may this cluster be founded (an ask, answered by FoundingAnswer)?
 
     Every founder asks, with the same id, once all are ready. It asks again and again until the answer is yes, and with
     another id when the founders change.
@@ -695,6 +698,12 @@ class LookElsewhere(Effect, frozen=True):
     """Nobody at this address lets this server in. If it is a name, it may stand for other servers too."""
 
     address: str
+
+
+class LookUp(Effect, frozen=True):
+    """Ask DNS for all addresses of this HOST:PORT, then call `Swim.resolved`, also after a failure."""
+
+    name: str
 
 
 class LeaveDone(Effect, frozen=True):

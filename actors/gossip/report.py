@@ -90,7 +90,7 @@ class Report:
             "cluster_id": self._shared.cluster_id,
             "join_state": self.join_state(),
             "seeking": self._joiner.report(now),
-            "mustering": self._bootstrap.missing(),
+            "mustering": self._bootstrap.missing(now),
             "turned_away": self._shared.turned_away.report(now),
             "other_clusters": self._other_clusters.report(now),
             "health_score": self._shared.awareness.score,

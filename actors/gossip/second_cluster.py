@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from actors.gossip.context import Shared, Source, Wanted
+    from actors.gossip.peer_names import PeerNames
 
 ADDRESSES_MAX: Final = 128
 SERVERS_MAX = 16
@@ -43,17 +44,22 @@ class FounderCalls:
     """Calls the addresses at which founders would wait, while no member lives there.
 
     These are the ``--peer``s of the servers that have ``--bootstrap-expect``. Servers tell each other when they meet,
-    so members with other settings call too. A call is a Join, which every release sends and understands.
+    so members with other settings call too. Of a name every address is called. A call is a Join, which every release
+    sends and understands. It also brings members together that have all come back at new addresses.
     """
 
-    def __init__(self, shared: Shared, wanted: Wanted) -> None:
+    def __init__(self, shared: Shared, wanted: Wanted, names: PeerNames) -> None:
         self._shared = shared
+        self._names = names
         self._config = shared.config
         self._roster = shared.roster
         own = shared.roster.own.address
         peers = [peer for peer in wanted.peers if peer != own] if wanted.expect else []
-        self._configured = [*peers, own] if len(peers) < wanted.expect else peers
+        # Fewer peers are names for several servers, whose own addresses come and go.
+        self._configured = [*peers, own] if len(peers) == wanted.expect - 1 else peers
         self._addresses: dict[str, _Address] = {}
+        self._given: dict[str, _Address] = {}
+        """What the names among them give here and now.  These are not passed on."""
         self._next_at = inf
 
     def begin(self, now: float) -> None:
@@ -78,7 +84,7 @@ class FounderCalls:
 
     def answered(self, nonce: int, member_id: str) -> None:
         """A member has answered a Join, which may have been a call."""
-        for one in self._addresses.values():
+        for one in (*self._addresses.values(), *self._given.values()):
             if one.nonce == nonce:
                 one.member_id = member_id
 
@@ -94,11 +100,24 @@ class FounderCalls:
         if self._shared.cluster_id and self._roster.own.intent is not Intent.LEFT:
             for address, one in list(self._addresses.items()):
                 self._look_at(now, address, one)
+            self._follow_names(now)
+
+    def _follow_names(self, now: float) -> None:
+        names = [name for name in self._addresses if not self._is_held(name)]
+        given = [address for name in names for address in self._names.refresh(now, name).addresses]
+        self._given = {
+            address: self._given.get(address) or _Address(self._shared.sequence(), now)
+            for address in given
+            # A member that lives at an address needs no call, and does not answer for it once it has moved.
+            if address not in self._addresses and not self._is_held(address)
+        }
+        for address, one in self._given.items():
+            self._look_at(now, address, one)
 
     def _look_at(self, now: float, address: str, one: _Address) -> None:
-        is_held = self._lives(holder.id if (holder := self._roster.holder_of_address(address)) else "")
+        is_held = self._is_held(address)
         was_vacant, one.is_vacant = one.is_vacant, not (is_held or self._lives(one.member_id))
-        if not one.is_vacant or address in self._configured:
+        if not one.is_vacant or address in self._configured or address not in self._addresses:
             one.used_at = now
         if now - one.used_at >= self._config.failed_reap_s:
             del self._addresses[address]
@@ -110,8 +129,17 @@ class FounderCalls:
         may_have_moved = not is_held and now - one.called_at >= self._config.push_pull_s(self._roster.live_count)
         if one.is_vacant or may_have_moved:
             one.called_at = now
+            self.call(now, address, one.nonce)
+
+    def call(self, now: float, address: str, nonce: int = 0) -> None:
+        """Tell the server at this address that a cluster exists."""
+        if self._roster.own.intent is not Intent.LEFT:
             self._shared.counts["calls to founders"] += 1
-            self._shared.send(address, self.join(now, one.nonce))
+            self._shared.send(address, self.join(now, nonce))
+
+    def _is_held(self, address: str) -> bool:
+        holder = self._roster.holder_of_address(address)
+        return holder is not None and self._lives(holder.id)
 
     def _lives(self, member_id: str) -> bool:
         member = self._roster.get(member_id)

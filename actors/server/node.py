@@ -50,6 +50,7 @@ from transport.descriptors import check_descriptors
 from transport.errors import QuorateError
 from transport.keys import ClusterKey, Ring, load_cluster, starting_ring
 from transport.links.links import check_free
+from transport.own_address import OwnAddressError, find_own_address
 from transport.protocol import Stale, age_s
 from transport.telemetry.logs import logger
 from transport.util.clock import boot_time
@@ -95,6 +96,8 @@ class Node:
             config = evolve(config, etcd=etcd)
         config.check()
         self.config = config
+        self._finds_address = parse_address(config.advertised).is_wildcard
+        """Whether each start has to find the address to advertise."""
         self.identity: Identity
         self.system: System
         self.tokens: Tokens | None = None
@@ -163,6 +166,8 @@ class Node:
         self._is_open = self.is_starting = True
         try:
             self.logs.open()
+            if self._finds_address:
+                await self._find_address()
             await self._run(self._load_identity(key))
             self.survivor.start()
         except BaseException as error:
@@ -174,6 +179,19 @@ class Node:
             raise
         finally:
             self.is_starting = False
+
+    async def _find_address(self) -> None:
+        config = self.config
+        try:
+            found = await find_own_address(parse_address(config.bind), [*map(parse_address, config.peers)])
+        except OwnAddressError as error:
+            raise ConfigError(
+                f"cannot tell at which address other servers reach --bind {config.bind}: {error}; "
+                "give --advertise HOST:PORT"
+            ) from None
+        if not self._is_open:
+            raise asyncio.CancelledError
+        self.config = evolve(config, advertise=str(found))
 
     async def _run(self, found_cluster: bool) -> None:
         """Make the actors, and start them."""
@@ -197,13 +215,15 @@ class Node:
     def _load_identity(self, key: ClusterKey | None) -> bool:
         """Read identity, members and keys from the data directory; returns whether this server founds a cluster."""
         config = self.config
-        known = self._data_dir.identify(config.name or _default_name(config), self._app)
+        known = self._data_dir.identify(config.name or _default_name(config, self._finds_address), self._app)
         self.identity = self._identify(known)
         self.remembered = [member.address for member in known.members]
         self._keyring = Keyring(self._choose_ring(key) if key else None)
         # A server that knows others looks for them.  A crash in the first start may have left a cluster id and nothing
         # else.  Then founding goes on: the raft actor founds only on an empty log.
-        return not config.peers and all(member.id == known.id for member in known.members)
+        is_alone = not config.peers and all(member.id == known.id for member in known.members)
+        # With a backup target gossip founds the cluster, once the target allows it.
+        return is_alone and bool(self.identity.cluster_id)
 
     async def _start_actors(self, found_cluster: bool) -> None:
         config = self.config
@@ -493,7 +513,7 @@ class Node:
                 f"--peer {config.peers[0]} is this server itself, which nobody lets in: leave --peer out to start a "
                 "new cluster, or name a server of the cluster to join"
             )
-        if not identity.cluster_id and not config.peers:
+        if not identity.cluster_id and not config.peers and not config.backup_to:
             identity.adopt_cluster(f"{random.SystemRandom().getrandbits(64):016x}")
         return identity
 
@@ -563,8 +583,11 @@ def _read_certificates(config: NodeConfig) -> Certificates | None:
     return Certificates(config.tls_cert, config.tls_key, config.tls_client_ca, names_tokens=config.tls_client_names)
 
 
-def _default_name(config: NodeConfig) -> str:
-    """The host's name, with the port unless it is the default, since servers of one host need different names."""
-    port = parse_address(config.advertised).port
-    host = socket.gethostname()
-    return host if port == DEFAULT_PORT else f"{host}-{port}"
+def _default_name(config: NodeConfig, is_replica: bool) -> str:
+    """The host's name, with the port unless it is the default, since servers of one host need different names.
+
+    Some platforms give all replicas one host name, so a server that has found its own address adds that.
+    """
+    address = parse_address(config.advertised)
+    host = f"{socket.gethostname()}-{address.host}" if is_replica else socket.gethostname()
+    return host if address.port == DEFAULT_PORT else f"{host}-{address.port}"

@@ -38,7 +38,9 @@ _log = logger("quorate.node")
 
 def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] = (), newer_key: str = "") -> str:
     """Where the server is, and the line that starts one more, at a port that no remembered member has."""
-    joined = ("joining by " + ", ".join(config.peers)) if config.peers else f"cluster {identity.cluster_id}"
+    joined = (
+        ("joining by " + ", ".join(config.peers)) if config.peers else f"cluster {identity.cluster_id or 'to come'}"
+    )
     scheme = "https://" if config.tls_cert else ""
     lines = [
         f"server    {identity.name} ({identity.id[:8]}), {joined}",

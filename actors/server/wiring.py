@@ -145,9 +145,11 @@ class Wiring:
             process=self.process,
             wanted=Wanted(
                 config.peers,
-                expect=config.bootstrap_expect,
+                expect=config.bootstrap_expect or (1 if config.backup_to and not config.peers else 0),
                 replay=config.replay,
                 answers=partial(answers, config.handlers),
+                is_gated=bool(config.backup_to),
+                bind=config.bind,
                 has_key=config.key_file is not None,
             ),
         )

@@ -79,7 +79,8 @@ _OPTIONS: Final[list[click.Parameter]] = [
         "--advertise",
         type=NON_EMPTY,
         metavar="HOST:PORT",
-        help="The address at which others reach this server, if it is not that of --bind.",
+        help="The address at which others reach this server.  [default: that of --bind; for 0.0.0.0, the one that "
+        "leads to the peers]",
     ),
     _option(
         "--peer",
@@ -94,7 +95,8 @@ _OPTIONS: Final[list[click.Parameter]] = [
         type=click.IntRange(0, BOOTSTRAP_EXPECT_MAX),
         default=0,
         metavar="N",
-        help="Start a new cluster of N servers: this one and those of --peer.  It waits until all of them answer.",
+        help="Start a new cluster of at least N servers: this one and all that --peer leads to.  It waits until all of "
+        "them answer.",
     ),
     _option(
         "--data-dir",

@@ -24,6 +24,8 @@ from actors.gossip.messages import (
     Effect,
     End,
     FoundCluster,
+    LookUp,
+    MayFound,
     MemberChanged,
     Note,
     ReserveIncarnations,
@@ -121,6 +123,7 @@ class Host:
                 replay=self.replays,
                 answers=lambda name: name in self.answers,
                 has_key=self.net.has_key,
+                is_gated=self.net.is_gated,
             ),
         )
         config = evolve(self.net.config, app=self.app)
@@ -221,7 +224,23 @@ class Host:
                 assert self.disk.cluster_id in ("", cluster_id), "a second cluster was founded"
                 self.disk.cluster_id = cluster_id
             case _:
-                pass
+                self._ask(effect)
+
+    def _ask(self, effect: Effect) -> None:
+        match effect:
+            case LookUp(name):
+                delay_s, addresses = self.net.look_up(self, name)
+                self.net.at(self.net.now + delay_s, self._answered, self._run, self.core.resolved, name, addresses)
+            case MayFound(cluster_id):
+                delay_s, why_not = self.net.ask_gate(self, cluster_id)
+                answer = self.core.gate_answered, cluster_id, why_not
+                self.net.at(self.net.now + delay_s, self._answered, self._run, *answer)
+
+    def _answered(self, run: int, function: Callable[..., list[Effect]], *args: object) -> None:
+        if run == self._run and self.is_up and self.is_paused:
+            self.net.at(self.net.now + self.net.config.stall_s, self._answered, run, function, *args)
+        elif run == self._run:
+            self.call(function, *args)
 
     def _synced(self, run: int, upto: int) -> None:
         if run == self._run:
@@ -235,6 +254,7 @@ class Net:
         self.rng = random.Random(seed)
         self.config = config
         self.has_key = True
+        self.is_gated = False
         self.loss = loss
         self.delay_s = delay_s
         self.now = 100.0
@@ -368,6 +388,14 @@ class Net:
         self.at(
             self.now + self.travel_s(), self._arrive, source, cluster_id, target, self.unpacked(kind, body, message)
         )
+
+    def look_up(self, host: Host, name: str) -> tuple[float, list[str]]:
+        """How long DNS takes for a host, and the addresses that it gives.  Here a name is an address."""
+        return 0.0, [name]
+
+    def ask_gate(self, host: Host, cluster_id: str) -> tuple[float, str]:
+        """How long the backup target takes, and why a cluster may not be founded."""
+        return 0.0, ""
 
     def moved(self) -> None:
         """A server listens somewhere else."""

@@ -104,23 +104,19 @@ def test_b3_different_numbers_start_nothing_and_both_say_so() -> None:
     assert one.core.report.status(net.now)["mustering"] == ["b:7946: expects 3 servers, not 2"]
 
 
-def test_b3_more_servers_than_expected_start_nothing() -> None:
-    """B3: four are named and three expected: nobody chooses three of them."""
+@pytest.mark.parametrize("names_itself", [True, False])
+def test_b3_more_servers_than_expected_found_one_cluster_together(names_itself: bool) -> None:
+    """B3: four are named and three expected: nobody chooses three of them, so all four have to answer."""
     net = Net(3)
-    hosts = equals(net, "abcd", 3)
+    peers = {name: [address(peer) for peer in "abcd" if names_itself or peer != name] for name in "abcd"}
+    hosts = [net.add(name, peers=peers[name], expect=3) for name in "abc"]
     net.run(20)
-
     assert clusters(hosts) == {""}
-    assert "4 servers are named and 3 are expected" in hosts[0].notes()
+    assert "starting no cluster yet: d:7946: no answer yet" in hosts[0].notes()
+    hosts.append(net.add("d", peers=peers["d"], expect=3))
 
-
-def test_b3_four_that_each_name_the_other_three_say_so() -> None:
-    """B3: each looks like a later server that names the founders, but no three of them found anything."""
-    net = Net(3)
-    hosts = [net.add(name, peers=[address(peer) for peer in "abcd" if peer != name], expect=3) for name in "abcd"]
-    net.run(20)
-
-    assert all("4 servers are named and 3 are expected" in host.notes() for host in hosts)
+    assert net.until(lambda: net.agree(hosts), 20)
+    assert {len(found.voters) for host in hosts for found in founded(host)} == {4}
 
 
 def test_b5_without_the_option_nothing_is_founded() -> None:

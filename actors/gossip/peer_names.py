@@ -1,0 +1,70 @@
+"""The addresses that the names of peers stand for: the last answer of DNS for each name, and when to ask again.
+
+Founders hear every address (bootstrap.py), and members call every address (second_cluster.py).  Both ask here again and
+again, and that keeps the answers fresh: a name that nobody needs is not looked up.
+"""
+
+from __future__ import annotations
+
+from math import inf
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from actors.gossip.messages import LookUp
+from transport.address import parse_address
+
+if TYPE_CHECKING:
+    from actors.gossip.context import Shared
+
+NAMES_MAX = 512
+
+
+class Lookup(Struct):
+    """What is known of one peer."""
+
+    addresses: tuple[str, ...] = ()
+    """The last answer.  It outlasts a failure of DNS."""
+    as_of: float = -inf
+    """When that answer was asked for; infinity for a peer that is an address itself."""
+    error: str = ""
+    """Why the last lookup has failed."""
+    asked_at: float = -inf
+    is_under_way: bool = False
+
+
+class PeerNames:
+    """One server's lookups.  Each name has one under way at most, so a slow resolver is not flooded."""
+
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
+        self._lookups: dict[str, Lookup] = {}
+
+    def get(self, peer: str) -> Lookup:
+        if peer not in self._lookups:
+            if len(self._lookups) >= NAMES_MAX:
+                del self._lookups[min(self._lookups, key=lambda name: self._lookups[name].asked_at)]
+            self._lookups[peer] = Lookup() if _is_name(peer) else Lookup((peer,), as_of=inf)
+        return self._lookups[peer]
+
+    def refresh(self, now: float, peer: str) -> Lookup:
+        """Return what is known, and look the name up again if that is due."""
+        lookup = self.get(peer)
+        if lookup.as_of != inf and not lookup.is_under_way and now - lookup.asked_at >= self._shared.config.look_up_s:
+            lookup.asked_at, lookup.is_under_way = now, True
+            self._shared.out.append(LookUp(peer))
+        return lookup
+
+    def resolved(self, name: str, addresses: list[str], error: str) -> None:
+        lookup = self.get(name)
+        lookup.is_under_way = False
+        lookup.error = "" if addresses else error or "no address"
+        if addresses:
+            lookup.addresses, lookup.as_of = tuple(sorted(addresses)), lookup.asked_at
+
+
+def _is_name(peer: str) -> bool:
+    try:
+        return parse_address(peer).is_name
+    except ValueError:
+        return False

@@ -1,0 +1,138 @@
+"""The address at which peers reach a server that listens on every interface (``--bind 0.0.0.0:PORT``).
+
+The kernel's routes say which address it would use towards a peer.  Asking them sends no packet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import fcntl
+import socket as net
+import sys
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from ipaddress import IPv6Address, ip_address
+from pathlib import Path
+from typing import Final
+
+from transport.address import Address, is_loopback
+from transport.address_choice import servers_of
+from transport.telemetry.logs import logger
+
+PATIENCE_S: Final = 30.0
+"""How long a host with several addresses waits for a name of its peers to resolve."""
+_LOOKUP_S: Final = 5.0
+_PAUSE_S: Final = 0.5
+_SIOCGIFADDR: Final = 0x8915
+_IFREQ_BYTES: Final = 40
+
+_log = logger("quorate.node")
+
+
+class OwnAddressError(Exception):
+    """Nothing tells which address the peers reach.  The text says why."""
+
+
+async def find_own_address(bind: Address, peers: Sequence[Address], patience_s: float = PATIENCE_S) -> Address:
+    """The address to advertise for a wildcard `bind`.  Raises OwnAddressError.
+
+    It is the one of this host's that the peers' names give, else the one that leads to the peers, else its only one.
+    """
+    loop = asyncio.get_running_loop()
+    deadline, has_said = loop.time() + patience_s, False
+    lookups: dict[Address, asyncio.Task[list[Address]]] = {}
+    try:
+        while True:
+            lookups = {peer: _renewed(lookups.get(peer), peer, bind) for peer in peers}
+            if lookups:
+                await asyncio.wait(lookups.values(), timeout=_LOOKUP_S)
+            given = {peer: lookup.result() if lookup.done() else [] for peer, lookup in lookups.items()}
+            unknown = ", ".join(str(peer) for peer, addresses in given.items() if not addresses)
+            targets = [address for addresses in given.values() for address in addresses]
+            # Some systems give a host's own name a loopback address, which no other host reaches.
+            remote = [address for address in targets if not address.is_loopback]
+            hosts = _towards(remote or ([] if unknown else targets), bind) or own_hosts(bind)
+            if len(hosts) == 1:
+                return Address(hosts[0], bind.port)
+            has = (
+                f"this host has the addresses {', '.join(hosts)}" if hosts else "this host has no address but loopback"
+            )
+            if not unknown:
+                raise OwnAddressError(
+                    f"{has}, and {'the routes to the peers do not' if peers else 'no peer can'} decide"
+                )
+            if loop.time() >= deadline:
+                raise OwnAddressError(f"{has}, and {unknown} did not resolve within {patience_s:g} s")
+            if not has_said:
+                _log.info("%s: waiting for %s to resolve, to tell how the peers reach it", has, unknown)
+                has_said = True
+            await asyncio.sleep(_PAUSE_S)
+    finally:
+        for lookup in lookups.values():
+            lookup.cancel()
+
+
+def _renewed(lookup: asyncio.Task[list[Address]] | None, peer: Address, bind: Address) -> asyncio.Task[list[Address]]:
+    """The lookup that is under way, or a new one."""
+    return asyncio.create_task(_resolved(peer, bind)) if lookup is None or lookup.done() else lookup
+
+
+async def _resolved(peer: Address, bind: Address) -> list[Address]:
+    try:
+        return await servers_of(peer, bind)
+    except OSError:
+        return []
+
+
+def _towards(targets: Iterable[Address], bind: Address) -> list[str]:
+    """This host's addresses among the targets, or else those from which it reaches them."""
+    sources = {target.host: _source(target) for target in targets if bind.is_ipv6 or not target.is_ipv6}
+    named = [host for host, source in sources.items() if host == source]
+    return _one_family(named or filter(None, sources.values()))
+
+
+def _source(target: Address) -> str:
+    """The address from which this host reaches another; "" without a route."""
+    with suppress(OSError), net.socket(net.AF_INET6 if target.is_ipv6 else net.AF_INET, net.SOCK_DGRAM) as probe:
+        probe.connect((target.host, target.port))
+        return str(probe.getsockname()[0])
+    return ""
+
+
+def own_hosts(bind: Address) -> list[str]:
+    """The addresses of this host at which others could reach `bind`."""
+    hosts = (
+        [*_ipv4_hosts(), *(_ipv6_hosts() if bind.is_ipv6 else ())] if sys.platform == "linux" else _named_hosts(bind)
+    )
+    return _one_family(host for host in hosts if not is_loopback(host) and not ip_address(host).is_link_local)
+
+
+def _one_family(hosts: Iterable[str]) -> list[str]:
+    """IPv6 if there is any: only a server that is bound to it gets such hosts here."""
+    found = sorted(set(hosts))
+    return [host for host in found if ":" in host] or found
+
+
+def _ipv4_hosts() -> list[str]:
+    hosts = []
+    with suppress(OSError), net.socket(net.AF_INET, net.SOCK_DGRAM) as probe:
+        for _, name in net.if_nameindex():
+            with suppress(OSError):  # an interface without an address
+                request = fcntl.ioctl(probe, _SIOCGIFADDR, name.encode().ljust(_IFREQ_BYTES, b"\0"))
+                hosts.append(net.inet_ntoa(request[20:24]))  # ifr_addr.sin_addr
+    return hosts
+
+
+def _ipv6_hosts() -> list[str]:
+    with suppress(OSError):
+        lines = Path("/proc/net/if_inet6").read_text(encoding="ascii", errors="replace").splitlines()
+        return [str(IPv6Address(int(line.split()[0], 16))) for line in lines]
+    return []
+
+
+def _named_hosts(bind: Address) -> list[str]:
+    """Where the interfaces cannot be listed: the addresses of the host's name."""
+    with suppress(OSError):
+        family = net.AF_UNSPEC if bind.is_ipv6 else net.AF_INET
+        return [str(found[4][0]) for found in net.getaddrinfo(net.gethostname(), None, family)]
+    return []

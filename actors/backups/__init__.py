@@ -3,5 +3,7 @@
 - actor.py: the actor, which is at work on the leader
 - schedule.py: when a backup is due
 - spool.py: writing this server's state into a file
-- messages.py, mark_messages.py: what the actor is asked
+- mark.py, mark_actor.py: the mark, which says whose the target is, and the actor that holds it
+- founding.py: founders restore the latest backup
+- messages.py, mark_messages.py: what the actors are asked
 """

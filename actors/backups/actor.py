@@ -21,7 +21,7 @@ from actors.backups.spool import OwnCopy, Position, Spool
 from actors.config import NodeConfig
 from actors.identity import Identity
 from actors.raft.core.messages import LeaderChanged, WhoLeads
-from actors.runtime.actor import Actor, ActorDied, AskError, Context, Died, Sender, handles
+from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in, name_of, next_number, surplus
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.target import Target, TargetError, in_thread
@@ -226,10 +226,7 @@ class BackupsActor(Actor):
 
     async def _ask_mark(self, question: Hold | Record) -> Permit:
         """Raises BackupError unless this cluster owns the target."""
-        try:
-            permit: Permit = await self.context.ref("mark").ask(question, timeout_s=MARK_TIMEOUT_S)
-        except ActorDied:  # UNTIL THE MARK IS WIRED
-            return Permit()
+        permit: Permit = await self.context.ref("mark").ask(question, timeout_s=MARK_TIMEOUT_S)
         if permit.why_not:
             raise BackupError(permit.why_not)
         return permit

@@ -1,4 +1,4 @@
-"""What the actors of a server ask of its `mark` actor (mark_actor.py).  Each ask is answered with a `Permit`."""
+"""What the actors of a server ask of its `mark` actor (mark_actor.py).  A `Permit` answers the first three."""
 
 from typing import Final
 
@@ -39,3 +39,20 @@ class Permit(Struct, frozen=True):
     why_not: str = ""
     number: int = 0
     latest: str = ""
+
+
+@message("mark.news_request", retry=False)
+class NewsRequest(Struct, frozen=True):
+    """For `status` and `health`.  Answered with `News`."""
+
+
+@message("mark.news", retry=False)
+class News(Struct, frozen=True):
+    """How the mark and the founders' restore stand, in lines for people.  The leader also tells it to other servers.
+
+    trouble: why the cluster does not hold the mark, or does not serve yet.
+    restored: which backup the founders have restored, if this process has seen that.
+    """
+
+    trouble: str = ""
+    restored: str = ""

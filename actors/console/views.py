@@ -120,6 +120,8 @@ def status_view(status: Row) -> str:
             ("log", f"commit {status['commit_index']}, applied {status['applied_index']}"),
             *([("store", _store(status))] if "store_bytes" in status else ()),
             *([("ALARM", status["store_full"])] if status.get("store_full") else ()),
+            *([("mark", status["mark_error"])] if status.get("mark_error") and status["cluster_id"] else ()),
+            *([("founding", status["restored"])] if status.get("restored") else ()),
             *([("quarantine", status["quarantine"])] if status.get("quarantine") else ()),
             *(("replicas", line) for line in status.get("differences", ())),
             *([("diverged", f"YES: {status['divergence']}")] if status.get("divergence") else ()),

@@ -21,7 +21,7 @@ from actors.gossip.member import Claim, Intent, Liveness, Status, claim_error, f
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from actors.gossip.tags import TagsError, changed, tags_at_start, tags_error
 from actors.identity import Identity
-from actors.runtime.actor import Actor, ActorDied, AskError, Context, Sender, Timer, handles
+from actors.runtime.actor import Actor, AskError, Context, Sender, Timer, handles
 from storage.disk.serf_db import KnownMember, SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
 from transport.address import parse_address
 from transport.address_choice import servers_of
@@ -313,8 +313,6 @@ class GossipActor(Actor):
     async def _ask_gate(self, request: messages.MayFound) -> None:
         try:
             answer = await self.context.ref("mark").ask(request, timeout_s=FOUND_TIMEOUT_S)
-        except ActorDied:  # UNTIL THE MARK IS WIRED
-            answer = messages.FoundingAnswer()
         except AskError as error:
             answer = messages.FoundingAnswer(f"the backup target has not answered ({error})")
         self._asks_gate = False

@@ -33,7 +33,9 @@ from actors.raft.core.messages import (
     BackupRequest,
     Configure,
     Continue,
+    EndRestore,
     Follow,
+    FoundingStep,
     Heartbeat,
     HeartbeatReply,
     KeepLinks,
@@ -52,6 +54,7 @@ from actors.raft.core.messages import (
     RetryDisk,
     SnapshotChunk,
     SnapshotReply,
+    StoreRequest,
     TakeSnapshot,
     Tick,
     TimeoutNow,
@@ -63,6 +66,7 @@ from actors.raft.core.messages import (
 )
 from actors.raft.disk import RETRY_S, Disk
 from actors.raft.proposals import Proposals, Repeats
+from actors.raft.restoring import NOT_RESTORED, Restoring
 from actors.raft.snapshot_tasks import ChunkSender, Preloader, SnapshotMaker, SnapshotRestorer
 from actors.raft.status import raft_status, raft_view
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local
@@ -127,6 +131,7 @@ class RaftActor(Actor):
     _log_clock: LogClock
     _proposals: Proposals
     _loading: Loading | None
+    _restoring: Restoring
 
     def __init__(
         self,
@@ -143,6 +148,7 @@ class RaftActor(Actor):
         self._identity = identity
         self._timing = config.raft_timing
         self._found_cluster = found_cluster
+        self._has_target = bool(config.backup_to)
         self._replays = replays or Replays()
         self._applier = Applier(machine(), self._replays.failing)
         self._mark = mark
@@ -216,6 +222,7 @@ class RaftActor(Actor):
         )
         self._loading = Loading(self._core, self._applier, now)
         self.context.after(self._loading.patience_s + TIMER_SLACK_S, Continue())
+        self._restoring = Restoring(self._core, self._applier, self.context.reply, has_target=self._has_target)
         self._log_clock = LogClock(self._core, self._applier)
         repeats = Repeats(self._core, self._applier)
         self._proposals = Proposals(self._core, self._applier, self._log_clock, repeats, self.context.now)
@@ -233,7 +240,7 @@ class RaftActor(Actor):
         self._adopt(loaded.cluster_id or self._identity.cluster_id)
         if self._found_cluster and self._core.state.is_fresh:
             own = Server(self._identity.id, self._identity.name, self._identity.address, voter=True)
-            self._core.found(now, Configuration((own,), LEVEL))
+            self._core.found(now, Configuration((own,), LEVEL, restoring=self._has_target))
             # The first configuration is in no entry yet.  After a restart its level comes with the snapshot.
             self._applier.enter(LEVEL)
         self.context.me.tell(Tick())
@@ -289,6 +296,9 @@ class RaftActor(Actor):
 
     @handles(Propose)
     def _on_propose(self, msg: Propose, sender: Sender) -> None:
+        if not self._restoring.is_over and self._restoring.refuses_clients():
+            self._applier.refuse([key for key, _ in msg.batch], "no_leader")
+            return
         self._is_writing = True
         if self._quota.limit:
             msg = Propose([(key, with_quota(envelope, self._quota.limit)) for key, envelope in msg.batch])
@@ -298,11 +308,36 @@ class RaftActor(Actor):
 
     @handles(Read)
     def _on_read(self, msg: Read, sender: Sender) -> None:
-        linearizable = answer_local(self._loading.hold(msg) if self._loading else msg, self._core, self._applier)
+        linearizable = self._answer_local(self._loading.hold(msg) if self._loading else msg)
         if linearizable:
             self._read_token += 1
             self._reads[self._read_token] = linearizable
             self._core.read(self.context.now(), self._read_token)
+
+    def _answer_local(self, read: Read) -> list[Query]:
+        if not self._restoring.is_over and self._restoring.refuses_clients():
+            self._applier.refuse([key for key, _, _ in read.batch], "no_leader", NOT_RESTORED.encode())
+            return []
+        return answer_local(read, self._core, self._applier)
+
+    @handles(FoundingStep)
+    def _on_founding_step(self, msg: FoundingStep, sender: Sender) -> Json | None:
+        if not (sender.is_local and self._restoring.is_led_in(msg.term)):
+            return Json(None)
+        self._proposals.waiting.append(self._restoring.proposal_of(msg, sender))
+        return None
+
+    @handles(EndRestore)
+    def _on_end_restore(self, msg: EndRestore, sender: Sender) -> Json:
+        if not (sender.is_local and self._restoring.is_led_in(msg.term)):
+            return Json(None)
+        reason = self._core.changes.end_restore()
+        return Json({"ok": not reason, "reason": reason})
+
+    @handles(StoreRequest)
+    def _on_store_request(self, msg: StoreRequest, sender: Sender) -> Json:
+        keys = self._keyspace()
+        return Json(None if keys is None else {"revision": keys.revision, "leases": [one.id for one in keys.leases]})
 
     @handles(Follow)
     def _on_follow(self, msg: Follow, sender: Sender) -> None:
@@ -387,7 +422,9 @@ class RaftActor(Actor):
         # If entries have arrived already, others have founded the cluster, and this server has joined them.
         if self._adopt(msg.cluster_id) and self._core.state.is_fresh:
             voters = tuple(Server(*voter, voter=True) for voter in msg.voters)
-            self._core.found(self.context.now(), Configuration(voters))
+            # Earlier releases would pass over `restoring`, and serve an empty store: the level keeps them out.
+            first = Configuration(voters, LEVEL, restoring=True) if self._has_target else Configuration(voters)
+            self._core.found(self.context.now(), first)
         return Json({"ok": self._identity.cluster_id == msg.cluster_id})
 
     @handles(WhoLeads)
@@ -406,11 +443,15 @@ class RaftActor(Actor):
         status |= self._comparison.status() | {"evidence": evidence}
         status["warnings"] += [f"a store that differed is kept in {one}: remove it once examined" for one in evidence]
         status["warnings"] += [] if self._comparison.needs_operator else self._comparison.lines()
+        status["restoring"] = self._core.state.configuration.restoring
+        status["serves"] = not self._restoring.refuses_clients()
         status["apply_error"] = self._replays.error(self._applier.applied)
         return Json(status | {"app": self._identity.app, "has_keys": keys is not None})
 
     @handles(BackupRequest)
     def _on_backup(self, msg: BackupRequest, sender: Sender) -> Json:
+        if self._restoring.refuses_clients():
+            return Json({"ok": False, "reason": NOT_RESTORED})
         if msg.of != "keys":
             is_unfit = self._core.state.why_no_reads or self._restorer.is_under_way
             return Json(None if is_unfit else self._views.state_page(self.context.now(), msg, self._applier))
@@ -621,7 +662,7 @@ class RaftActor(Actor):
         if self._loading and self._loading.is_over(self.context.now()):
             held, self._loading = self._loading.held, None
             if held.batch:
-                answer_local(held, core, applier)
+                self._answer_local(held)
         if core.reads.ready or core.reads.failed:
             self._answer_reads()
         applier.quiet_turns = 0 if self._is_writing else applier.quiet_turns + 1
@@ -630,7 +671,10 @@ class RaftActor(Actor):
             applier.read_on()
         if applier.answers:
             age_ms = self._age_ms() if applier.needs_age else AGE_UNKNOWN_MS
-            self._gateway.tell(Results(applier.take_answers(), applier.applied, age_ms))
+            answers = applier.take_answers()
+            if self._restoring.askers:
+                answers = self._restoring.answer(answers)
+            self._gateway.tell(Results(answers, applier.applied, age_ms))
         if applier.has_due and not self._is_turn_for_reads_due:
             # By a timer: a message to oneself would overtake what sockets have brought meanwhile.
             self._is_turn_for_reads_due = True

@@ -1,7 +1,7 @@
 """The supervision tree of one server, and what each actor is made with.
 
     root  persistence → links → gossip → raft → reconciler → keys
-    edge  events, console, gateway, compactor, backups
+    edge  events, console, gateway, compactor, mark, backups
     web   http, etcd
 
 `root` is *rest for one*: each actor may depend on those before it, so a crash restarts it and all after it.  `edge` and
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 def import_rest() -> tuple[ModuleType, ...]:
     """Import what a server needs after it has joined its cluster; this takes as long as all imports before."""
     from actors.backups import actor as backups
+    from actors.backups import mark_actor as mark
     from actors.console import actor as console
     from actors.events import actor as events
     from actors.gateway import actor as gateway
@@ -56,7 +57,7 @@ def import_rest() -> tuple[ModuleType, ...]:
     from storage import sessions
     from storage.kv import store
 
-    return backups, console, events, gateway, keyring, raft, reconciler, survivor, store, sessions
+    return backups, console, events, gateway, keyring, mark, raft, reconciler, survivor, store, sessions
 
 
 def import_http() -> ModuleType:
@@ -115,7 +116,7 @@ class Wiring:
 
             children.append(ChildSpec("compactor", partial(Compactor, age_s=self.server.config.compact_after)))
         if self.server.config.backup_to:
-            children.append(ChildSpec("backups", self._backups))
+            children += [ChildSpec("mark", self._mark), ChildSpec("backups", self._backups)]
         return self._supervisor("edge", Strategy.ONE_FOR_ONE, children)
 
     def web(self) -> Supervisor:
@@ -191,6 +192,14 @@ class Wiring:
 
         config = self.server.config
         return EventsActor(context, identity=self.server.identity, handlers=config.handlers, key_file=config.key_file)
+
+    def _mark(self, context: Context) -> Actor:
+        from actors.backups.mark_actor import MarkActor
+        from storage.backup.target import open_target
+
+        identity, config = self.server.identity, self.server.config
+        target = open_target(config.backup_to)
+        return MarkActor(context, identity=identity, config=config, keyring=self.keyring, target=target)
 
     def _backups(self, context: Context) -> Actor:
         from actors.backups.actor import BackupsActor

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from actors.gossip.member import Status
 from actors.gossip.messages import GossipStatusRequest, MembersRequest
 from actors.raft.core.messages import RaftStatusRequest
+from actors.raft.restoring import NOT_RESTORED
 from actors.runtime.actor import AskError
 from transport.frozen_texts import NOTHING_CHANGED
 from transport.util.text import counted
@@ -71,6 +72,8 @@ class Leaderless:
             view = await self._context.ref("gossip").ask(MembersRequest(), timeout_s=ASK_TIMEOUT_S)
         except AskError as error:
             return f"{self._identity.name} cannot say why ({error})"
+        if raft.value["quorum"] and not raft.value.get("serves", True) and raft.value["voters"]:
+            return f"{NOT_RESTORED}: `health` says how that stands"
         return why_no_quorum(self._identity.name, raft.value, view)
 
 

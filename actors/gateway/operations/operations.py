@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from actors.backups.mark_messages import News, NewsRequest
 from actors.events.messages import EventsStatusRequest, FollowQuery, WatchEvents
 from actors.gateway.data.messages import OperatorRequest
 from actors.gateway.operations.log_tap import Level
@@ -42,6 +43,7 @@ from actors.gateway.operations.reports import (
     status_report,
     version_report,
     why_report,
+    with_mark,
 )
 from actors.gossip.messages import (
     ChangeTags,
@@ -290,6 +292,12 @@ class Operations:
         value: dict[str, Any] = await self._ask("gossip", GossipStatusRequest(), LOOK_TIMEOUT_S)
         return value
 
+    async def _mark(self) -> News:
+        """Empty without --backup-to, and while its actor does not answer."""
+        if not self._server.config.backup_to:
+            return News()
+        return await _or_none(self._context.ref("mark").ask(NewsRequest(), timeout_s=LOOK_TIMEOUT_S)) or News()
+
     async def _ask(self, actor: str, message: object, timeout_s: float) -> Any:
         """The JSON that an actor answers.  Raises OperationError when it says {"ok": false, "reason": …}."""
         value = (await self._context.ref(actor).ask(message, timeout_s=timeout_s)).value
@@ -301,7 +309,8 @@ class Operations:
 
     async def _status(self, _arguments: NoArguments, _timeout_s: float) -> Any:
         gossip = await self._gossip_status()
-        return status_report(self._server, await self._raft(), await self._gossip(), gossip)
+        status, news = status_report(self._server, await self._raft(), await self._gossip(), gossip), await self._mark()
+        return status | {"mark_error": news.trouble, "restored": news.restored}
 
     async def _releases(self, arguments: NoArguments, timeout_s: float) -> Any:
         """Ask every living server for its `status`, which all releases answer."""
@@ -331,7 +340,7 @@ class Operations:
         raft, view = await _or_none(self._raft()), await _or_none(self._gossip())
         # The reconciler starts after Raft: a probe does not wait for both.
         why_wait = await _or_none(self._ask("reconciler", ReadinessRequest(), LOOK_TIMEOUT_S)) if raft else None
-        return health_report(self._server, raft, view, why_wait)
+        return with_mark(health_report(self._server, raft, view, why_wait), (await self._mark()).trouble)
 
     async def _metrics(self, _arguments: NoArguments, _timeout_s: float) -> Samples:
         """What all actors of this server count; one that does not answer is left out."""

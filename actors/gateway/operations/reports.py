@@ -15,6 +15,7 @@ from attrs import asdict
 from actors.gateway.data.histogram import BOUNDS_S
 from actors.gateway.data.leaderless import why_no_quorum, why_unjoined
 from actors.gossip.member import Status
+from actors.raft.restoring import NOT_RESTORED
 from actors.reconciler.zones import TAG, UNTAGGED, vital_zones, zone_of
 from storage.levels import LEVEL, NEW_AT
 from transport.util.memory import resident_bytes
@@ -229,6 +230,8 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
     why = _why_no_quorum(server.identity, raft, view) if raft and view else ""
     healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft, why)]
     ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
+    if raft and raft["voters"] and not raft.get("serves", True):
+        ready.append(_check("restored", ok=False, detail=NOT_RESTORED))
     if server.is_starting:
         ready.append(_check("started", ok=False, detail="this server does not listen at all its ports yet"))
     of_raft = [*raft.get("warnings", ()), *_failure_warnings(raft, view)] if raft else []
@@ -245,6 +248,12 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
         # Problems that an operator should see, but that fail no probe and change no exit code.
         "warnings": [*server.system.loop_warnings(), *of_raft],
     }
+
+
+def with_mark(health: Json, trouble: str) -> Json:
+    """The answer to `health` with what the mark at --backup-to keeps this cluster from, unless an alarm has that."""
+    is_new = trouble and not any(trouble in alarm for alarm in health["alarms"])
+    return health | {"alarms": [*health["alarms"], trouble]} if is_new else health
 
 
 def failure_tolerance(raft: Raft, view: MembersView) -> int:

@@ -67,6 +67,8 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
     """Whether `recover` has made it, and no leader has begun a new epoch since (actors/raft/recovery.py)."""
     dispute: Dispute | None = None
     """From level 4 on. It is here to outlast restarts and leaders, and to reach new servers."""
+    restoring: bool = False
+    """From level 4 on: whether the founders have yet to restore their backup (actors/raft/restoring.py)."""
 
     @cached_property
     def voters(self) -> frozenset[str]:

@@ -94,6 +94,12 @@ class MembershipChanges:
         if configuration.level >= STORED_FROM_LEVEL and configuration.dispute != dispute and not self._why_not_now():
             self._append(replace(configuration, dispute=dispute))
 
+    def end_restore(self) -> str:
+        """Have the cluster serve its clients; returns "" or the reason why not now."""
+        if not (reason := self._why_not_now()):
+            self._append(replace(self._state.configuration, restoring=False))
+        return reason
+
     def won(self) -> None:
         """Called when this server has won an election, and the no-op of its term is in the log."""
         state = self._state
@@ -111,7 +117,7 @@ class MembershipChanges:
 
     def _beginning(self, level: int) -> Beginning:
         configuration = self._state.configuration
-        return Beginning(configuration.servers, level, dispute=configuration.dispute)
+        return Beginning(configuration.servers, level, dispute=configuration.dispute, restoring=configuration.restoring)
 
     def _fill_no_op(self, configuration: Configuration) -> None:
         state = self._state

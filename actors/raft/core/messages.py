@@ -367,6 +367,29 @@ class Configure(Struct, frozen=True):
     address: str
 
 
+@message("raft.store_request", retry=False)
+class StoreRequest(Struct, frozen=True):
+    """Answered with ``Json`` {"revision": int, "leases": [id, ...]}; null for a state machine without keys."""
+
+
+@message("raft.founding_step", retry=False)
+class FoundingStep(Struct, frozen=True):
+    """A step of the founders' restore (storage/backup/staging.py), if this server leads it in this term.
+
+    Answered with ``Json``: null if it does not, else {"ok": whether it was applied, "reason": code, "outcome": str}.
+    """
+
+    term: int
+    step: bytes
+
+
+@message("raft.end_restore", retry=False)
+class EndRestore(Struct, frozen=True):
+    """The founders' restore is committed.  Answered as `FoundingStep` is, without an outcome."""
+
+    term: int
+
+
 @message("raft.tick", urgent=True)
 class Tick(Struct, frozen=True):
     """The raft actor's own timer."""

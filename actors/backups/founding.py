@@ -1,0 +1,144 @@
+"""The restore by founders: their leader sends the latest backup through the log, while Raft refuses all clients.
+
+The first configuration of such a cluster says `restoring`, and only a later one ends that.  So it outlasts leaders and
+restarts, and reaches every server that joins.  A leader that finds it set restores from the beginning, over whatever
+an earlier one has committed: no client has seen that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, BinaryIO, Final
+
+from actors.app import STORE
+from actors.backups.mark import Claimant, how_to_skip
+from actors.raft.core.messages import EndRestore, FoundingStep, StoreRequest
+from actors.runtime.actor import AskError
+from storage.backup.file_format import BackupError, BackupReader
+from storage.backup.staging import Begin, Commit, Part, Step, StorePlan
+from storage.backup.target import in_thread
+from storage.backup.upload import Survey, next_epoch, upload_of_keys, upload_of_state
+from transport.protocol import encode_payload
+from transport.util.text import amount, counted, shortened
+
+if TYPE_CHECKING:
+    from actors.runtime.actor import Ref
+    from storage.backup.catalog import Backup
+    from storage.backup.target import Target
+
+STEP_TIMEOUT_S: Final = 600.0
+"""The commit waits for the `restore` of a program's class."""
+_RETRY_S: Final = 0.05
+_UNITS: Final = (("day", 86_400), ("hour", 3_600), ("minute", 60))
+
+
+class InterruptedRestoreError(AskError):
+    """Raft has not taken a step, as after a change of leader.  The restore has to begin again."""
+
+
+async def restore_latest(
+    raft: Ref, me: Claimant, target: Target, backups: Sequence[Backup], folder: Path, *, has_ended: bool
+) -> str:
+    """Make the last of these backups the state; returns a line about it.  Raises BackupError and AskError.
+
+    folder: where the download is kept meanwhile.  has_ended: whether the mark says that nobody has served since.
+    """
+    if not backups:
+        return f"{target} has no backup: the cluster begins with an empty store"
+    name = backups[-1].name
+    try:
+        with tempfile.TemporaryFile(dir=folder) as file:
+            await target.download(name, file)
+            checked, survey = await in_thread(lambda: _check(file, me.app, f"{name} at {target}", backups))
+            store = (await raft.ask(StoreRequest(), timeout_s=STEP_TIMEOUT_S)).value
+            if why := await _send(raft, me.term, *_upload(file, checked, survey, store)):
+                raise BackupError(
+                    f"{name} at {target} cannot be restored ({why}): mend that, or {how_to_skip(backups)}"
+                )
+    except OSError as error:
+        raise BackupError(f"cannot keep a copy of {name} in {folder}: {error.strerror or error}") from None
+    return _summary(checked, f"{name} at {target}", has_ended=has_ended)
+
+
+async def end_restore(raft: Ref, term: int) -> None:
+    """Have the cluster serve its clients.  Raises AskError."""
+    while True:
+        if (await _ask(raft, EndRestore(term)))["ok"]:
+            return
+        await asyncio.sleep(_RETRY_S)  # another change of the configuration is under way
+
+
+def _check(file: BinaryIO, app: str, shown: str, backups: Sequence[Backup]) -> tuple[BackupReader, Survey | None]:
+    """Read the whole file.  A backup of keys has a survey."""
+    try:
+        checked = BackupReader(file, shown)
+        survey = None if checked.head.app else Survey(checked)
+        if survey is None:
+            checked.check()
+    except BackupError as error:
+        raise BackupError(f"{error}; {how_to_skip(backups)}") from None
+    head = checked.head
+    if (head.app or STORE) != app:
+        raise BackupError(
+            f"{shown} is of the app {shortened(head.app or STORE)}, and this cluster runs {app}: use another "
+            "--backup-to, or start that app on empty data directories"
+        )
+    if head.doubt or head.stale:
+        raise BackupError(f"{shown} is {'of a copy in doubt' if head.doubt else 'stale'}: {how_to_skip(backups)}")
+    return checked, survey
+
+
+def _upload(
+    file: BinaryIO, checked: BackupReader, survey: Survey | None, store: dict[str, Any] | None
+) -> tuple[Begin, Iterator[bytes]]:
+    if survey is None or store is None:
+        return upload_of_state(file, checked, has_keys=store is not None)
+    now_us, first = next_epoch(checked.head, store["revision"])
+    plan = StorePlan("replace", now_us, first, first + len(survey.places))
+    return upload_of_keys(file, survey, STORE, plan, alive={*store["leases"]})
+
+
+async def _send(raft: Ref, term: int, begin: Begin, parts: Iterator[bytes]) -> str:
+    """Send an upload and commit it; returns why the state machine refuses it, or ""."""
+
+    async def send(step: Step) -> str:
+        answer = await _ask(raft, FoundingStep(term, encode_payload(step)))
+        if not answer["ok"]:
+            raise InterruptedRestoreError(answer["reason"])
+        return "" if answer["outcome"].isdigit() else str(answer["outcome"])
+
+    if why := await send(begin):
+        return why
+    for number in range(begin.parts):
+        if why := await send(Part(begin.upload, number, await in_thread(lambda: next(parts, b"")))):
+            return why
+    return await send(Commit(begin.upload, replace=True))
+
+
+async def _ask(raft: Ref, message: FoundingStep | EndRestore) -> dict[str, Any]:
+    answer: dict[str, Any] | None = (await raft.ask(message, timeout_s=STEP_TIMEOUT_S)).value
+    if answer is None:
+        raise InterruptedRestoreError("this server does not lead a cluster that restores")
+    return answer
+
+
+def _summary(checked: BackupReader, shown: str, *, has_ended: bool) -> str:
+    head = checked.head
+    content = f"the state of {head.app}" if head.app else counted(checked.keys, "key")
+    made = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(head.made_at))
+    worth = "it was not final, so any later writes are lost"
+    if head.final:
+        worth = "it was final, " + ("so no write is lost" if has_ended else "but a cluster may have served since")
+    return f"restored {content}, {amount(checked.bytes)}, from {shown}, made {_age(head.made_at)} ({made}); {worth}"
+
+
+def _age(made_at: float) -> str:
+    age_s = time.time() - made_at
+    if age_s < -1:
+        return "in the future, by this machine's clock"
+    unit, length_s = next(((unit, length_s) for unit, length_s in _UNITS if age_s >= 2 * length_s), ("second", 1))
+    return f"{counted(int(age_s / length_s), unit)} ago"

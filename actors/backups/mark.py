@@ -1,0 +1,257 @@
+"""The mark: one small object at the target of backups, which says whose they are and whether that cluster lives.
+
+This is a pure core.  A server reads the mark, asks `claim` for the next one, and writes that with a conditional put.
+So of two that race one reads again, and a put whose answer was lost is found by the next read.  Rules:
+
+1. A cluster's leader renews the mark.  A leader of an earlier term does not.
+2. The mark is *free* when its owner has released it, or when a watcher has seen it unchanged for a while by its own
+   clock.  No two clocks are compared.
+3. A cluster without data takes a free mark of its key and app, if it can restore the latest backup.  The mark says
+   `restoring` until it has.
+4. A cluster with data takes no other cluster's mark: its state may be older than that one's backups.  It does take a
+   free mark of the cluster that it was recovered from, or of founders that never got to restore its own backup.
+5. A backup gets its number from the mark before the state is read.  So what a paused owner uploads late sorts below
+   all that its successor writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import Final
+from zlib import crc32
+
+import msgspec
+from attrs import frozen
+from msgspec import Struct
+from msgspec.structs import replace
+
+from storage.backup.catalog import Backup, next_number
+from transport.util.text import escaped, shortened
+
+NAME: Final = "quorate.mark"
+
+
+class Mark(Struct, frozen=True):
+    """What is stored.  A later release may add fields.
+
+    term, servers: of the owner's Raft; founders write term 0.
+    keys: the fingerprints of its keys: none, one, or two during a rotation.
+    renewals: rises with every write, so that each has a new version.
+    number: the highest that was given to a backup.
+    latest, latest_number: the backup that was recorded last.  They show when it has gone.
+    ended: no cluster has served since the mark was released, so its final backup lacks nothing.
+    """
+
+    cluster_id: str
+    term: int
+    servers: tuple[str, ...]
+    keys: tuple[str, ...]
+    app: str
+    renewals: int = 0
+    number: int = 0
+    latest: str = ""
+    latest_number: int = 0
+    restoring: bool = False
+    released: bool = False
+    ended: bool = False
+
+    def encode(self) -> bytes:
+        """A line of JSON, and a line with its CRC-32."""
+        line = msgspec.json.encode(self)
+        return b"%s\n%08x\n" % (line, crc32(line))
+
+
+@frozen
+class Claimant:
+    """A cluster that wants the mark, or founders with the cluster that they plan.
+
+    retired_keys: those that its present keys have replaced.
+    is_empty: it has not restored yet, and so serves nobody.
+    has_restored: it is still empty for its clients, but the latest backup is committed.
+    """
+
+    cluster_id: str
+    term: int
+    servers: tuple[str, ...]
+    keys: tuple[str, ...]
+    app: str
+    retired_keys: tuple[str, ...] = ()
+    is_empty: bool = False
+    has_restored: bool = False
+
+
+class MarkRefusedError(Exception):
+    """The mark cannot be had.  The text says why, and what to do."""
+
+
+class MustWaitError(MarkRefusedError):
+    """The mark cannot be had until it is free."""
+
+
+class Watch:
+    """For how long one server has seen the mark unchanged.
+
+    Only time in which the target has answered counts: during an outage a living owner cannot renew either.
+    """
+
+    def __init__(self, stale_s: float) -> None:
+        self._stale_s = stale_s
+        self._version: str | None = None
+        self._since = self._seen_at = -inf
+
+    def is_stale(self, version: str | None, asked_at: float, answered_at: float) -> bool:
+        """Take in a read.  version: None for an absent mark."""
+        if version != self._version or answered_at - self._seen_at > self._stale_s / 2:
+            self._version, self._since = version, answered_at
+        self._seen_at = answered_at
+        return asked_at - self._since >= self._stale_s
+
+    def failed(self) -> None:
+        """The target has failed."""
+        self._seen_at = -inf
+
+
+def decode(data: bytes, place: str) -> Mark:
+    """The mark in these bytes.  Raises MarkRefusedError."""
+    line, _, checksum = data.partition(b"\n")
+    try:
+        if checksum == b"%08x\n" % crc32(line):
+            return msgspec.json.decode(line, type=Mark)
+    except ValueError:
+        pass
+    raise MarkRefusedError(
+        f"{NAME} at {place} is damaged: make sure that no other cluster backs up there, and remove it"
+    )
+
+
+def needs_listing(me: Claimant, found: Mark | None) -> bool:
+    """Whether `claim` looks at the backups.  A plain renewal does not."""
+    return found is None or found.cluster_id != me.cluster_id or found.restoring or me.is_empty
+
+
+def claim(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: str, *, is_stale: bool) -> Mark:
+    """The mark to write in place of the one that was found.  Raises MarkRefusedError.
+
+    backups: listed after the mark was read.  place: the target, for people.
+    """
+    is_own = found is not None and found.cluster_id == me.cluster_id
+    if found is None:
+        if me.is_empty and backups and not is_stale:
+            raise MustWaitError(f"{place} has backups but no {NAME}: waiting to see if a living cluster writes it")
+    elif is_own:
+        _check_own(me, found, backups, place)
+    elif me.is_empty:
+        _check_vacated(me, found, place, is_stale=is_stale)
+    else:
+        _check_inherited(me, found, backups, place, is_stale=is_stale)
+    if me.is_empty:
+        check_latest(found, backups, place)
+    mark = found or Mark("", 0, (), (), "")
+    if backups and not is_own and backups[-1].number >= mark.latest_number:
+        mark = recorded(mark, backups[-1])
+    return replace(
+        mark,
+        cluster_id=me.cluster_id,
+        term=me.term,
+        servers=me.servers,
+        keys=me.keys,
+        app=me.app,
+        renewals=mark.renewals + 1,
+        restoring=me.is_empty and not me.has_restored and (mark.restoring or not is_own),
+        released=False,
+        ended=mark.ended and me.is_empty and not me.has_restored,
+    )
+
+
+def numbered(mark: Mark, backups: Sequence[Backup]) -> Mark:
+    """The mark with the number of one more backup."""
+    return replace(mark, number=max(mark.number + 1, next_number(backups)))
+
+
+def recorded(mark: Mark, backup: Backup) -> Mark:
+    """The mark with a backup that is at the target, unless it names a later one."""
+    if backup.number < mark.latest_number:
+        return mark
+    return replace(mark, latest=backup.name, latest_number=backup.number)
+
+
+def check_latest(found: Mark | None, backups: Sequence[Backup], place: str) -> None:
+    """Raise MarkRefusedError unless founders may restore the last of these backups, or begin empty without any."""
+    if (
+        found
+        and found.latest
+        and all(one.name != found.latest and one.number <= found.latest_number for one in backups)
+    ):
+        instead = f"restore {backups[-1].name}" if backups else "begin with an empty store"
+        raise MarkRefusedError(
+            f"the latest backup, {_shown(found.latest)}, has gone from {place}: put it back, or remove {NAME} there to "
+            f"{instead}"
+        )
+    if backups and not backups[-1].is_good:
+        flaw = "of a copy in doubt" if backups[-1].is_in_doubt else "stale"
+        raise MarkRefusedError(
+            f"the latest backup at {place}, {backups[-1].name}, is {flaw}: {how_to_skip(backups)}; to use it, start "
+            "without --backup-to and run `restore`"
+        )
+
+
+def how_to_skip(backups: Sequence[Backup]) -> str:
+    """The way out when the latest backup is of no use."""
+    instead = "restore the one before" if len(backups) > 1 else "begin with an empty store"
+    return f"move it away and remove {NAME} there to {instead}"
+
+
+def _check_own(me: Claimant, found: Mark, backups: Sequence[Backup], place: str) -> None:
+    if found.term > me.term:
+        raise MarkRefusedError(
+            f"a leader of term {found.term} has written {NAME} at {place}, and this one leads in term {me.term}: if "
+            f"the data directories were put back to an earlier state on purpose, remove {NAME} there"
+        )
+    if found.restoring and backups and not me.is_empty:
+        raise MarkRefusedError(
+            f"this cluster began without the latest backup at {place}, since a founder had no --backup-to, and writes "
+            f"none: start all with it on empty data directories, or remove {NAME} there to back up this state"
+        )
+
+
+def _check_vacated(me: Claimant, found: Mark, place: str, *, is_stale: bool) -> None:
+    if (found.keys or me.keys) and not {*found.keys} & {*me.keys, *me.retired_keys}:
+        raise MarkRefusedError(
+            f"the backups at {place} are of a cluster with {_key(found.keys)}, and this server has {_key(me.keys)}: "
+            f"use the same, or another --backup-to, or remove {NAME} there to restore them here"
+        )
+    if found.app != me.app:
+        raise MarkRefusedError(
+            f"the backups at {place} are of the app {shortened(found.app)}, and this server runs {me.app}: use the "
+            "same, or another --backup-to"
+        )
+    if not (found.released or is_stale):
+        raise MustWaitError(
+            f"cluster {_shown(found.cluster_id)} holds the mark at {place}: waiting to join it, or until it has "
+            "stopped renewing the mark; if it lives and is not this server's, use another --backup-to"
+        )
+
+
+def _check_inherited(me: Claimant, found: Mark, backups: Sequence[Backup], place: str, *, is_stale: bool) -> None:
+    if found.restoring:
+        may_take = not backups or backups[-1].is_of(me.cluster_id)
+    else:
+        # Only a recovery takes servers into another cluster, and it raises their term.
+        may_take = me.term > found.term and not {*me.servers}.isdisjoint(found.servers)
+    owner = _shown(found.cluster_id)
+    if not may_take:
+        raise MarkRefusedError(
+            f"the mark at {place} belongs to cluster {owner}, so this cluster makes no backups: use another "
+            f"--backup-to, or if this cluster has the right data, stop that one and remove {NAME} there"
+        )
+    if not (found.released or is_stale):
+        raise MustWaitError(f"no backups are made until cluster {owner} has stopped renewing the mark at {place}")
+
+
+def _key(fingerprints: Sequence[str]) -> str:
+    return f"key {' or '.join(map(_shown, fingerprints[:2]))}" if fingerprints else "no key"
+
+
+def _shown(text: str) -> str:
+    return escaped(text[:120])

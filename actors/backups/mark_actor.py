@@ -1,0 +1,298 @@
+"""The actor `mark`: it holds the mark at the target (mark.py) for founders, and then for its cluster while it leads.
+
+A cluster that was founded with a target serves nobody until its leader has restored the latest backup (founding.py).
+Other servers hear from the leader what is wrong, so that `health` says it at each of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from attrs import evolve
+from msgspec.structs import replace
+
+from actors.backups.founding import end_restore, restore_latest
+from actors.backups.mark import (
+    NAME,
+    Claimant,
+    Mark,
+    MarkRefusedError,
+    MustWaitError,
+    Watch,
+    claim,
+    decode,
+    needs_listing,
+    numbered,
+    recorded,
+)
+from actors.backups.mark_messages import Hold, News, NewsRequest, Permit, Record, Release
+from actors.gossip.messages import FoundingAnswer, MayFound
+from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, WhoLeads
+from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
+from storage.backup.catalog import Backup, backups_in
+from storage.backup.file_format import BackupError
+from storage.backup.location import parse_location
+from storage.backup.target import LostRaceError, Target, TargetError, in_thread
+from transport.telemetry.logs import logger
+from transport.util.text import escaped
+
+if TYPE_CHECKING:
+    from actors.config import NodeConfig
+    from actors.identity import Identity
+    from actors.keyring.keyring import Keyring
+
+STALE_S: Final = {"local": 12.0, "lan": 30.0, "wan": 30.0}
+"""After so long without a renewal the mark is free, by timing profile."""
+RENEWALS: Final = 6
+"""How often the leader renews it in that time."""
+LOOK_S: Final = 1.0
+RAFT_TIMEOUT_S: Final = 5.0
+RACES_MAX: Final = 4
+
+Change = Callable[[Mark, Sequence[Backup]], Mark]
+
+_log = logger("quorate.backups")
+
+
+class NotLeaderError(MarkRefusedError):
+    """Another server has to do it."""
+
+
+class MarkActor(Actor):
+    """One incarnation.  It keeps nothing that the mark and Raft cannot tell the next one."""
+
+    def __init__(
+        self, context: Context, *, identity: Identity, config: NodeConfig, keyring: Keyring, target: Target
+    ) -> None:
+        super().__init__(context)
+        self._identity, self._config, self._keyring = identity, config, keyring
+        self._target = target
+        self._stale_s = STALE_S[config.timing_profile]
+        self._renew_s = self._stale_s / RENEWALS
+        self._watch = Watch(self._stale_s)
+        self._writing = asyncio.Lock()
+        self._wake = asyncio.Event()
+        self._held: Claimant | None = None
+        """As what this server has last renewed the mark; None if that has failed."""
+        self._held_at = -inf
+        self._restoring: asyncio.Task[None] | None = None
+        self._mark_trouble = self._restore_trouble = ""
+        self._news = News()
+        self._news_until = inf
+
+    async def on_start(self) -> None:
+        """Begin to follow Raft."""
+        self.context.watch("raft")
+        self.context.ref("raft").tell(WhoLeads(subscribe=True))
+        self.context.spawn(self._keep(), name="keep the mark")
+
+    # --- asks ---
+
+    @handles(MayFound)
+    async def on_may_found(self, msg: MayFound, sender: Sender) -> FoundingAnswer:
+        """Claim the mark for the cluster that is planned."""
+        if self._writing.locked():
+            # The question is repeated, and must not pile up behind a target that hangs.
+            return FoundingAnswer(self._news.trouble or f"{self._target} has not answered yet")
+        try:
+            await self._write(self._claimant(msg.cluster_id, 0, (), is_empty=True))
+        except (MarkRefusedError, BackupError) as error:
+            self._news = News(str(error))  # gossip logs it
+        else:
+            self._news = News()
+        self._news_until = self.context.now() + self._renew_s
+        return FoundingAnswer(self._news.trouble)
+
+    @handles(Hold)
+    async def on_hold(self, msg: Hold, sender: Sender) -> Permit:
+        """Renew the mark, with the number of one more backup."""
+        return await self._permit(numbered)
+
+    @handles(Record)
+    async def on_record(self, msg: Record, sender: Sender) -> Permit:
+        """Renew the mark, with a backup that was uploaded."""
+
+        def record(mark: Mark, backups: Sequence[Backup]) -> Mark:
+            backup = next((one for one in backups if one.name == msg.name), None)
+            if backup is None:
+                raise TargetError(f"{self._target} does not list {msg.name}, which was uploaded")
+            return recorded(mark, backup)
+
+        return await self._permit(record)
+
+    @handles(Release)
+    async def on_release(self, msg: Release, sender: Sender) -> Permit:
+        """Release the mark."""
+        return await self._permit(lambda mark, _: replace(mark, released=True, ended=True))
+
+    @handles(NewsRequest)
+    def on_news_request(self, msg: NewsRequest, sender: Sender) -> News:
+        """What this server knows, or has lately heard from its leader."""
+        return self._news if self.context.now() < self._news_until else replace(self._news, trouble="")
+
+    @handles(News)
+    def on_news(self, msg: News, sender: Sender) -> None:
+        """Take the leader's news."""
+        self._note(News(escaped(msg.trouble), escaped(msg.restored) or self._news.restored))
+        self._news_until = self.context.now() + self._stale_s
+
+    @handles(Died)
+    def on_raft_died(self, msg: Died, sender: Sender) -> None:
+        """The next incarnation knows no subscribers, and answers no step of a restore."""
+        self.context.ref("raft").tell(WhoLeads(subscribe=True))
+        if self._restoring is not None:
+            self._restoring.cancel()
+
+    @handles(LeaderChanged)
+    def on_leader_changed(self, msg: LeaderChanged, sender: Sender) -> None:
+        """A new leader renews the mark at once."""
+        self._wake.set()
+
+    async def _permit(self, change: Change) -> Permit:
+        try:
+            me = self._as_leader(await self._raft_status())
+            if me.is_empty:
+                return Permit("this cluster has not restored its backup yet")
+            mark, _ = await self._write(me, change)
+        except (MarkRefusedError, BackupError, AskError) as error:
+            return Permit(str(error))
+        return Permit("", mark.number, mark.latest)
+
+    # --- the leader's work ---
+
+    async def _keep(self) -> None:
+        while True:
+            self._wake.clear()
+            with suppress(AskError):  # Raft is starting
+                await self._look(await self._raft_status())
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_S):
+                    await self._wake.wait()
+
+    async def _look(self, raft: dict[str, Any]) -> None:
+        if not raft["established"]:
+            if self._restoring is not None:
+                self._restoring.cancel()
+            if self._news_until == inf:
+                self._news_until = self.context.now() + self._renew_s
+            self._held, self._restore_trouble = None, ""
+            return
+        me = self._as_leader(raft)
+        if me != self._held or self.context.now() >= self._held_at + self._renew_s:
+            await self._renew(me, is_sealed=bool(raft.get("sealed")))
+        if not me.is_empty:
+            self._restore_trouble = ""
+        elif self._held and (self._restoring is None or self._restoring.done()):
+            self._restoring = self.context.spawn(self._restore(), name="restore")
+        self._publish(raft)
+
+    async def _renew(self, me: Claimant, *, is_sealed: bool) -> None:
+        began = self.context.now()
+        try:
+            await self._write(me, keeps_release=is_sealed)
+        except (MarkRefusedError, BackupError) as error:
+            self._held, self._mark_trouble = None, str(error)
+        else:
+            self._held, self._held_at, self._mark_trouble = me, began, ""
+
+    async def _restore(self) -> None:
+        """Restore the latest backup and open the store, or pause after a failure."""
+        raft = self.context.ref("raft")
+        try:
+            me = self._as_leader(await self._raft_status())
+            if not me.is_empty:
+                return
+            mark, backups = await self._write(me)
+            if backups and not self._restore_trouble:
+                _log.info("restoring %s from %s", backups[-1].name, self._target)
+            line = await restore_latest(raft, me, self._target, backups, self._config.data_dir, has_ended=mark.ended)
+            # Another cluster may have had the mark meanwhile, or a paused owner may have ended its upload.
+            if backups_in(await self._target.entries())[-1:] != backups[-1:]:
+                return
+            await self._write(evolve(me, has_restored=True))
+            await end_restore(raft, me.term)
+            self._restore_trouble = ""
+            self._publish(await self._raft_status(), line)
+        except (NotLeaderError, AskError):
+            return  # the next look begins again, if this server still leads
+        except (MarkRefusedError, BackupError) as error:
+            self._restore_trouble = str(error)
+            await asyncio.sleep(self._renew_s)
+
+    def _publish(self, raft: dict[str, Any], restored: str = "") -> None:
+        """Note how things stand.  Other servers are told of a change, and again and again of trouble."""
+        before = self._news
+        self._note(News(self._mark_trouble or self._restore_trouble, restored or before.restored))
+        self._news_until = inf
+        if self._news != before or self._news.trouble:
+            for peer in raft["peers"]:
+                if peer["id"] != self._identity.id:
+                    self.context.ref(self.context.name, peer["address"]).tell(self._news)
+
+    def _note(self, news: News) -> None:
+        if news.trouble and news.trouble != self._news.trouble:
+            _log.warning("%s", news.trouble)
+        if news.restored != self._news.restored:
+            _log.warning("%s", news.restored)
+        self._news = news
+
+    # --- Raft and the target ---
+
+    async def _raft_status(self) -> dict[str, Any]:
+        answer = await self.context.ref("raft").ask(RaftStatusRequest(), timeout_s=RAFT_TIMEOUT_S)
+        status: dict[str, Any] = answer.value
+        return status
+
+    def _as_leader(self, raft: dict[str, Any]) -> Claimant:
+        if not raft["established"]:
+            raise NotLeaderError("this server does not lead")
+        servers = tuple(peer["id"] for peer in raft["peers"])
+        return self._claimant(self._identity.cluster_id, raft["term"], servers, is_empty=raft["restoring"])
+
+    def _claimant(self, cluster_id: str, term: int, servers: tuple[str, ...], *, is_empty: bool) -> Claimant:
+        ring = self._keyring.ring
+        keys = tuple(key.fingerprint for key in ring.accepted) if ring else ()
+        return Claimant(cluster_id, term, servers, keys, self._identity.app, ring.retired if ring else (), is_empty)
+
+    async def _write(
+        self, me: Claimant, change: Change | None = None, *, keeps_release: bool = False
+    ) -> tuple[Mark, list[Backup]]:
+        """Claim or renew the mark, with a change.  Returns it, and the backups if they were listed."""
+        async with self._writing:
+            try:
+                for _ in range(RACES_MAX):
+                    with suppress(LostRaceError):
+                        return await self._try_write(me, change, keeps_release=keeps_release)
+            except TargetError:
+                self._watch.failed()
+                raise
+        raise MustWaitError(f"others keep writing {NAME} at {self._target}")
+
+    async def _try_write(
+        self, me: Claimant, change: Change | None, *, keeps_release: bool
+    ) -> tuple[Mark, list[Backup]]:
+        place, asked_at = str(self._target), self.context.now()
+        stored = await self._target.read(NAME)
+        if stored is None:
+            await self._check_folder()
+        version = stored.version if stored else None
+        is_stale = self._watch.is_stale(version, asked_at, self.context.now())
+        found = decode(stored.data, place) if stored else None
+        if found and found.cluster_id == me.cluster_id and (not me.term or (found.released and keeps_release)):
+            return found, []  # another founder was first, or the cluster is ending
+        backups = backups_in(await self._target.entries()) if change or needs_listing(me, found) else []
+        mark = claim(me, found, backups, place, is_stale=is_stale)
+        mark = change(mark, backups) if change else mark
+        await self._target.put(NAME, mark.encode(), replaces=version)
+        return mark, backups
+
+    async def _check_folder(self) -> None:
+        """A folder that is missing may be on a volume that is not mounted, and have backups there."""
+        folder = parse_location(self._config.backup_to)
+        if isinstance(folder, Path) and not await in_thread(folder.is_dir):
+            raise TargetError(f"there is no folder {self._target}: mount its volume, or make it if it is to be new")

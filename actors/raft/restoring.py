@@ -1,0 +1,64 @@
+"""Raft's part in the restore by founders (actors/backups/founding.py): no client gets at the state before it is over.
+
+Every port reads and writes through the raft actor, so this is the one place to refuse them.  The steps of the restore
+do not go through the gateway, which would forward those of a deposed leader to a cluster that serves already.
+"""
+
+from collections.abc import Callable
+from itertools import count
+from typing import Final
+
+from actors.raft.apply.applier import Answer, Applier
+from actors.raft.core.core import RaftCore
+from actors.raft.core.journal import FRESH_ANCHOR_INDEX
+from actors.raft.core.messages import FoundingStep
+from actors.raft.proposals import Proposal
+from actors.runtime.actor import Sender
+from storage.envelope import RESTORE
+from transport.wire import Json
+
+NOT_RESTORED: Final = "the cluster serves nobody until it has restored its latest backup"
+
+
+class Restoring:
+    """One server's view of it.  has_target: whether it runs with --backup-to."""
+
+    def __init__(
+        self, core: RaftCore, applier: Applier, reply: Callable[[Sender, object], None], *, has_target: bool
+    ) -> None:
+        self._core, self._applier, self._reply = core, applier, reply
+        self._has_target = has_target
+        self.is_over = False
+        """Whether `refuses_clients` is false for good."""
+        self.askers: dict[int, Sender] = {}
+        """The senders of steps in the log, by keys below those of the gateway."""
+        self._keys = count(-1, -1)
+
+    def refuses_clients(self) -> bool:
+        """Whether the applied state is from before the restore, or may be: an empty server knows no configuration."""
+        applied = self._applier.applied
+        configuration = self._core.state.configurations.at(applied)
+        if not configuration.servers:
+            return self._has_target
+        # The first entry may replace this founder's own first configuration.
+        self.is_over = applied > FRESH_ANCHOR_INDEX and not configuration.restoring
+        return configuration.restoring
+
+    def is_led_in(self, term: int) -> bool:
+        """Whether this server leads in that term, and the restore has not been ended."""
+        state = self._core.state
+        return state.engine.is_leader and state.engine.term == term and state.configuration.restoring
+
+    def proposal_of(self, msg: FoundingStep, sender: Sender) -> Proposal:
+        """The step as a proposal, whose answer goes to its sender."""
+        key = next(self._keys)
+        self.askers[key] = sender
+        return key, RESTORE + msg.step
+
+    def answer(self, answers: list[Answer]) -> list[Answer]:
+        """Answer the steps among these; returns the others."""
+        for key, code, result in answers:
+            if key in self.askers:
+                outcome = result[1:].decode(errors="replace")
+                self._reply(self.askers.pop(key), Json({"ok": code == "ok", "reason": code, "outcome": outcome}))
+        return [answer for answer in answers if answer[0] >= 0]

@@ -16,6 +16,8 @@ class Identity:
         clusters never merge.
     app: the name of the state machine (actors/app.py), the same on all servers of a cluster.
     level: the cluster's (storage/levels.py), as Raft last knew it; 0 until this server has heard of a cluster.
+    is_sealed: whether the cluster is sealed for its final backup, as Raft last knew it (actors/backups/final.py).
+    is_ending: whether this server has begun a stop that may lead to a final backup.
     """
 
     id: str
@@ -26,6 +28,8 @@ class Identity:
     cluster_id: str = ""
     app: str = ""
     level: int = 0
+    is_sealed: bool = False
+    is_ending: bool = False
 
     def adopt_cluster(self, cluster_id: str) -> bool:
         """Take a cluster's id, if this server has none yet.  Returns whether the ids agree then."""

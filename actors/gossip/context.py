@@ -58,6 +58,8 @@ class Wanted(Struct, frozen=True):
     """Whether founding needs the permission of a backup target (`MayFound`)."""
     bind: str = "0.0.0.0:0"
     """Where this server listens.  It tells which family of a name's addresses its equals have."""
+    may_end: Callable[[], bool] = bool
+    """Whether the cluster may be about to end for good.  A new server would then wait in it for ever."""
 
 
 class Beginning(Struct, frozen=True):
@@ -169,6 +171,8 @@ class Shared:
     def __init__(self, own: Claim, cluster_id: str, config: GossipConfig, rng: Random) -> None:
         self.cluster_id = cluster_id
         """The cluster this server belongs to, or "". Set once: when this server is let in, or founds a cluster."""
+        self.may_end: Callable[[], bool] = bool
+        """See `Wanted`."""
         self.has_met = False
         """Whether this server has been among others of its cluster in this run."""
         self.stood_still_s = 0.0

@@ -52,6 +52,7 @@ from actors.raft.core.messages import (
     ReadIndexReply,
     Results,
     RetryDisk,
+    SetSeal,
     SnapshotChunk,
     SnapshotReply,
     StoreRequest,
@@ -263,6 +264,7 @@ class RaftActor(Actor):
         if self._is_report_due or leadership != self._reported:
             self._report(leadership)
         if core.state.configurations.latest_index != self._linked_at:
+            self._identity.is_sealed = bool(core.state.configuration.seal)
             self._link_voters()
         deadline = core.next_deadline()
         if self._applier.next_end_ms is not None:
@@ -405,6 +407,10 @@ class RaftActor(Actor):
     def _on_configure(self, msg: Configure, sender: Sender) -> Json:
         reason = self._core.configure(self.context.now(), msg)
         return Json({"ok": not reason, "reason": reason})
+
+    @handles(SetSeal)
+    def _on_set_seal(self, msg: SetSeal, sender: Sender) -> Json:
+        return Json(self._core.seal(self.context.now(), msg.term, msg.seal))
 
     @handles(Adopt)
     def _on_adopt(self, msg: Adopt, sender: Sender) -> None:

@@ -193,11 +193,13 @@ class Proposals:
             self._core.propose(self._now(), self._log_clock.entry(self._now(), []))
         if not self.waiting or self._core.changes.awaits_first_level:
             return
-        if not self._core.state.engine.is_leader or self._core.handover.is_under_way:
+        state = self._core.state
+        # Under a seal the gateways try again, as without a leader: a brief one fails no write.
+        if not state.engine.is_leader or self._core.handover.is_under_way or state.configuration.seal:
             self._applier.refuse([key for key, _ in self.waiting], _NOT_LEADER)
             self.waiting = []
             return
-        journal = self._core.state.journal
+        journal = state.journal
         is_writing = journal.issued_sequence > journal.written_sequence and journal.durable_index < journal.last_index
         if is_writing and (len(self.waiting) < GATHERED_MAX or WRITE_BYTES < _size(self.waiting) < _WAITING_BYTES_MAX):
             return  # they could not be committed sooner, and one entry costs all servers less than many

@@ -79,7 +79,7 @@ def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str],
         raise RecoveryError(
             f"this is the directory of {own.name}: name it among the servers, or run this in another one's"
         )
-    new = replace(configuration, servers=_chosen(configuration, survivors))
+    new = replace(configuration, servers=_chosen(configuration, survivors), seal="")
     new = replace(new, recovered=new.level >= EPOCHS_FROM_LEVEL)
     # One survivor's log may hold a dispute that another's lacks.
     agreed = replace(new, dispute=None).encode()

@@ -45,6 +45,7 @@ def raft_status(core: RaftCore, applier: Applier, disk: Disk) -> dict[str, Any]:
         "voters": [s.name for s in configuration.servers if s.voter],
         "standbys": [s.name for s in configuration.servers if not s.voter],
         "level": configuration.level,
+        "sealed": bool(configuration.seal),
         "quorum": _has_quorum(core),
         "storage_error": disk.error or disk.other_error,
         "disk_stuck_s": round(core.stuck_disk.waited_s, 1) if core.stuck_disk.is_stuck and not disk.error else 0.0,
@@ -99,6 +100,7 @@ def raft_view(core: RaftCore) -> RaftView:
         configuration_index=state.configurations.latest_index,
         commit_index=state.engine.commit,
         servers=[_server_view(core, server) for server in state.configuration.servers],
+        seal=state.configuration.seal,
     )
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from actors.events.messages import Decided
 from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
-from actors.raft.core.messages import Configure, LeaderChanged, ProbeDisks, RaftView, ViewRequest, WhoLeads
+from actors.raft.core.messages import Configure, LeaderChanged, ProbeDisks, RaftView, SetSeal, ViewRequest, WhoLeads
 from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer, StopNotice, WhoStops
 from actors.reconciler.plan import Decision, Planner, Policy
 from actors.reconciler.readiness import Readiness
@@ -41,6 +41,7 @@ class Reconciler(Actor):
         self._policy = policy
         self._planner = Planner(policy)
         self._leads = False
+        self._term = 0
         self._woken = asyncio.Event()
         """Something has happened that the next pass has to see."""
         self._reasons: dict[str, str] = {}
@@ -57,7 +58,7 @@ class Reconciler(Actor):
 
     @handles(LeaderChanged)
     def _on_leader(self, msg: LeaderChanged, sender: Sender) -> None:
-        self._leader_address = msg.address
+        self._leader_address, self._term = msg.address, msg.term
         led, self._leads = self._leads, msg.is_me and msg.ready
         if self._leads and not led:
             # What was seen in an earlier leadership may have changed since.
@@ -131,6 +132,11 @@ class Reconciler(Actor):
         members, view = await self._views()
         if not view.is_leader:
             return PASS_EVERY_S
+        if view.seal and not self._policy.backs_up:
+            # Without a target there is no mark to wait for (actors/backups/final.py).
+            if (await self.context.ref("raft").ask(SetSeal(self._term, ""), timeout_s=ASK_TIMEOUT_S)).value:
+                _log.info("this leader has no --backup-to: the seal is lifted, and the cluster takes writes")
+            return WAITING_PASS_S
         now = self.context.now()
         stopping = self._notices.stopping(now, members.members)
         decision = self._planner.plan(now, [*members.members, *members.pruned], view, stopping)

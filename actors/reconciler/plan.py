@@ -79,6 +79,7 @@ class Policy:
     lost_s: how long a voter must have failed, or been silent or stalled, before it loses its vote.
     dead_s: how long a server must have failed before it is removed; infinity for never.
     heard_s: a server that has not answered the leader for longer is not healthy.
+    backs_up: whether there is a target for backups, and so a final backup when the quorum ends.
     """
 
     voters_max: int
@@ -87,6 +88,7 @@ class Policy:
     lost_s: float = 10.0
     dead_s: float = inf
     heard_s: float = 1.0
+    backs_up: bool = False
 
     @classmethod
     def of(cls, config: NodeConfig) -> "Policy":
@@ -99,6 +101,7 @@ class Policy:
             lost_s=timing.lost_s,
             dead_s=config.dead_server_timeout or inf,
             heard_s=timing.election_max_s,
+            backs_up=bool(config.backup_to),
         )
 
     @property

@@ -7,10 +7,18 @@ It tells all members that it stops, so that no leader, present or next, counts o
 3. A voter waits while the leader can give its vote to a standby, or can do without it (plan.py).
 4. With `--leave-on-stop`, it leaves the cluster.
 5. Without it, a voter that the quorum needs waits while the leader can take the votes of silent servers.
+
+With `--backup-to` it then calls the roll: it asks every voter whether that one stops too.
+
+6. It goes if a majority of the voters answers that they stay.  Each server has its own notice before it asks, so of two
+   that stop at any distance at least one hears of the other.  The last one that goes leaves a majority behind.
+7. Otherwise the quorum ends with it.  It asks the leader for the final backup (actors/backups/final.py), and stays
+   until that is stored, or until too few voters are left to make it.
 """
 
 from collections import Counter
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
+from math import inf
 from typing import Literal
 
 from attrs import define, field, frozen
@@ -21,11 +29,17 @@ from actors.reconciler.messages import StopNotice
 from actors.reconciler.plan import Policy, has_answered, is_working
 
 NOTICE_S = 10.0
-"""How long a notice holds: longer than a stop."""
+"""How long a notice holds.  A stop that takes longer repeats it."""
 TOGETHER_S = 0.25
 """Servers that are told to stop within this time hear of each other before one of them leaves."""
 VOTE_WAIT_S = 4.0
 """How long a voter waits to lose its vote.  A leader of release 0.2.0 never takes it."""
+NEWCOMERS_S = 0.5
+"""The last servers wait so long for gossip to tell of a new one, which could take the cluster over."""
+DOUBT_S = 2.0
+"""How long a voter that the quorum needs may be silent before it counts as gone.  It may only be busy."""
+LINGER_S = 1.0
+"""How long the last quorum stays after the final backup, for servers that are leaving or have not heard of it."""
 
 _RUNNING = (Status.ALIVE, Status.SUSPECT, Status.LEAVING)
 
@@ -79,9 +93,11 @@ class Handover:
             for server in running
             if server.id != self.server_id and server.id not in stopping and statuses.get(server.id) != Status.LEAVING
         ]
-        if not staying or sum(server.voter for server in running) * 2 <= len(voters):
+        if sum(server.voter for server in running) * 2 <= len(voters):
             return Step("stop")
         is_patient = now - self.began < VOTE_WAIT_S
+        if not staying:
+            return Step("wait" if is_patient and self._may_get_heir(now, statuses, stopping, view) else "stop")
         if view.is_leader and view.local == self.server_id:
             if successors := [server for server in staying if server.voter]:
                 successor = max(successors, key=lambda one: self._fitness(one, statuses.get(one.id)))
@@ -93,6 +109,15 @@ class Handover:
         if not self.leaves:
             return Step("wait" if is_patient and self._may_save_quorum(now, view, staying) else "stop")
         return Step("leave" if view.is_leader and now - self.began >= TOGETHER_S else "wait")
+
+    def _may_get_heir(self, now: float, statuses: Mapping[str, str], stopping: Container[str], view: RaftView) -> bool:
+        """Whether a new server may have joined that Raft does not know yet.  A seal would leave it without a quorum."""
+        if not (self.leaves and self.policy.backs_up) or view.seal:
+            return False
+        known = {self.server_id, *(server.id for server in view.servers)}
+        alive = [one for one, status in statuses.items() if status == Status.ALIVE]
+        is_early = len(known) > 1 and now - self.began < NEWCOMERS_S
+        return is_early or any(one not in known and one not in stopping for one in alive)
 
     def _runs(self, server: ServerView, status: str | None, view: RaftView) -> bool:
         if server.id in (self.server_id, view.local):
@@ -122,3 +147,90 @@ class Handover:
         if self.server_id not in voters:
             return False
         return self.policy.has_spare_vote(len(voters)) or any(not server.voter for server in staying)
+
+
+@frozen
+class Roll:
+    """The answers to a roll call.  stops: by id, whether each voter that has answered is stopping."""
+
+    view: RaftView
+    stops: Mapping[str, bool]
+
+    @staticmethod
+    def best(views: Iterable[RaftView]) -> RaftView:
+        """The leader's view, or else the one that knows most."""
+        return max(views, key=lambda view: (view.is_leader, view.commit_index, view.configuration_index))
+
+    @property
+    def staying(self) -> set[str]:
+        """The servers whose votes can be counted on."""
+        return {one.id for one in self.view.servers if self.stops.get(one.id) is False and not one.is_stalled}
+
+    @property
+    def quorum_stays(self) -> bool:
+        """Whether a majority of the voters goes on."""
+        return self.is_quorum(self.staying)
+
+    def is_quorum(self, ids: Container[str]) -> bool:
+        """Whether these servers are a majority of the voters."""
+        voters = [server.id for server in self.view.servers if server.voter]
+        return sum(voter in ids for voter in voters) * 2 > len(voters)
+
+
+Verdict = Literal["go", "wait", "ask", "saved", "missed"]
+"""go: the cluster goes on.  ask: ask the leader for the final backup.  saved, missed: the cluster has ended so."""
+
+
+@define
+class Ending:
+    """The decisions of one stopping server about the final backup.  began: when its handover was over."""
+
+    server_id: str
+    began: float
+    _unsaved_index: float = field(default=inf, init=False)
+    """The latest configuration without a final backup that a leader has shown during this stop."""
+    _saved_at: float = field(default=inf, init=False)
+
+    @property
+    def is_saved(self) -> bool:
+        """Whether the final backup is known to be stored."""
+        return self._saved_at < inf
+
+    def hear_saved(self, now: float) -> None:
+        """The leader has answered that the final backup is stored."""
+        self._saved_at = min(self._saved_at, now)
+
+    def next(self, now: float, members: Iterable[Member], noticed: Container[str], roll: Roll) -> Verdict:
+        """The next step.  noticed: the servers whose notice this one has."""
+        view = roll.view
+        statuses = {member.id: member.status for member in members}
+        own = next((server for server in view.servers if server.id == self.server_id), None)
+        # A seal from before this stop proves nothing while a leader may be about to lift it.
+        if view.seal == "saved" and view.configuration_index > self._unsaved_index:
+            self.hear_saved(now)
+        elif view.seal != "saved" and view.is_leader:
+            self._unsaved_index = view.configuration_index
+        if own is None or roll.quorum_stays:
+            return "go"
+        if self.is_saved:
+            return "wait" if now - self._saved_at < LINGER_S and self._is_awaited(statuses, view) else "saved"
+        silent = {one for one, status in statuses.items() if status in _RUNNING and one not in roll.stops}
+        busy = {one for one in silent if one not in noticed and now - self.began < DOUBT_S}
+        if not roll.is_quorum(roll.stops):
+            if view.seal == "saved":
+                return "wait" if roll.is_quorum({*roll.stops, *busy}) else "saved"
+            return "wait" if roll.is_quorum({*roll.stops, *silent}) else "missed"
+        if not view.seal and roll.is_quorum(roll.staying | busy):
+            return "wait"
+        # Voters that stop may yet pass their votes on, and only they know when that is over.
+        return "ask" if view.is_leader and (own.voter or view.seal) else "wait"
+
+    def _is_awaited(self, statuses: Mapping[str, str], view: RaftView) -> bool:
+        """Whether another server needs this one to learn how the cluster has ended, or to leave it."""
+        if not view.is_leader:
+            return False
+        others = [one for one in view.servers if one.id != self.server_id and statuses.get(one.id) in _RUNNING]
+        if any(statuses[one.id] == Status.LEAVING for one in others):
+            return True
+        heard = [one for one in others if is_working(one, LINGER_S)]
+        return view.local == self.server_id and any((one.match_index or 0) < view.configuration_index for one in heard)

@@ -2,15 +2,17 @@
 
 1. It hands over its leadership and its vote, and leaves if it is meant to (actors/reconciler/stop_plan.py).  A leader
    stays until the others know the new one: the outcome of a write that was forwarded to a stopped server is unknown.
-2. HTTP and etcd's API take no new connections, and close each open one with its next answer.
-3. The gateway answers all open requests.  A program's own state is then saved in a snapshot.
-4. If another server has stopped meanwhile and made this one the leader, it transfers leadership again.
+2. If the quorum ends with it, it stays for the final backup (actors/backups/final.py).
+3. HTTP and etcd's API take no new connections, and close each open one with its next answer.
+4. The gateway answers all open requests.  A program's own state is then saved in a snapshot.
+5. If another server has stopped meanwhile and made this one the leader, it transfers leadership again.
 """
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from actors.app import STORE
@@ -18,10 +20,11 @@ from actors.gateway.data.messages import Finish, OperatorRequest
 from actors.gossip.member import Status
 from actors.gossip.messages import MembersRequest, MembersView
 from actors.leaving import LeaveError, Leaving
+from actors.raft.core.configuration import SEAL_FROM_LEVEL
 from actors.raft.core.messages import RaftStatusRequest, RaftView, TakeSnapshot, TransferLeadership, ViewRequest
 from actors.reconciler.messages import StopNotice, WhoStops
 from actors.reconciler.plan import Policy
-from actors.reconciler.stop_plan import Handover, Step
+from actors.reconciler.stop_plan import NOTICE_S, Ending, Handover, Step, Verdict
 from actors.runtime.actor import AskError
 from transport.protocol import Code, Response, decode_payload, encode_payload
 from transport.telemetry.logs import logger
@@ -40,6 +43,8 @@ ASK_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.01
 STEP_S: Final = 0.05
 
+_TOO_SLOW: Final = "it was not stored in time: the target hangs, or the state needs a longer --stop-timeout"
+
 _log = logger("quorate.node")
 
 
@@ -57,17 +62,30 @@ class Stopping:
         fits, since it is longer where servers are far apart."""
         self._followers: list[str] = []
         """The addresses of the servers that may still take this one for their leader."""
+        self._has_left = False
+        self._verdict: Verdict = "go"
+        self._why_unsaved = "no leader was elected in time"
 
     async def run(self) -> bool:
         """Take the steps; one that fails, or takes too long, is logged.  Returns False if a final backup is missing."""
         end = asyncio.get_running_loop().time() + self._limit_s
-        await self._try("giving up its place", self._resign(), end - self._answers_s)
-        await self._try("the handover", self._hand_over(), end - self._answers_s)
-        await self._try("answering clients", self._answer(), end)
-        if self._identity.app != STORE:
-            await self._try("the snapshot", self._snapshot(), end - min(LAST_HANDOVER_S, self._answers_s / 3))
-        await self._try("the last handover", self._hand_over(), end)
-        return True
+        last_s = min(LAST_HANDOVER_S, self._answers_s / 3)
+        self._identity.is_ending = bool(self._config.backup_to)
+        notices = asyncio.create_task(self._repeat_notice(), name="stop notices")
+        try:
+            await self._try("giving up its place", self._resign(), end - self._answers_s)
+            if self._config.backup_to:
+                await self._end_cluster(end - last_s)
+            if self._verdict == "go":
+                await self._try("the handover", self._hand_over(), end - self._answers_s)
+            await self._try("answering clients", self._answer(), end)
+            if self._identity.app != STORE:
+                await self._try("the snapshot", self._snapshot(), end - last_s)
+            if self._verdict == "go":
+                await self._try("the last handover", self._hand_over(), end)
+        finally:
+            notices.cancel()
+        return self._verdict in ("go", "saved")
 
     async def pause(self) -> None:
         """Answer the open requests, and skip the rest of a stop: the actors start again at once."""
@@ -89,23 +107,37 @@ class Stopping:
             if self._system.serves(actor):
                 await self._ask(actor, Finish(self._patience_s), self._patience_s + ASK_TIMEOUT_S)
 
-    async def _resign(self) -> None:
-        """Tell all members of the stop, and take the steps of the handover."""
+    async def _give_notice(self) -> bool:
+        """Tell all members of the stop, this one too; returns False if it has left."""
         gossip: MembersView = await self._ask("gossip", MembersRequest())
         own = next(member for member in gossip.members if member.id == gossip.local)
         if own.status == Status.LEFT:
-            return
+            self._has_left = True
+            return False
         for member in gossip.members:
             if member.status not in (Status.FAILED, Status.LEFT):
                 self._system.ref("reconciler", member.address, owner="node").tell(StopNotice(own.id, own.incarnation))
+        return True
+
+    async def _repeat_notice(self) -> None:
+        while True:
+            await asyncio.sleep(NOTICE_S / 2)
+            with suppress(AskError):
+                await self._give_notice()
+
+    async def _resign(self) -> None:
+        """Tell all members of the stop, and take the steps of the handover."""
+        if not await self._give_notice():
+            return
         leaves = self._config.leave_on_stop
-        handover = Handover(own.id, Policy.of(self._config), leaves, asyncio.get_running_loop().time())
+        handover = Handover(self._identity.id, Policy.of(self._config), leaves, asyncio.get_running_loop().time())
         while (step := await self._next_step(handover)).kind in ("wait", "transfer"):
             if step.successor is None or not (await self._transfer(step.successor.name))["ok"]:
                 await asyncio.sleep(STEP_S)
         if step.kind == "leave":
             await Leaving(self._system, self._identity).leave()
-        elif leaves:
+            self._has_left = True
+        elif leaves and self._verdict == "go":
             _log.info("stopping without leaving: no other server stays, or they have no quorum")
 
     async def _next_step(self, handover: Handover) -> Step:
@@ -117,6 +149,57 @@ class Stopping:
                 raft = self._system.ref("raft", leader, owner="node")
                 view = await raft.ask(ViewRequest(), timeout_s=self._patience_s)
         return handover.next(asyncio.get_running_loop().time(), members, stopping, view)
+
+    async def _end_cluster(self, until: float) -> None:
+        """Stay for the final backup if the quorum ends with this server, and log if there is none."""
+        self._verdict = "wait"
+        await self._try("the final backup", self._await_final_backup(), until)
+        if self._verdict == "saved":
+            _log.info("the quorum has ended, and the final backup is stored")
+            if self._config.leave_on_stop:
+                # A new server may have come in just before the seal.  With the votes it can lift it.
+                await self._try("giving up its place", self._resign(), until)
+        elif self._verdict != "go":
+            _log.error("the quorum ends without a final backup: %s; keep the data directories", self._why_unsaved)
+
+    async def _await_final_backup(self) -> None:
+        from actors.backups.final import call_roll
+
+        loop = asyncio.get_running_loop()
+        ending = Ending(self._identity.id, loop.time())
+        while True:
+            own: RaftView = await self._ask("raft", ViewRequest())
+            if self._has_left and len(own.servers) > 1:
+                self._verdict = "go"
+                return
+            roll = await call_roll(partial(self._system.ref, owner="node"), own, self._patience_s)
+            members = (await self._ask("gossip", MembersRequest())).members
+            noticed = (await self._ask("reconciler", WhoStops(members))).value
+            verdict = ending.next(loop.time(), members, noticed, roll)
+            self._verdict = "saved" if verdict == "wait" and ending.is_saved else verdict
+            if not roll.is_quorum(roll.stops):
+                self._why_unsaved = "too few voters answer"
+            if verdict == "ask" and not await self._ask_for_final_backup(ending, roll.view):
+                return
+            if verdict not in ("ask", "wait"):
+                return
+            await asyncio.sleep(STEP_S)
+
+    async def _ask_for_final_backup(self, ending: Ending, view: RaftView) -> bool:
+        """Ask the leader, whose view this is; returns False if it will make none."""
+        from actors.backups.final import FinalProgress, FinalWanted
+
+        leader = next(server for server in view.servers if server.id == view.local)
+        final = self._system.ref("final", leader.address, owner="node")
+        try:
+            progress: FinalProgress = await final.ask(FinalWanted(), timeout_s=self._patience_s)
+        except AskError:
+            self._why_unsaved = f"the leader {leader.name} makes none: it needs release 0.4.0 or later, and --backup-to"
+            return self._identity.level >= SEAL_FROM_LEVEL or leader.id == self._identity.id
+        if progress.is_saved:
+            ending.hear_saved(asyncio.get_running_loop().time())
+        self._why_unsaved = progress.why_not or _TOO_SLOW
+        return progress.is_saved or not progress.is_over
 
     async def _snapshot(self) -> None:
         """Save the state, so that a new version of the program does not apply the old commands by its new rules."""

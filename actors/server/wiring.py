@@ -1,6 +1,6 @@
 """The supervision tree of one server, and what each actor is made with.
 
-    root  persistence → links → gossip → raft → reconciler → keys
+    root  persistence → links → gossip → raft → reconciler → keys → final
     edge  events, console, gateway, compactor, mark, backups
     web   http, etcd
 
@@ -104,6 +104,8 @@ class Wiring:
             ChildSpec("reconciler", self._reconciler),
             ChildSpec("keys", self._keys),
         ]
+        if self.server.config.backup_to:
+            children.append(ChildSpec("final", self._final))
         return self._supervisor("root", Strategy.REST_FOR_ONE, children)
 
     def edge(self) -> Supervisor:
@@ -152,6 +154,7 @@ class Wiring:
                 is_gated=bool(config.backup_to),
                 bind=config.bind,
                 has_key=config.key_file is not None,
+                may_end=lambda: identity.is_sealed or identity.is_ending,
             ),
         )
 
@@ -186,6 +189,11 @@ class Wiring:
         from actors.keyring.actor import KeyringActor
 
         return KeyringActor(context, keyring=self.keyring, server_id=self.server.identity.id)
+
+    def _final(self, context: Context) -> Actor:
+        from actors.backups.final import FinalActor
+
+        return FinalActor(context)
 
     def _events(self, context: Context) -> Actor:
         from actors.events.actor import EventsActor

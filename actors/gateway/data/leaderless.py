@@ -38,6 +38,11 @@ _ADVICE_BESIDE_ANOTHER: Final = (
     "join it with an empty --data-dir; otherwise see docs/recovery.md"
 )
 
+SEALED: Final = (
+    "the cluster takes no writes, since its last quorum began to stop and sealed it for a final backup; it takes them "
+    "again when a majority of its voters runs and it holds the mark at the backup target (docs/backups.md)"
+)
+
 
 class Leaderless:
     """Answers requests that found no leader, with the reason."""
@@ -79,6 +84,8 @@ class Leaderless:
 
 def why_no_quorum(name: str, raft: Mapping[str, Any], view: MembersView) -> str:
     """The reason of a server that has joined a cluster, and what to try."""
+    if raft.get("sealed") and raft["quorum"]:
+        return SEALED
     members = view.members
     alive = [member for member in members if member.status == Status.ALIVE]
     if not any(peer["voter"] for peer in raft["peers"]):
@@ -89,7 +96,8 @@ def why_no_quorum(name: str, raft: Mapping[str, Any], view: MembersView) -> str:
     for peer in raft["peers"]:
         if statuses.get(peer["id"]) != Status.ALIVE and newcomers & {peer["name"], peer["address"]}:
             statuses[peer["id"]] = "replaced by a new server, which has no vote"
-    return why_leaderless(name, raft, statuses, _ADVICE_BESIDE_ANOTHER if view.other_clusters else _ADVICE)
+    why = why_leaderless(name, raft, statuses, _ADVICE_BESIDE_ANOTHER if view.other_clusters else _ADVICE)
+    return f"the cluster is sealed for a final backup, and {why}" if raft.get("sealed") else why
 
 
 def _why_empty(name: str, raft: Mapping[str, Any], members: Sequence[Member]) -> str:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import asdict
 
 from actors.gateway.data.histogram import BOUNDS_S
-from actors.gateway.data.leaderless import why_no_quorum, why_unjoined
+from actors.gateway.data.leaderless import SEALED, why_no_quorum, why_unjoined
 from actors.gossip.member import Status
 from actors.raft.restoring import NOT_RESTORED
 from actors.reconciler.zones import TAG, UNTAGGED, vital_zones, zone_of
@@ -232,6 +232,8 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
     ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
     if raft and raft["voters"] and not raft.get("serves", True):
         ready.append(_check("restored", ok=False, detail=NOT_RESTORED))
+    if raft and raft.get("sealed"):
+        ready.append(_check("seal", ok=False, detail=SEALED))
     if server.is_starting:
         ready.append(_check("started", ok=False, detail="this server does not listen at all its ports yet"))
     of_raft = [*raft.get("warnings", ()), *_failure_warnings(raft, view)] if raft else []

@@ -7,6 +7,7 @@ whole configuration, not the change, so that no order of replay can make two ser
 
 from collections.abc import Iterable, Sequence
 from functools import cached_property
+from typing import Literal, TypeAlias
 
 import msgspec
 from msgspec import Struct
@@ -18,6 +19,10 @@ from transport.util.decoding import decoder
 
 SERVERS_MAX = 64
 EPOCHS_FROM_LEVEL = 3
+SEAL_FROM_LEVEL = 4
+
+Seal: TypeAlias = Literal["", "closed", "saved"]
+"""A sealed cluster takes no commands.  "saved": its final backup is stored (actors/backups/final.py)."""
 
 
 class ChangeRefusedError(Exception):
@@ -69,6 +74,8 @@ class Configuration(Struct, frozen=True, omit_defaults=True, dict=True):
     """From level 4 on. It is here to outlast restarts and leaders, and to reach new servers."""
     restoring: bool = False
     """From level 4 on: whether the founders have yet to restore their backup (actors/raft/restoring.py)."""
+    seal: Seal = ""
+    """From level 4 on. It is in force once appended, so no command stands behind it in any log."""
 
     @cached_property
     def voters(self) -> frozenset[str]:

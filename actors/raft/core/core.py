@@ -10,7 +10,7 @@ from math import inf
 from typing import Any
 
 from actors.config import RaftTiming
-from actors.raft.core.configuration import Configuration, ConfigurationLog
+from actors.raft.core.configuration import Configuration, ConfigurationLog, Seal
 from actors.raft.core.election import Election
 from actors.raft.core.engine import Engine
 from actors.raft.core.entries import check_size
@@ -224,6 +224,11 @@ class RaftCore:
         """Append one change of the configuration; returns "" or the reason why not (rows 12 and 14)."""
         self.state.now = now
         return self.changes.make(change)
+
+    def seal(self, now: float, term: int, seal: Seal) -> bool:
+        """Set or lift the seal, as the leader of this term; returns whether that is appended."""
+        self.state.now = now
+        return self.changes.seal(term, seal)
 
     def probe_disks(self, now: float) -> None:
         """Have an idle cluster show which of its disks store (stalled_peers.py)."""

@@ -24,10 +24,12 @@ from msgspec.structs import replace
 
 from actors.raft.core.configuration import (
     EPOCHS_FROM_LEVEL,
+    SEAL_FROM_LEVEL,
     Beginning,
     ChangeRefusedError,
     Configuration,
     Dispute,
+    Seal,
     Server,
 )
 from actors.raft.core.entries import encode_configuration
@@ -100,6 +102,15 @@ class MembershipChanges:
             self._append(replace(self._state.configuration, restoring=False))
         return reason
 
+    def seal(self, term: int, seal: Seal) -> bool:
+        """Set or lift the seal, as the leader of this term; returns False if no change may be made now."""
+        configuration = self._state.configuration
+        if term != self._state.engine.term or configuration.level < SEAL_FROM_LEVEL or self._why_not_now():
+            return False
+        if configuration.seal != seal:
+            self._append(replace(configuration, seal=seal))
+        return True
+
     def won(self) -> None:
         """Called when this server has won an election, and the no-op of its term is in the log."""
         state = self._state
@@ -117,7 +128,13 @@ class MembershipChanges:
 
     def _beginning(self, level: int) -> Beginning:
         configuration = self._state.configuration
-        return Beginning(configuration.servers, level, dispute=configuration.dispute, restoring=configuration.restoring)
+        return Beginning(
+            configuration.servers,
+            level,
+            dispute=configuration.dispute,
+            restoring=configuration.restoring,
+            seal=configuration.seal,
+        )
 
     def _fill_no_op(self, configuration: Configuration) -> None:
         state = self._state

@@ -12,6 +12,7 @@ from typing import Literal
 
 from msgspec import Struct
 
+from actors.raft.core.configuration import Seal
 from storage.disk.log_table import Entry
 from transport.wire import message
 
@@ -303,6 +304,7 @@ class RaftView(Struct, frozen=True):
     configuration_index: int
     commit_index: int
     servers: list[ServerView]
+    seal: Seal = ""
 
 
 @message("raft.probe_disks", urgent=True)
@@ -388,6 +390,14 @@ class EndRestore(Struct, frozen=True):
     """The founders' restore is committed.  Answered as `FoundingStep` is, without an outcome."""
 
     term: int
+
+
+@message("raft.set_seal", urgent=True)
+class SetSeal(Struct, frozen=True):
+    """Set the seal, or lift it with "", if this server leads in ``term``; answered with ``Json``: whether it did."""
+
+    term: int
+    seal: Seal
 
 
 @message("raft.tick", urgent=True)

@@ -1,0 +1,274 @@
+"""Real servers with --backup-to stop in order under writes: the final backup has every write, and the seal is lifted."""
+
+import itertools
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from storage.kv.protocol import put
+from tests.cluster.harness import equals, get
+from tests.support.cluster import Cluster
+from tests.support.server import Server
+from tests.support.waiting import pass_time, wait_until
+from transport.client.errors import NoLeader
+from transport.errors import QuorateError
+
+pytestmark = pytest.mark.cluster
+
+LEAVE = "--leave-on-stop"
+PATIENT = ("--stop-timeout", "30")
+"""Enough on a busy machine."""
+
+
+def target_of(cluster: Cluster) -> Path:
+    """The folder of the backups."""
+    (cluster.folder / "backups").mkdir(exist_ok=True)
+    return cluster.folder / "backups"
+
+
+def start(*servers: Server) -> None:
+    """Start all, and wait until they are ready."""
+    for server in servers:
+        server.start()
+    wait_until("all are ready", lambda: all(server.ask("health")["ready"] for server in servers))
+
+
+def form(cluster: Cluster, count: int, *options: str) -> list[Server]:
+    """A ready cluster at level 4, whose schedule makes no backup after the first."""
+    servers = [cluster.add("--backup-to", str(target_of(cluster)), *PATIENT, *options) for _ in range(count)]
+    start(*servers)
+    cluster.agree()
+    servers[0].wait_status("level 4", lambda status: status["level"] == 4)
+    return servers
+
+
+def successor(cluster: Cluster) -> Server:
+    """A new cluster of one empty server with the same target, which is ready."""
+    server = cluster.add()
+    server.options = ("--backup-to", str(target_of(cluster)), *PATIENT)
+    start(server)
+    return server
+
+
+def latest(cluster: Cluster) -> str:
+    """The name of the latest backup."""
+    return max(path.name for path in target_of(cluster).glob("*.backup"))
+
+
+def stop_together(*servers: Server) -> list[int]:
+    """Signal all, and return their exit codes."""
+    for server in servers:
+        server.signal(signal.SIGTERM)
+    return [server.wait_exit() for server in servers]
+
+
+@contextmanager
+def writes(servers: list[Server]) -> Iterator[list[str]]:
+    """Write through each server all the time; gives the keys that were acknowledged."""
+    keys: list[str] = []
+    over = threading.Event()
+
+    def write(server: Server) -> None:
+        numbers = itertools.count()
+        while server.is_running and not over.wait(0.01):
+            with suppress(QuorateError), server.client(1.0) as client:
+                while not over.is_set():
+                    client.propose(put(key := f"{server}/{next(numbers)}", b"x"))
+                    keys.append(key)
+
+    threads = [threading.Thread(target=write, args=(server,)) for server in servers]
+    for thread in threads:
+        thread.start()
+    try:
+        wait_until("writes are acknowledged", lambda: len(keys) > 20)
+        yield keys
+    finally:
+        over.set()
+        for thread in threads:
+            thread.join()
+
+
+@contextmanager
+def hanging(cluster: Cluster) -> Iterator[None]:
+    """Reading the mark blocks, since it is a pipe that nobody writes to."""
+    (mark,) = target_of(cluster).glob("*mark*")
+    pipe = cluster.folder / "pipe"
+    os.mkfifo(pipe)
+    content = mark.read_bytes()
+    os.link(pipe, cluster.folder / "link")
+    (cluster.folder / "link").replace(mark)
+    yield
+    (cluster.folder / "link").write_bytes(content)
+    (cluster.folder / "link").replace(mark)
+    os.close(os.open(pipe, os.O_RDWR))
+
+
+LONG = pytest.mark.long
+
+
+@pytest.mark.parametrize(
+    ("count", "options", "apart_s"),
+    [
+        pytest.param(3, (), 0.0, marks=pytest.mark.slow),
+        pytest.param(3, (LEAVE,), None, marks=pytest.mark.slow),
+        pytest.param(1, (), 0.0, marks=LONG),
+        pytest.param(3, (), None, marks=LONG),
+        pytest.param(3, (), 0.02, marks=LONG),
+        pytest.param(3, (LEAVE,), 0.0, marks=LONG),
+        pytest.param(3, (LEAVE,), 0.3, marks=LONG),
+        pytest.param(5, (LEAVE,), 0.15, marks=LONG),
+        pytest.param(5, ("--max-voters", "3"), 0.0, marks=LONG),
+        pytest.param(5, ("--max-voters", "3"), None, marks=LONG),
+    ],
+    ids=str,
+)
+def test_the_final_backup_has_every_acknowledged_write(
+    cluster: Cluster, count: int, options: tuple[str, ...], apart_s: float | None
+) -> None:
+    """The signals come so far apart, or with None each after the server before has ended."""
+    servers = form(cluster, count, *options)
+    with writes(servers) as keys:
+        for server in servers:
+            server.signal(signal.SIGTERM)
+            if apart_s is None:
+                server.wait_exit()
+            else:
+                pass_time(apart_s)
+        assert [server.wait_exit() for server in servers] == [0] * count
+
+    assert latest(cluster).endswith("-final.backup")
+    assert set(keys) <= successor(cluster).state().keys()
+
+
+@pytest.mark.slow
+def test_a_restart_that_ends_the_quorum_seals_the_cluster_until_it_is_back(cluster: Cluster) -> None:
+    """The first stop leaves a quorum.  After the second, the server that is left takes no write and no new member."""
+    first, second, third = form(cluster, 3)
+    assert first.stop() == 0
+    third.put("before", "1")
+    assert second.stop() == 0
+    assert latest(cluster).endswith("-final.backup")
+    assert get(third, "/ready")[0] == 503
+    with pytest.raises(NoLeader, match="sealed"), third.client(1.0) as client:
+        client.propose(put("during", b"1"))
+    new = cluster.add(join=third)
+    new.start()
+    new.wait_log("its cluster is sealed")
+
+    start(second)
+    third.put("after", "1")
+    wait_until("the new server is let in", lambda: new.ask("health")["ready"])
+    wait_until("the latest backup is not final", lambda: "final" not in latest(cluster))
+    assert third.state().keys() == {"before", "after"}
+
+
+@LONG
+def test_old_disks_take_no_write_once_another_cluster_has_had_the_target(cluster: Cluster) -> None:
+    """That holds after the other has released the mark, too.  Without --backup-to they are a cluster of their own."""
+    (old,) = form(cluster, 1)
+    assert old.stop() == 0
+    new = successor(cluster)
+    new.put("seat", "ann")
+    assert new.stop() == 0
+    final = latest(cluster)
+
+    old.start()
+    old.wait_log("stays sealed.*belongs to cluster")
+    assert not old.ask("health")["ready"]
+    with pytest.raises(NoLeader, match="sealed"), old.client(1.0) as client:
+        client.propose(put("seat", b"bob"))
+    old.stop()
+    assert latest(cluster) == final
+
+    old.options = ()
+    start(old)
+    old.put("seat", "bob")
+
+
+@LONG
+def test_a_hanging_target_ends_the_stop_in_time_with_exit_code_74(cluster: Cluster) -> None:
+    """The disks still have everything."""
+    servers = form(cluster, 3, "--stop-timeout", "5")
+    servers[0].put("kept", "1")
+    with hanging(cluster):
+        assert stop_together(*servers) == [74] * 3
+    assert all("without a final backup" in server.log_text() for server in servers)
+    assert "final" not in latest(cluster)
+
+    start(*servers)
+    servers[0].put("more", "1")
+    assert servers[0].get("kept") == b"1"
+
+
+@LONG
+def test_the_next_leader_makes_the_final_backup_of_one_that_has_died(cluster: Cluster) -> None:
+    """The first one is killed while it waits for the target."""
+    servers = form(cluster, 3)
+    leader, followers = cluster.leader(), cluster.followers()
+    with writes(servers) as keys:
+        with hanging(cluster):
+            for server in followers:
+                server.signal(signal.SIGTERM)
+            leader.wait_log("the cluster is sealed")
+            leader.kill()
+        assert [server.wait_exit() for server in followers] == [0, 0]
+
+    assert set(keys) <= successor(cluster).state().keys()
+
+
+@LONG
+@pytest.mark.parametrize("at_once", [1, 3])
+def test_a_replacement_seals_nothing(cluster: Cluster, at_once: int) -> None:
+    """New servers come first, one by one or all together."""
+    old = form(cluster, 3, LEAVE)
+    for at in range(0, 3, at_once):
+        start(*(cluster.add(*old[0].options, join=old[at]) for _ in range(at_once)))
+        assert stop_together(*old[at : at + at_once]) == [0] * at_once
+
+    cluster.running[0].put("kept", "1")
+    assert not any("sealed" in server.log_text() for server in cluster.servers)
+
+
+@LONG
+@pytest.mark.parametrize("after_s", [0.0, 0.4, 0.8])
+def test_empty_replicas_that_start_while_the_old_ones_end_come_to_serve(cluster: Cluster, after_s: float) -> None:
+    """They take the cluster over, or found the next one from its final backup."""
+    servers = equals(cluster, 6)
+    old, new = servers[:3], servers[3:]
+    for group in (old, new):
+        peers = [option for server in group for option in ("--peer", server.address)]
+        for server in group:
+            server.options = (*peers, "--bootstrap-expect", "3", LEAVE, "--backup-to", str(target_of(cluster)))
+    start(*old)
+    old[0].put("kept", "1")
+    for server in new:
+        server.options += ("--peer", old[0].address)
+        server.start()
+    pass_time(after_s)
+    assert stop_together(*old) == [0] * 3
+
+    wait_until("all are ready", lambda: all(server.ask("health")["ready"] for server in new))
+    new[0].put("more", "1")
+    assert new[0].get("kept") == b"1"
+
+
+@LONG
+def test_beside_the_release_before_the_backup_is_not_final(cluster: Cluster, previous: tuple[str, str]) -> None:
+    """The cluster is at level 3, which has no seal."""
+    today, cluster.program = cluster.program, previous
+    old = cluster.add()
+    start(old)
+    cluster.program = today
+    new = [cluster.add("--backup-to", str(target_of(cluster)), *PATIENT) for _ in range(2)]
+    start(*new)
+    assert old.stop() == 0
+    cluster.leader().put("kept", "1")
+
+    assert 74 in stop_together(*new)
+    assert any("the last backup is not final" in server.log_text() for server in new)
+    assert "final" not in latest(cluster)

@@ -46,6 +46,7 @@ class PlatformRun(Simulation):
     """One run: a cold start, then a few random steps."""
 
     HAS_EXTRAS = False
+    LIFECYCLE = Lifecycle
 
     def __init__(self, seed: int, trace: Trace = SILENT, *, guard: bool = True) -> None:
         super().__init__(seed, trace, guard=guard)
@@ -221,7 +222,7 @@ class PlatformRun(Simulation):
         self._group += processes
         for process in processes:
             self.gossip.point_at(process.id, (other.id for other in self._group))
-            life = self._lives[process.id] = Lifecycle(process)
+            life = self._lives[process.id] = self.LIFECYCLE(process)
             self.clock.later(self._choices.uniform(0.2, 0.6), life.start)
             self._note(process, "is started")
         self._await_ready(processes)

@@ -1,4 +1,4 @@
-"""Real servers with --backup-to stop in order under writes: the final backup has every write, and the seal is lifted."""
+"""Real servers with --backup-to stop in order under writes: the final backup has them all, and the seal is lifted."""
 
 import itertools
 import os

@@ -22,6 +22,7 @@ from actors.gossip.tags import tags_error
 from storage.backup.location import LocationError, parse_location
 from transport.address import PORT_MAX, Address, parse_address
 from transport.errors import QuorateError
+from transport.key_text import KEY_TEXT, NOT_A_NAME, is_key_text
 from transport.util.memory import memory_limit
 from transport.util.paths import expand_home, lacks_home
 from transport.util.public import public
@@ -153,7 +154,7 @@ class NodeConfig:
     bind: the address that the server listens on.
     advertise: the address that others are told; "" for that of `bind`, or with a wildcard the one that peers reach.
     peers: servers to join.  Without one, a server with an empty data directory starts a new cluster.
-    key_file: the cluster's key.
+    key_file: the cluster's key: a file, or `env:NAME` for a variable with its text.
     insecure_port, insecure_http: let other machines use the port without a key, or HTTP without tokens.
     insecure: both.
     secure: require a key and tokens, on loopback too.
@@ -355,6 +356,8 @@ class NodeConfig:
             yield f"--name {name} has characters that cannot be printed: leave them out"
         if error := tags_error(self.tags):
             yield f"--tag: {error}"
+        if self.key_file is not None and is_key_text(self.key_file):
+            yield f"NodeConfig: key_file: {NOT_A_NAME}, and set key_file to env:{KEY_TEXT}"
         if not is_utf8(str(self.data_dir)):
             yield f"--data-dir {shortened(str(self.data_dir))} is not UTF-8 text: choose another name"
         if lacks_home(str(self.data_dir)):

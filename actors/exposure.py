@@ -1,7 +1,8 @@
 """Who can use a server without a key or a token: what a start refuses, warns of, and prints.
 
 A key (transport/keys.py) protects the server's port, which takes every command.  Tokens
-(actors/gateway/admission/tokens.py) or client certificates protect HTTP and etcd's API, which read and write.
+(actors/gateway/admission/tokens.py) or client certificates protect HTTP and etcd's API, which read and write.  On a
+closed server they do so even if there are none, and only the probes answer.
 """
 
 from __future__ import annotations
@@ -82,6 +83,18 @@ def unprotected(config: NodeConfig) -> Iterator[str]:
         sites = " or ".join([*config.http_hosts, *([config.etcd_url] if config.etcd_url and api != _HTTP else [])])
         whom = f"everybody who reaches {sites}" if sites else _whom(address)
         yield f"{whom} can read and write by {api}: --http-tokens prevents that"
+
+
+def warn_if_left_open(config: NodeConfig) -> None:
+    """For a server that prints no banner: warn that it is open, unless a setting says that it should be."""
+    is_meant = config.closed is not None or config.insecure or config.insecure_http
+    if (apis := _apis(config)) and not (is_meant or _authenticates_apis(config)):
+        _log.warning(
+            "every user of this machine, and every feature that fetches a URL, can read and write the store at %s: "
+            "set %sQUORATE_CLOSED=true to prevent that, or QUORATE_CLOSED=false if it is intended",
+            " and ".join(address for _, address in apis),
+            "" if config.key_file else "QUORATE_KEY and ",
+        )
 
 
 def warn_of_exposure(config: NodeConfig) -> None:

@@ -21,7 +21,7 @@ from commands.common.printing import draw, is_terminal, overwrite, say
 from commands.common.remote import format_option
 from commands.common.remote import show as show_in
 from commands.local_cluster import SERVERS_MAX, LocalCluster, LocalClusterError, LocalServer, last_lines
-from quorate.settings.environment import environment
+from quorate.settings.environment import KeySetting, environment
 from quorate.settings.log_setup import LEVELS
 from quorate.settings.option_types import FILE, FOLDER, NON_EMPTY, TIMEOUT, Choice
 from transport.client.errors import ClientError, TurnedAway
@@ -57,7 +57,7 @@ def cluster() -> None:
 @click.option("--monitor/--no-monitor", default=None, help="Give each server an aiomonitor console.")
 @click.option("--etcd/--no-etcd", default=None, help="Let each server serve etcd's API.")
 @click.option("--max-voters", type=click.IntRange(1), help=f"As for 'start'.  [default: {VOTERS_MAX_DEFAULT}]")
-@click.option("--key", type=FILE, envvar=environment("--key"), help="The key file of the cluster.")
+@click.option("--key", cls=KeySetting, type=FILE, envvar=environment("--key"), help="The key file of the cluster.")
 @click.option("--app", type=NON_EMPTY, metavar="MODULE:CLASS", help="The state machine, as for 'start'.")
 @click.option("--log-level", type=Choice(LEVELS), help="The log level of the servers.  [default: info]")
 @click.option(

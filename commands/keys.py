@@ -24,6 +24,7 @@ from quorate.settings.option_types import FILE, NON_EMPTY, Choice
 from transport import keys as key_files
 from transport.client.errors import ClientError, OutcomeUnknown, Overloaded, RequestFailed, Unreachable
 from transport.errors import KeyFileError, QuorateError
+from transport.key_text import KEY_TEXT, one_line
 from transport.keys import ClusterKey, Role, Stage
 
 _TRANSIENT = (Unreachable, OutcomeUnknown, Overloaded, RequestFailed)
@@ -62,7 +63,10 @@ def keys() -> None:
     help="With --role: the client may use only keys with this prefix.  Can be given several times.  "
     "[default: all keys]",
 )
-def generate(file: Path | None, client_of: Path | None, role: Role | None, prefixes: tuple[str, ...]) -> None:
+@click.option("--text", "as_line", is_flag=True, help=f"Write the key as one line, for the variable {KEY_TEXT}.")
+def generate(
+    file: Path | None, client_of: Path | None, role: Role | None, prefixes: tuple[str, ...], as_line: bool
+) -> None:
     """Make a cluster key, and write it to FILE, or to stdout.
 
     Only you can read FILE.  Copy it to every server, and start each with --key FILE.
@@ -81,10 +85,11 @@ def generate(file: Path | None, client_of: Path | None, role: Role | None, prefi
         text = key_files.client_only(key_files.load(client_of))
     else:
         text = key_files.limited_client(key_files.load(client_of), role, prefixes or ("",))
+    written = f"{one_line(text)}\n" if as_line else text
     if file is None:
-        say_lines(text.removesuffix("\n"))
+        say_lines(written.removesuffix("\n"))
         return
-    key_files.save(file, text)
+    key_files.save(file, written)
     sync_name(file)
     kind = "a client's key for the cluster" if client_of else "a cluster key"
     keys_of = f" {', '.join(prefixes) or 'all keys'}" if role != "operate" else ""
@@ -121,7 +126,7 @@ def rotate(remote: Remote, new_key_file: Path | None, finish: bool, force: bool)
     Then copy the new file to all servers and clients.  Finally run 'keys rotate --finish --key NEW_KEY_FILE': the
     servers then refuse the old key.
 
-    If a command is interrupted, run it again.
+    env:NAME in the place of a file names a variable with the key's text.  If a command is interrupted, run it again.
     """
     if (new_key_file is None) is not finish or (force and not finish):
         raise click.UsageError("give NEW_KEY_FILE, or --finish [--force] without one")

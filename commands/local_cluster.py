@@ -23,6 +23,7 @@ from actors.config import CONSOLE_PORTS, DEFAULT_PORT, VOTERS_MAX_DEFAULT
 from quorate.settings.environment import PREFIX
 from transport.address import PORT_MAX, Address
 from transport.errors import QuorateError
+from transport.key_text import variable_of
 from transport.links.port import why_not_free
 from transport.util.decoding import UNDECODABLE
 from transport.util.program_name import IS_INSTALLED
@@ -373,7 +374,8 @@ def spawn_server(arguments: Sequence[str], log: Path, environment: Mapping[str, 
     Its output is appended to `log`.  It inherits this process's environment with `environment` added, but without the
     user's QUORATE_ variables: those are for one server, not for each of several.
     """
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
+    keys = set(map(variable_of, arguments))
+    inherited = {name: value for name, value in os.environ.items() if name in keys or not name.startswith(PREFIX)}
     with log.open("ab") as output:
         child = subprocess.Popen(
             [*_program(), "start", *arguments],

@@ -44,6 +44,7 @@ COMMANDS: Final = {
     "reachability": "events",
     "monitor": "monitor",
     "top": "top",
+    "page": "page",
     "raft": "raft",
     "kv": "kv",
     "lock": "locks",

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 from zmq.utils import z85
 
 from transport.errors import KeyFileError, KeySaveError
+from transport.key_text import KEY_TEXT, NOT_A_NAME, decoded, file_content, is_key_text, variable_of
 from transport.telemetry.logs import logger
 from transport.util.paths import expand_home
 from transport.util.public import public
@@ -166,10 +167,14 @@ def _pair_lines(public: bytes, pair: KeyPair | None) -> list[str]:
 
 
 def load(path: str | Path) -> ClusterKey:
-    """The key in a file. Raises KeyFileError, which names the file, says what is wrong and what to try.
+    """The key in a file, or in the variable `env:NAME`. Raises KeyFileError, which says what is wrong and what to try.
 
     A file that other users can read is used, with a warning: mounted secrets often are.
     """
+    if is_key_text(path):
+        raise KeyFileError(f"{NOT_A_NAME}, and name the key env:{KEY_TEXT}")
+    if variable := variable_of(path):
+        return _load_variable(variable)
     path = Path(expand_home(os.fspath(path)))
     try:
         with path.open("rb") as file:
@@ -181,11 +186,23 @@ def load(path: str | Path) -> ClusterKey:
         ) from error
     except ValueError as error:
         raise KeyFileError(f"{path} is not a key file: {error}") from None
-    key = parse(data, str(path))
+    key = parse(decoded(data), str(path))
     # Only now: to close a file that is no key, such as /etc/passwd, would be bad advice.
     if mode & (stat.S_IRWXO | stat.S_IWGRP):
         _log.warning("key file %s is open to other users; chmod 600 %s", path, path)
     return key
+
+
+def _load_variable(name: str) -> ClusterKey:
+    text = os.environ.get(name, "")
+    if not text.strip():
+        raise KeyFileError(f"the variable {name} is empty or not set: `quorate keys generate --text` makes a key")
+    with suppress(KeyFileError):  # Its reason may quote the text.
+        return parse(file_content(text), name)
+    raise KeyFileError(
+        f"the variable {name} holds no whole key in its {len(text)} characters: give it the line from "
+        "`quorate keys generate --text`, or from `base64 -w0 FILE` for a key file"
+    )
 
 
 def parse(data: bytes, source: str) -> ClusterKey:
@@ -236,8 +253,9 @@ def load_cluster(path: str | Path) -> ClusterKey:
     """The whole cluster key in a file, as a server needs it. Raises KeyFileError, also for a client's file."""
     key = load(path)
     if not key.can_serve:
+        name = variable_of(path) or path
         raise KeyFileError(
-            f"{path} is a client's key file: a server needs the cluster's, made by `quorate keys generate`"
+            f"{name} is a client's key file: a server needs the cluster's, made by `quorate keys generate`"
         )
     return key
 

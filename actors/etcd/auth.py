@@ -62,6 +62,11 @@ class Caller(BaseCaller):
             role: Role = "write" if needs in (Needs.WRITE, Needs.WRITE_ALL) else "read"
             self.require(role, [EVERY_KEY] if needs in (Needs.READ_ALL, Needs.WRITE_ALL) else [])
 
+    def require_if_closed(self) -> None:
+        """Raise EtcdError where a closed server wants a token for what others tell everybody."""
+        if self.admission.is_closed:
+            self.require("read")
+
     def check(self, role: Role, *requests: Any) -> None:
         """Raise EtcdError unless it has this role for all keys of these requests to the store."""
         if self.admission.tokens is not None:

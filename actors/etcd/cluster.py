@@ -43,6 +43,7 @@ class Cluster:
 
     async def members(self, request: m.MemberListRequest, caller: Caller) -> m.MemberListResponse:
         """List the servers.  Without a token it shows ids and client URLs alone, which Patroni asks for first."""
+        caller.require_if_closed()
         if request.linearizable:
             await self._store.call(RevisionsRequest())
         members = sorted(map(_member, await self._servers()), key=attrgetter("ID"))

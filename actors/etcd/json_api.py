@@ -172,8 +172,10 @@ class JsonApi:
         finally:
             self._counts.streams.release(client)
 
-    async def _version(self, _exchange: Exchange) -> Reply:
-        return Reply(dumps({"etcdserver": API_VERSION, "etcdcluster": API_VERSION, "quorate": __version__}))
+    async def _version(self, exchange: Exchange) -> Reply:
+        """Clients ask for the API's version before they log in, so a closed server tells that too."""
+        release = {} if self._caller(exchange).is_shut_out else {"quorate": __version__}
+        return Reply(dumps({"etcdserver": API_VERSION, "etcdcluster": API_VERSION, **release}))
 
     async def _health(self, exchange: Exchange) -> Reply:
         """A server is healthy if it answers a read.  With ?serializable=true it needs no leader for that."""
@@ -186,14 +188,18 @@ class JsonApi:
                 await backend.store.call(RevisionsRequest(is_local))
         except EtcdError as error:
             reason = error.message
+        if reason and self._caller(exchange).is_shut_out:
+            reason = "see `quorate health`"
         health = {"health": "false", "reason": reason} if reason else {"health": "true"}
         return Reply(dumps(health), 503 if reason else 200)
 
     async def _metrics(self, exchange: Exchange) -> Reply:
-        request = exchange.request
-        Caller(self._services.admission, *metadata(request), request.transport).admit(Needs.TOKEN)
+        self._caller(exchange).admit(Needs.TOKEN)
         samples = await self._services.backend.ask("metrics", {}) | self._counts.samples()
         return Reply(exposition(samples), headers={**HEADERS, "Content-Type": CONTENT_TYPE})
+
+    def _caller(self, exchange: Exchange) -> Caller:
+        return Caller(self._services.admission, *metadata(exchange.request), exchange.request.transport)
 
 
 def metadata(request: Request) -> tuple[str, bool]:

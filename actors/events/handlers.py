@@ -7,14 +7,18 @@ it is one: `sh -c '...'`.
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
+from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
 from actors.events.member_events import MemberEvent
 from transport.errors import QuorateError
+from transport.key_text import KEY_TEXT, variable_of
+from transport.keys import client_only, load
 from transport.util.text import shortened
 
 if TYPE_CHECKING:
@@ -160,7 +164,21 @@ def self_environment(name: str, address: str, key_file: Path | None, tags: Mappi
     told = {"QUORATE_SELF_NAME": name, "QUORATE_SELF_ROLE": tags.get("role", ""), "QUORATE_ADDRESS": address}
     if key_file is not None:
         told["QUORATE_KEY"] = str(key_file.absolute())
+    # Scripts print their environment, so a key's text is not inherited.
+    variable = variable_of(key_file) if key_file else ""
+    told |= {name: "" for name in (KEY_TEXT, variable) if name in os.environ}
+    if variable:
+        told["QUORATE_KEY"] = _file_in_memory(client_only(load(f"env:{variable}")))
     return told | {f"QUORATE_TAG_{re.sub(r'[^A-Z0-9_]', '_', key.upper())}": value for key, value in tags.items()}
+
+
+@cache
+def _file_in_memory(content: str) -> str:
+    """The path of a file that is on no disk, lasts as long as this process, and is for its user alone."""
+    descriptor = os.memfd_create("key")
+    os.fchmod(descriptor, 0o600)
+    os.write(descriptor, content.encode())
+    return f"/proc/{os.getpid()}/fd/{descriptor}"
 
 
 def _tags(tags: Mapping[str, str]) -> str:

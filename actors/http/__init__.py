@@ -11,5 +11,6 @@
 - sending.py: responses within the memory budget
 - metrics.py: metrics as Prometheus' text
 - page_files.py, page/: the status page
+- relay.py: the page on an operator's machine, which asks a server with a key
 - traced.py, propagation.py: spans of OpenTelemetry, and the trace that a request names
 """

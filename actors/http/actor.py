@@ -222,10 +222,13 @@ class HttpActor(Actor):
             read_bufsize=READ_BYTES // 4,
         )
         await self._runner.setup()
+        hosts = [self._address.host]
+        if self._admission.is_closed and self._address.is_wildcard and self._address.is_ipv6:
+            hosts.append("0.0.0.0")  # A platform whose peers speak IPv6 may probe by IPv4.
         try:
             # backlog: asyncio accepts as many at a time, before any of them can be refused.
             self._listener = await asyncio.get_running_loop().create_server(
-                self._acceptor(), self._address.host, self._address.port, reuse_address=True, backlog=32
+                self._acceptor(), hosts, self._address.port, reuse_address=True, backlog=32
             )
         except OSError as error:
             raise why_not_served(self._address, error, self.api) from None

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+from collections.abc import Awaitable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 from aiohttp import HttpVersion11, web
@@ -30,7 +31,7 @@ from actors.http.openapi import DOCUMENT, INTEGER_MAX, TTL_S
 from actors.http.preconditions import ABSENT, MATCH, NONE_MATCH, Preconditions, command_of, tag_of
 from actors.http.sending import reserve
 from actors.http.watch import WatchStream, ended_stream, is_event_source
-from actors.runtime.actor import AskError, MailboxFull, Ref
+from actors.runtime.actor import AskError, MailboxFull
 from storage.kv import protocol as store
 from storage.kv.json_codec import (
     TooManyOperationsError,
@@ -87,10 +88,17 @@ def json_response(value: Any, status: int = 200, headers: dict[str, str] | None 
     return web.Response(text=text, status=status, content_type="application/json", headers=headers)
 
 
+class Gateway(Protocol):
+    """The gateway actor of this server, or a connection to that of another (relay.py)."""
+
+    def ask(self, request: Request, /, *, timeout_s: float) -> Awaitable[Any]:
+        """The Response to a request."""
+
+
 class HttpApi:
     """The handlers of one server."""
 
-    def __init__(self, gateway: Ref, counts: HttpCounts) -> None:
+    def __init__(self, gateway: Gateway, counts: HttpCounts) -> None:
         self._gateway = gateway
         self._counts = counts
 
@@ -301,15 +309,23 @@ class HttpApi:
 
     async def health(self, request: web.Request) -> web.Response:
         """Answer 200 if this server and its cluster are well, else 503, with the checks."""
-        report = await self._ask(request, "health", {})
+        report = await self._health(request)
         return json_response(report, status=200 if report["healthy"] else 503)
 
     async def ready(self, request: web.Request) -> web.Response:
         """Answer 200 if this server can serve, else 503, with a line of text for each check."""
-        report = await self._ask(request, "health", {})
+        report = await self._health(request)
         lines = [f"[{'+' if check['ok'] else '-'}]{check['name']}: {check['detail']}" for check in report["checks"]]
         text = "\n".join([*lines, "ready" if report["ready"] else "not ready", ""])
         return web.Response(text=text, status=200 if report["ready"] else 503)
+
+    async def _health(self, request: web.Request) -> dict[str, Any]:
+        report: dict[str, Any] = await self._ask(request, "health", {})
+        if not request[CALLER].is_shut_out:
+            return report
+        # Details name servers, addresses and paths, and may quote what a state machine has raised.
+        checks = [{**check, "detail": "ok" if check["ok"] else "see `quorate health`"} for check in report["checks"]]
+        return {"healthy": report["healthy"], "ready": report["ready"], "checks": checks}
 
     async def metrics(self, request: web.Request) -> web.Response:
         """Answer with the metrics (docs/metrics.md) as Prometheus' text."""

@@ -14,7 +14,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from actors.gateway.admission.admission import Admission, Caller, Denied
-from actors.http.api import HttpApi, continue_later, json_response
+from actors.http.api import Gateway, HttpApi, continue_later, json_response
 from actors.http.callers import CALLER, admit, drop_unread, error_of
 from actors.http.checks import ApiError, check_request
 from actors.http.metrics import HttpCounts
@@ -22,7 +22,6 @@ from actors.http.openapi import PATHS
 from actors.http.page_files import add_page
 from actors.http.preconditions import MATCH, NONE_MATCH
 from actors.http.sending import send_within_budget
-from actors.runtime.actor import Ref
 from transport.address import Address
 from transport.protocol import Code
 from transport.telemetry import tracing
@@ -64,7 +63,7 @@ _REFUSED_HEADERS: Final = {
 
 
 def make_app(
-    gateway: Ref, bound: Address, admission: Admission | None = None, names: Iterable[str] = ()
+    gateway: Gateway, bound: Address, admission: Admission | None = None, names: Iterable[str] = ()
 ) -> web.Application:
     """The application that serves the API at `bound` by asking `gateway`.
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from aiohttp import web
 
-from actors.gateway.admission.admission import Caller, Denied, Reason
+from actors.gateway.admission.admission import Admission, Caller, Denied, Reason
 from actors.http.checks import ApiError
 from transport.protocol import Code
 
@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 
 CALLER: Final = web.RequestKey("caller", Caller)
 
-OPEN: Final = frozenset({"/health", "/ready", "/v1/openapi.json", "/"})
+PROBES: Final = frozenset({"/health", "/ready"})
+OPEN: Final = PROBES | {"/v1/openapi.json", "/"}
 """Routes that need no token.  The status page is one, as it shows nothing without the API."""
 PAGE: Final = "/page/"
 
@@ -34,11 +35,19 @@ def admit(request: web.Request, caller: Caller) -> None:
         return
     resource = request.match_info.route.resource
     route = resource.canonical if resource is not None else ""
-    if not (route in OPEN or route.startswith(PAGE)):
+    if not _is_open(route, caller.admission):
         caller.require(*_needs(request, route))
     is_upkeep = request.method in ("PUT", "DELETE")
     if route.startswith(("/v1/kv", "/v1/txn")) or (route.startswith("/v1/leases") and not is_upkeep):
         caller.count()
+
+
+def _is_open(route: str, admission: Admission) -> bool:
+    if not admission.is_closed:
+        return route in OPEN or route.startswith(PAGE)
+    # The page's files ask a person for a token, so they are served if there is one to give.
+    has_tokens = admission.tokens is not None and bool(admission.tokens.grants)
+    return route in PROBES or (has_tokens and (route == "/" or route.startswith(PAGE)))
 
 
 def error_of(denied: Denied) -> ApiError:

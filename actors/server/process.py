@@ -57,6 +57,9 @@ def banner(config: NodeConfig, identity: Identity, remembered: Collection[str] =
         # A server of a local cluster, to which `cluster up` adds others.
         return "\n".join(lines)
     lines += [f"open      {line}" for line in unprotected(config)]
+    if config.closed:
+        page = f"{PROGRAM} page --address {identity.address} --key {quote(str(config.key_file))}"
+        lines.append(f"closed    to all but probes; for the status page: {page}")
     host = parse_address(identity.address).host
     port = second_port(config, ports_at(host, remembered))
     bind = format_address(host, port)

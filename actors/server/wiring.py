@@ -233,10 +233,9 @@ class Wiring:
         from actors.gateway.admission.admission import Admission
         from actors.gateway.admission.rate_limit import RateLimit
 
-        per_s = self.server.config.rate_limit
-        return Admission(
-            self.server.tokens, RateLimit(per_s, monotonic) if per_s else None, self.server.identity, self.keyring
-        )
+        server, config = self.server, self.server.config
+        rate = RateLimit(config.rate_limit, monotonic) if config.rate_limit else None
+        return Admission(server.tokens, rate, server.identity, self.keyring, is_closed=bool(config.closed))
 
     @cached_property
     def _store_filter(self) -> StoreFilter | None:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from commands.common.printing import plain, say, say_json, say_lines
 from quorate.settings.config_file import CLIENT_TABLE, Command, config_option
-from quorate.settings.environment import CLIENT_OPTIONS, environment, unknown_variables
+from quorate.settings.environment import CLIENT_OPTIONS, KeySetting, environment, unknown_variables
 from quorate.settings.option_types import FILE, TIMEOUT, Choice
 
 if TYPE_CHECKING:
@@ -150,6 +150,7 @@ def remote_command(*, timeout_s: float = DEFAULT_TIMEOUT_S) -> Callable[[Command
         @click.option(
             "--key",
             "key_file",
+            cls=KeySetting,
             type=FILE,
             envvar=environment("--key"),
             show_envvar=True,

@@ -21,6 +21,7 @@ from quorate.internals import HostedClient, async_client, hosted_sync_client
 from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
 from transport.client.blocking import give_back
+from transport.key_text import variable_of
 
 
 def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s: float = 5.0) -> Hosted:
@@ -101,6 +102,8 @@ class Hosted:
         config = read_settings(self._config)
         # The program may change its directory before a restart of the server.
         paths: dict[str, Any] = {name: one.absolute() for name, one in asdict(config).items() if isinstance(one, Path)}
+        if config.key_file and variable_of(config.key_file):
+            del paths["key_file"]
         self._worker = Worker(evolve(config, **paths))
         return self._worker
 

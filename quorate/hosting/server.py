@@ -14,6 +14,7 @@ from math import inf
 from typing import Final
 
 from actors.config import NodeConfig
+from actors.exposure import warn_if_left_open
 from actors.server.node import Node, on_recovery, why_it_gave_up
 from quorate.hosting.folder import ERROR, RECOVERED, Flag, Folder, Locks
 from quorate.settings.log_setup import configure_logs
@@ -80,6 +81,7 @@ class _Server:
             gc.collect()
             gc.freeze()
             _log.info("serving at %s as process %d, from %s", node.identity.address, os.getpid(), node.config.data_dir)
+            warn_if_left_open(node.config)
             self._locks.take(Flag.SERVING)
             ends = [loop.create_task(node.wait()), loop.create_task(self._stop.wait())]
             while not any(end.done() for end in ends):

@@ -10,6 +10,9 @@ from typing import Final
 
 import click
 
+from transport.key_text import KEY_TEXT, variable_of
+from transport.util.paths import expand_home
+
 PREFIX: Final = "QUORATE_"
 CLIENT_OPTIONS: Final = ("--address", "--key", "--timeout", "--format", "--config")
 """The options shared by all commands that talk to a server."""
@@ -37,9 +40,19 @@ class Setting(click.Option):
         return None if value is not None and _URL_OF_A_SERVICE.match(value) else value
 
 
+class KeySetting(Setting):
+    """The option --key.  QUORATE_KEY_TEXT stands in for QUORATE_KEY, also for a file that only an image names."""
+
+    def resolve_envvar_value(self, ctx: click.Context) -> str | None:
+        """The name of the key file, or of the variable with the key."""
+        file = super().resolve_envvar_value(ctx)
+        is_there = file and (variable_of(file) or os.path.lexists(expand_home(file)))
+        return f"env:{KEY_TEXT}" if os.environ.get(KEY_TEXT) and not is_there else file
+
+
 def unknown_variables(options: Iterable[str], likeness: float = 0.6) -> dict[str, str]:
     """The variables with Quorate's prefix that match no option, each with the closest valid name, or ""."""
-    known = [environment(option).removeprefix(PREFIX) for option in options]
+    known = [variable.removeprefix(PREFIX) for variable in (*map(environment, options), KEY_TEXT)]
     unknown = {}
     for variable, value in sorted(os.environ.items()):
         name = variable.removeprefix(PREFIX)

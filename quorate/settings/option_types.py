@@ -16,6 +16,7 @@ from click.types import StringParamType
 
 from storage.backup.location import LocationError, parse_location
 from transport.address import parse_address
+from transport.key_text import NOT_A_NAME, is_key_text
 from transport.util.paths import expand_home, is_quoted
 from transport.util.text import is_utf8, shortened
 
@@ -181,6 +182,8 @@ class NonEmptyPath(PathType):
         path = os.fspath(value)
         if not path:
             self.fail(f"an empty path: name one{_or_leave_out(param)}", param, ctx)
+        if is_key_text(path):
+            self.fail(NOT_A_NAME, param, ctx)
         if is_quoted(path) and not os.path.lexists(path):
             self.fail(f"{path} has quotes around it, which are part of the name: leave them out", param, ctx)
         if path.endswith("\r") and not os.path.lexists(path):

@@ -21,7 +21,7 @@ from actors.config import (
     RaftTiming,
 )
 from quorate.settings.config_file import config_option, name_origin
-from quorate.settings.environment import CLIENT_OPTIONS, Setting, environment, unknown_variables
+from quorate.settings.environment import CLIENT_OPTIONS, KeySetting, Setting, environment, unknown_variables
 from quorate.settings.log_setup import FORMATS, LEVELS
 from quorate.settings.option_types import (
     FILE,
@@ -104,7 +104,12 @@ _OPTIONS: Final[list[click.Parameter]] = [
         show_default=True,
         help="The folder for the server's data.",
     ),
-    _option("--key", "key_file", type=FILE, help="The key file of the cluster."),
+    KeySetting(
+        ["--key", "key_file"],
+        envvar=environment("--key"),
+        type=FILE,
+        help="The key file of the cluster.  Without one, QUORATE_KEY_TEXT may hold the key itself.",
+    ),
     _option("--secure", is_flag=True, help="Refuse everybody without a key or a token, also on this machine."),
     Setting(
         ["--closed/--no-closed"],

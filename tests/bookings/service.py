@@ -120,6 +120,7 @@ class Service:
             "QUORATE_BIND": f"{host.address}:7946",
             "QUORATE_PEER": " ".join(f"{peer.address}:7946" for peer in peers),
             "QUORATE_KEY": str(self.key),
+            "QUORATE_CLOSED": "true",
             "QUORATE_DATA_DIR": str(self._folder / host.name / "data"),
             "SMTP_SERVER": f"{self.own_address}:{SMTP_PORT}",
             "PYTHONPATH": str(self._folder / host.name),

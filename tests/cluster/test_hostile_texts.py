@@ -90,6 +90,7 @@ ARGUMENTS = {
     "lease show": ["1"],
     "actors kill": ["raft@1"],
     "keys rotate": ["--finish", "--key", "cluster.key"],
+    "page": ["--for", "0.01"],
     "backup": ["kept"],
     "restore": ["kept"],
     "debug bundle": ["bundle.tar.gz"],

@@ -87,6 +87,8 @@ def test_two_of_three_hosts_go_on(tmp_path):
             running.append(stack.enter_context(reader.running(f"env {variables} {serve}")))
         wait_until("all are ready", lambda: all(request(one.http, "GET", "/ready")[0] == 200 for one in readers))
         booking = wait_until("a booking", lambda: first.book("A7", "ann"))
+        host, port = first.bind.split(":")
+        assert request(f"{host}:{int(port) + 1}", "GET", "/v1/kv")[0] == 401
 
         os.killpg(running[0].pid, signal.SIGKILL)
         running[0].wait()

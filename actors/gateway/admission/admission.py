@@ -73,7 +73,10 @@ class Serving(Protocol):
 
 
 class Admission:
-    """The rules that all ports of a server share.  tokens: None if no call needs one."""
+    """The rules that all ports of a server share.
+
+    tokens: None if no call needs one.  is_closed: a caller without one gets only the verdicts of the probes.
+    """
 
     def __init__(
         self,
@@ -81,7 +84,10 @@ class Admission:
         rate: RateLimit | None = None,
         identity: Identity | None = None,
         keyring: Keyring | None = None,
+        *,
+        is_closed: bool = False,
     ) -> None:
+        self.is_closed = is_closed
         self.tokens = tokens
         self.rate = rate
         self.throttle = DecodeThrottle(monotonic)
@@ -164,6 +170,11 @@ class Caller:
         """Its name in the audit log."""
         return self.client if self._find_grant() else ANONYMOUS
 
+    @property
+    def is_shut_out(self) -> bool:
+        """Whether the server is closed to it, for want of a valid token."""
+        return self.admission.is_closed and self.admission.tokens is not None and self._find_grant() is None
+
     @cached_property
     def body(self) -> Reservation:
         """The memory for its request.  This and the next two are taken in this order, and end with the call."""
@@ -205,7 +216,8 @@ class Caller:
         if name := self._certified_name():
             # Not UNKNOWN_TOKEN: etcd's clients would authenticate again, and this one has no password.
             raise self.error(Reason.FORBIDDEN, f"no token has the name of the client's certificate, {shortened(name)}")
-        raise self.error(Reason.NO_TOKEN, "give a token: Authorization: Bearer TOKEN")
+        advice = "; with the key, `quorate page` opens the status page" * self.admission.is_closed
+        raise self.error(Reason.NO_TOKEN, f"give a token: Authorization: Bearer TOKEN{advice}")
 
     def rights(self) -> Rights | None:
         """Its token as the store sees it; None where no token is needed."""

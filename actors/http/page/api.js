@@ -32,11 +32,21 @@ export function useToken(given) {
   }
 }
 
+/** Take the token from the link that `quorate page` prints, and out of the address bar.  Returns whether it has one. */
+export function useTokenOfLink() {
+  const given = new URLSearchParams(location.hash.slice(1)).get("token");
+  if (!given || !/^[\w-]+$/.test(given)) return false;
+  useToken(given);
+  history.replaceState(null, "", location.pathname + location.search);
+  return true;
+}
+
 /** The JSON that a path answers with.  `accepted`: statuses beside 200 whose body is an answer, too. */
 export async function get(path, parameters = {}, accepted = []) {
   const query = new URLSearchParams({ timeout: SERVER_TIMEOUT_S, ...parameters });
   const response = await request(`${path}?${query}`, AbortSignal.timeout(TIMEOUT_MS));
   const body = await read(response);
+  if (body?.error === "unreachable") throw new Gone(body.message); // from `quorate page`
   if (!response.ok && !accepted.includes(response.status)) {
     throw new Refused(response.status, body?.message ?? `${response.status} ${response.statusText}`);
   }

@@ -1,7 +1,7 @@
 // The page: it asks the server for everything once a second, and sums up how the cluster is.
 
 import { showActors } from "./actors.js";
-import { Gone, Refused, get, useToken } from "./api.js";
+import { Gone, Refused, get, useToken, useTokenOfLink } from "./api.js";
 import { byId, clock, count, counted, duration, make, milliseconds, reconcile, say, sayOrEmpty, set } from "./dom.js";
 import { add as addEvent, fetchEvents } from "./events.js";
 import { reloadKeys, startKeys } from "./keys.js";
@@ -35,7 +35,6 @@ async function look() {
   let health;
   let status;
   try {
-    // This request needs no token.
     health = await get("health", {}, [503]);
     status = await part(get("v1/status"));
   } catch (error) {
@@ -213,5 +212,13 @@ document.addEventListener("visibilitychange", () => {
   if (!document.hidden) wake();
 });
 
+// A new link to an open page does not load it again.
+addEventListener("hashchange", () => {
+  if (!useTokenOfLink()) return;
+  wake();
+  reloadKeys();
+});
+
+useTokenOfLink();
 startKeys();
 void run();

@@ -59,7 +59,13 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Add an operation": ["cluster/test_contributing.py::test_adding_an_operation"] * 7,
     },
     "docs/access.md": {
+        "The status page with a key": [
+            "cluster/test_closed.py::test_the_link_of_the_page_reads_until_its_command_ends"
+        ],
         "Make a cluster key": [OPERATORS],
+        "The key in a variable": [
+            "cluster/test_key_text.py::test_a_server_and_commands_share_a_text_that_nothing_shows"
+        ],
         "Key files for clients": [OPERATORS],
         "Rotate the cluster key": [OPERATORS] * 2,
         "Tokens for HTTP": [COMMANDS + "test_a_token_opens_http"],
@@ -90,6 +96,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Serve it": [ONE_HOST] * 2,
         "Run it on three hosts": [GUIDE + "test_two_of_three_hosts_go_on"] * 2,
         "Roll out version 2": [ONE_HOST],
+        "Run it on a platform": [NotRun("It needs a container engine, a name for the replicas, and a bucket.")],
         "The whole example": [GUIDE + "test_the_example_shows_a_booking_on_open_pages"],
     },
     "docs/hosted.md": {

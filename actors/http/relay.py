@@ -1,0 +1,122 @@
+"""The status page away from its server, for `quorate page`: the same application, with a connection as its gateway.
+
+Everything but the page's files needs a token that is made here, and that may only read.  The link has it in its
+fragment, which browsers send to no server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
+from hashlib import sha256
+from itertools import count
+from typing import TYPE_CHECKING, Final
+
+from aiohttp import web
+from aiohttp.typedefs import Handler
+from msgspec.structs import replace
+
+from actors.gateway.admission.admission import Admission
+from actors.gateway.admission.tokens import Grant, Tokens
+from actors.http.app import make_app
+from actors.http.callers import CALLER, PROBES
+from actors.http.checks import ApiError, request_log
+from actors.http.port import HttpError
+from transport.address import Address
+from transport.client.connection import ClientLink
+from transport.client.dealer import make_context
+from transport.client.frames import encode_request
+from transport.protocol import Request, Response
+
+if TYPE_CHECKING:
+    from transport.keys import ClusterKey
+
+_CONNECT_S: Final = 1.0
+"""How long a request waits for a connection.  The page waits three seconds for its answer."""
+
+
+class RemoteGateway:
+    """The gateway of one server, over a connection that is made again whenever it is lost."""
+
+    def __init__(self, address: Address, key: ClusterKey | None) -> None:
+        self._grant = key.grant if key else None
+        self._ids = count(1)
+        self._waiting: dict[int, asyncio.Future[Response | None]] = {}
+        self._is_up = asyncio.Event()
+        self._context = make_context()
+        loop = asyncio.get_running_loop()
+        self._link = ClientLink(self._context, address, key, loop, on_answer=self._on_answer, on_change=self._on_change)
+
+    async def ask(self, request: Request, /, *, timeout_s: float) -> Response:
+        """The server's answer.  Raises ApiError if there is none."""
+        request = replace(request, id=next(self._ids))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._is_up.wait(), _CONNECT_S)
+        if not self._link.is_up or not self._link.send(encode_request(request, grant=self._grant)):
+            raise ApiError(503, "unreachable", self._link.trouble)
+        self._waiting[request.id] = answered = asyncio.get_running_loop().create_future()
+        try:
+            answer = await asyncio.wait_for(answered, timeout_s)
+        except TimeoutError:
+            self._link.give_up_silent()
+            raise ApiError(503, "unreachable", f"{self._link.address} does not answer") from None
+        finally:
+            del self._waiting[request.id]
+        if answer is None:
+            raise ApiError(503, "unreachable", self._link.trouble)
+        return answer
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._link.close()
+        self._context.term()
+
+    def _on_answer(self, answer: Response) -> None:
+        # The id is negative where the server's runtime answers in the gateway's place.
+        self._settle(abs(answer.id), answer)
+
+    def _on_change(self, link: ClientLink) -> None:
+        if link.is_up:
+            self._is_up.set()
+            return
+        self._is_up.clear()
+        for request_id in self._waiting:
+            self._settle(request_id, None)
+
+    def _settle(self, request_id: int, answer: Response | None) -> None:
+        if (answered := self._waiting.get(request_id)) and not answered.done():
+            answered.set_result(answer)
+
+
+@asynccontextmanager
+async def relayed_page(server: Address, key: ClusterKey | None, listen: Address) -> AsyncIterator[str]:
+    """Serve the page of `server` at `listen`, and give its link.  Raises HttpError if it cannot listen."""
+    token = secrets.token_urlsafe(32)
+    tokens = Tokens([Grant("page", sha256(token.encode()).hexdigest(), "read")])
+    with closing(RemoteGateway(server, key)) as gateway:
+        app = make_app(gateway, listen, Admission(tokens, is_closed=True))
+        app.middlewares.append(_guard_probes)
+        runner = web.AppRunner(
+            app, access_log=None, logger=request_log, shutdown_timeout=0.1, handler_cancellation=True
+        )
+        await runner.setup()
+        try:
+            try:
+                await web.TCPSite(runner, listen.host, listen.port).start()
+            except OSError as error:
+                why = error.strerror or error
+                raise HttpError(f"cannot serve the page on {listen} ({why}): choose another --listen") from None
+            host = listen.host if not listen.is_wildcard else "::1" if listen.is_ipv6 else "127.0.0.1"
+            yield f"http://{Address(host, runner.addresses[0][1])}/#token={token}"
+        finally:
+            await runner.cleanup()
+
+
+@web.middleware
+async def _guard_probes(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """The probes need the token too: others on this machine may have no way to the server."""
+    if request.path in PROBES:
+        request[CALLER].require("read")
+    return await handler(request)

@@ -1,0 +1,60 @@
+"""The command `page`: serve a server's status page on this machine, to the holder of a key.
+
+The page's requests go to the server's own port, encrypted and with the rights of the key file.  So the server needs no
+token and no HTTP port, and keeps nothing of the visit.  The browser shows a token that only this process knows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from contextlib import suppress
+from typing import Final
+
+import click
+
+from commands.common.printing import say
+from commands.common.remote import Remote, remote_command
+from quorate.settings.option_types import HOST_PORT, TIMEOUT
+from transport.address import Address, parse_address
+
+LASTS_S: Final = 3600.0
+
+
+@click.command()
+@click.option(
+    "--listen",
+    type=HOST_PORT,
+    default="127.0.0.1:0",
+    metavar="HOST:PORT",
+    help="Where to serve the page.  [default: a free port, for this machine only]",
+)
+@click.option(
+    "--for", "lasts_s", type=TIMEOUT, default=LASTS_S, metavar="SECONDS", help="End after this time.  [default: 1h]"
+)
+@remote_command()
+def page(remote: Remote, listen: str, lasts_s: float) -> None:
+    """Print a link to a server's status page, and serve it until Ctrl-C.
+
+    It needs only the key and the port of --address, so it works for a closed server, and through a forwarded port.  The
+    page shows what the key file may read, and changes nothing.  The link has a secret, which ends with this command.
+    """
+    name = remote.ask("status")["node"]
+    asyncio.run(_serve(remote, name, parse_address(listen), lasts_s))
+
+
+async def _serve(remote: Remote, name: str, address: Address, lasts_s: float) -> None:
+    from actors.http.relay import relayed_page
+    from transport.keys import load
+
+    stopped = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+    key = load(remote.key_file) if remote.key_file else None
+    async with relayed_page(parse_address(remote.address), key, address) as link:
+        if not address.is_loopback:
+            say(f"the page crosses the network unencrypted from {address.host}: prefer a forwarded port", err=True)
+        say(f"the status page of {name}, until Ctrl-C or the end of --for:", err=True)
+        remote.show_row({"node": name, "url": link}, lambda row: row["url"])
+        with suppress(TimeoutError):
+            await asyncio.wait_for(stopped.wait(), lasts_s)

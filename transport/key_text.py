@@ -1,0 +1,64 @@
+"""A key as the text of an environment variable, for platforms that have no secret files.
+
+`env:NAME` in the place of a key file names such a variable.  So settings, notes and logs hold only that name, and the
+text is read where a file would be (keys.py).  It is the content of a key file, or that in base64, which is one line.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from base64 import b64decode, b64encode
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+KEY_TEXT: Final = "QUORATE_KEY_TEXT"
+"""The variable that stands in for QUORATE_KEY."""
+
+NOT_A_NAME: Final = f"this is the text of a key, not the name of a file: put it into {KEY_TEXT}"
+
+_VARIABLE: Final = re.compile(r"env:(\w+)", re.ASCII)
+_PART_OF_A_KEY: Final = re.compile(r"# Quorate key |secret\s*=\s*\\?\"|IyBRdW9yYXRlIGtl")
+"""The last is the first in base64."""
+_BASE64: Final = re.compile(rb"[A-Za-z0-9+/=\s]{200,}")
+
+
+def variable_of(key_file: str | Path) -> str:
+    """The variable that `env:NAME` names, also with a folder before it; "" for a file, which may have such a name."""
+    found = _VARIABLE.fullmatch(Path(key_file).name)
+    return found[1] if found and not os.path.lexists(key_file) else ""
+
+
+def is_key_text(name: str | Path) -> bool:
+    """Whether a key was given in the place of a file's name.  No error may quote it then."""
+    return _PART_OF_A_KEY.search(str(name)) is not None and not os.path.lexists(name)
+
+
+def one_line(content: str) -> str:
+    """A key file's content as one word that shells, YAML and .env files leave alone."""
+    return b64encode(content.encode()).decode()
+
+
+def file_content(text: str) -> bytes:
+    """The content of the key file in a variable's text, without what platforms add: quotes, blanks and escapes."""
+    text = text.strip()
+    if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'":
+        text = text[1:-1].strip()
+    if "\n" not in text:
+        try:
+            text = json.loads(f'"{text}"')
+        except ValueError:
+            # Only its line ends are escaped.
+            text = text.replace("\\r", "").replace("\\n", "\n")
+    return decoded(text.encode("utf-8", "replace"))
+
+
+def decoded(data: bytes) -> bytes:
+    """What `one_line` has encoded, also if it was wrapped; anything else as it is."""
+    if _BASE64.fullmatch(data):
+        with suppress(ValueError):
+            # Parsers of NAME=VALUE may have cut the padding off.
+            return b64decode(b"".join(data.split()).rstrip(b"=") + b"==")
+    return data

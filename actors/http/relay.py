@@ -56,9 +56,9 @@ class RemoteGateway:
             await asyncio.wait_for(self._is_up.wait(), _CONNECT_S)
         if not self._link.is_up or not self._link.send(encode_request(request, grant=self._grant)):
             raise ApiError(503, "unreachable", self._link.trouble)
-        self._waiting[request.id] = answered = asyncio.get_running_loop().create_future()
+        self._waiting[request.id] = asyncio.get_running_loop().create_future()
         try:
-            answer = await asyncio.wait_for(answered, timeout_s)
+            answer = await asyncio.wait_for(self._waiting[request.id], timeout_s)
         except TimeoutError:
             self._link.give_up_silent()
             raise ApiError(503, "unreachable", f"{self._link.address} does not answer") from None

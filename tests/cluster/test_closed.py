@@ -115,6 +115,7 @@ def test_a_key_closes_by_default_unless_a_setting_opens(line, outcome):
         assert config_of(**options).closed is outcome
 
 
+@pytest.mark.slow
 def test_the_link_of_the_page_reads_until_its_command_ends(cluster, terminal):
     """It writes nothing, nobody gets in without it, and it opens neither the server nor the next command."""
     server = closed_server(cluster)

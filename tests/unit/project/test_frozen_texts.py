@@ -33,6 +33,7 @@ NO_MESSAGES: dict[str, tuple[str, ...]] = {
     "actors/http/certificates.py": ("PRIVATE KEY",),  # a label of PEM
     "storage/backup/file_format.py": ("QUORATE BACKUP ",),  # the first bytes of a file
     "storage/disk/wal.py": ("SQLite format 3",),
+    "transport/key_text.py": ("# Quorate key ",),  # the first bytes of a file
     "transport/links/listener.py": ("other cluster", "limited client without its grant"),  # labels of a metric
     "scripts/python_reference.py": ("(?<![`",),  # a pattern for class names in Markdown
     "scripts/reference.py": ("INTEGER RANGE",),  # click's name of a type

@@ -68,7 +68,7 @@ class Claimant:
 
     retired_keys: those that its present keys have replaced.
     is_empty: it has not restored yet, and so serves nobody.
-    has_restored: it is still empty for its clients, but the latest backup is committed.
+    restored: the backup that it has committed, while it is still empty for its clients; "" if it found none.
     """
 
     cluster_id: str
@@ -78,7 +78,7 @@ class Claimant:
     app: str
     retired_keys: tuple[str, ...] = ()
     is_empty: bool = False
-    has_restored: bool = False
+    restored: str | None = None
 
 
 class MarkRefusedError(Exception):
@@ -136,6 +136,9 @@ def claim(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: st
     backups: listed after the mark was read.  place: the target, for people.
     """
     is_own = found is not None and found.cluster_id == me.cluster_id
+    if me.restored is not None and not (is_own and me.restored == (backups[-1].name if backups else "")):
+        # Another cluster has had the mark meanwhile, or a paused owner has ended its upload.
+        raise MustWaitError(f"{place} has changed during the restore, which begins again")
     if found is None:
         if me.is_empty and backups and not is_stale:
             raise MustWaitError(f"{place} has backups but no {NAME}: waiting to see if a living cluster writes it")
@@ -147,6 +150,7 @@ def claim(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: st
         _check_inherited(me, found, backups, place, is_stale=is_stale)
     if me.is_empty:
         check_latest(found, backups, place)
+    awaits_restore = me.is_empty and me.restored is None
     mark = found or Mark("", 0, (), (), "")
     if backups and not is_own and backups[-1].number >= mark.latest_number:
         mark = recorded(mark, backups[-1])
@@ -158,9 +162,9 @@ def claim(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: st
         keys=me.keys,
         app=me.app,
         renewals=mark.renewals + 1,
-        restoring=me.is_empty and not me.has_restored and (mark.restoring or not is_own),
+        restoring=awaits_restore and (mark.restoring or not is_own),
         released=False,
-        ended=mark.ended and me.is_empty and not me.has_restored,
+        ended=mark.ended and awaits_restore,
     )
 
 

@@ -84,6 +84,8 @@ class MarkActor(Actor):
         self._mark_trouble = self._restore_trouble = ""
         self._news = News()
         self._news_until = inf
+        """When the trouble in it is out of date."""
+        self._tells_until = -inf
 
     async def on_start(self) -> None:
         """Begin to follow Raft."""
@@ -211,10 +213,7 @@ class MarkActor(Actor):
             if backups and not self._restore_trouble:
                 _log.info("restoring %s from %s", backups[-1].name, self._target)
             line = await restore_latest(raft, me, self._target, backups, self._config.data_dir, has_ended=mark.ended)
-            # Another cluster may have had the mark meanwhile, or a paused owner may have ended its upload.
-            if backups_in(await self._target.entries())[-1:] != backups[-1:]:
-                return
-            await self._write(evolve(me, has_restored=True))
+            await self._write(evolve(me, restored=backups[-1].name if backups else ""))
             await end_restore(raft, me.term)
             self._restore_trouble = ""
             self._publish(await self._raft_status(), line)
@@ -222,14 +221,17 @@ class MarkActor(Actor):
             return  # the next look begins again, if this server still leads
         except (MarkRefusedError, BackupError) as error:
             self._restore_trouble = str(error)
-            await asyncio.sleep(self._renew_s)
+            # Another download of a large, damaged backup is dear.
+            await asyncio.sleep(self._renew_s if isinstance(error, TargetError) else self._stale_s / 2)
 
     def _publish(self, raft: dict[str, Any], restored: str = "") -> None:
-        """Note how things stand.  Other servers are told of a change, and again and again of trouble."""
+        """Note how things stand.  Other servers are told while there is trouble, and for a while after a change."""
         before = self._news
         self._note(News(self._mark_trouble or self._restore_trouble, restored or before.restored))
         self._news_until = inf
         if self._news != before or self._news.trouble:
+            self._tells_until = self.context.now() + self._stale_s  # a founder may join late
+        if self.context.now() < self._tells_until:
             for peer in raft["peers"]:
                 if peer["id"] != self._identity.id:
                     self.context.ref(self.context.name, peer["address"]).tell(self._news)

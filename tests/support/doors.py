@@ -50,7 +50,12 @@ class Secured:
         self.rights = {}
 
     async def start(self, **settings):
-        """Start the node.  `kv` is its store, with all rights."""
+        """Start the node, and write to it.  `kv` is its store, with all rights."""
+        await self.start_unused(**settings)
+        await self.kv.put("till", "0")
+
+    async def start_unused(self, **settings):
+        """Start the node, without waiting for it to serve."""
         key, tokens = self.folder / "key", self.folder / "tokens"
         keys.save(key, keys.generate())
         self.write_tokens()
@@ -68,7 +73,6 @@ class Secured:
         )
         self.node = await self.stack.enter_async_context(Node(config))
         self.kv = KeyValue(self.node)
-        await self.kv.put("till", "0")
 
     @property
     def memory(self):

@@ -231,7 +231,8 @@ def health_report(server: Server, raft: Raft | None, view: MembersView | None, w
     healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft, why)]
     ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
     if raft and raft["voters"] and not raft.get("serves", True):
-        ready.append(_check("restored", ok=False, detail=NOT_RESTORED))
+        advice = "" if server.config.backup_to else ": give every server --backup-to, or empty data directories"
+        ready.append(_check("restored", ok=False, detail=NOT_RESTORED + advice))
     if raft and raft.get("sealed"):
         ready.append(_check("seal", ok=False, detail=SEALED))
     if server.is_starting:

@@ -17,6 +17,7 @@ from actors.config import ConfigError, NodeConfig
 from commands.common.atomic_file import whole_file
 from commands.common.printing import say
 from quorate.settings.option_types import FILE, HOST_PORT
+from transport.address import parse_address
 from transport.errors import QuorateError
 from transport.keys import load_cluster, to_text
 from transport.util.program_name import IS_INSTALLED
@@ -72,7 +73,7 @@ def configuration(config: NodeConfig) -> str:
         "peer": config.peers,
         "bootstrap-expect": config.bootstrap_expect,
         "key": config.key_file and str(KEY),
-        "address": config.advertised,
+        "address": "" if parse_address(config.advertised).is_wildcard else config.advertised,
     }
 
     def line(example: re.Match[str]) -> str:

@@ -49,9 +49,10 @@ async def find_own_address(bind: Address, peers: Sequence[Address], patience_s: 
             given = {peer: lookup.result() if lookup.done() else [] for peer, lookup in lookups.items()}
             unknown = ", ".join(str(peer) for peer, addresses in given.items() if not addresses)
             targets = [address for addresses in given.values() for address in addresses]
-            # Some systems give a host's own name a loopback address, which no other host reaches.
-            remote = [address for address in targets if not address.is_loopback]
-            hosts = _towards(remote or ([] if unknown else targets), bind) or own_hosts(bind)
+            if not all(peer.is_loopback for peer in peers):
+                # Some systems give a host's own name a loopback address, which no other host reaches.
+                targets = [address for address in targets if not address.is_loopback]
+            hosts = _towards(targets, bind) or own_hosts(bind)
             if len(hosts) == 1:
                 return Address(hosts[0], bind.port)
             has = (

@@ -62,3 +62,18 @@ def test_b3_servers_that_expect_different_numbers_found_nothing(cluster: Cluster
     third.wait_log("expects 2 servers and this server expects 3")
     other.wait_log("expects 3 servers and this server expects 2")
     assert {server.status()["cluster_id"] for server in cluster.servers} == {""}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("old", [1, 2])
+def test_servers_of_two_releases_found_one_cluster(cluster: Cluster, previous: tuple[str, str], old: int) -> None:
+    """With a list of exactly the founders, both releases plan the same cluster."""
+    servers = equals(cluster, 3)
+    for server in servers[:old]:
+        server.program = previous
+    for server in servers:
+        server.start()
+
+    cluster.agree()
+    assert servers[0].status()["version"] == "0.3.0"
+    assert [peer["voter"] for peer in servers[2].ask("raft.peers")] == [True] * 3

@@ -15,6 +15,7 @@ One seed decides everything that goes wrong. In a storm, the default scenario:
 With `--scenario deposing`, leaders are replaced without their knowledge while clients read from them. With
 `--scenario platform`, servers are replaced, added and taken away by probe and signal alone, and writes must go on.
 With `--scenario stalling`, nothing commits for longer than a lease lasts, and its holder must keep it.
+With `--scenario replicas`, identical replicas found one cluster by a DNS name that lags, fails and differs.
 
 A judge looks after every step:
 

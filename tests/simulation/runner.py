@@ -18,17 +18,19 @@ from attrs import field, frozen
 
 from tests.simulation.deposing import DeposingRun
 from tests.simulation.refounding import RefoundingRun
+from tests.simulation.replicas import ReplicasRun
 from tests.simulation.simulation import Simulation
 from tests.simulation.stalling import StallingRun
 from tests.simulation.trace import SILENT, Trace
 
 SEEDS_PER_TASK = 4
 STORM = "storm"
-SCENARIOS: dict[str, type[Simulation]] = {
+SCENARIOS: dict[str, type[Simulation | ReplicasRun]] = {
     STORM: Simulation,
     "deposing": DeposingRun,
     "stalling": StallingRun,
     "platform": RefoundingRun,
+    "replicas": ReplicasRun,
 }
 
 

@@ -25,6 +25,8 @@ QUICK = (
     "a_retry_is_applied_again",
     "promises_leave_before_the_write",
     "founders_ignore_calls",
+    "founders_pass_over_silent_addresses",
+    "founders_ignore_the_backup_target",
     "leases_run_out_while_nothing_commits",
     "a_blocked_leader_counts_the_time",
     "a_successor_counts_the_stall",

@@ -30,3 +30,11 @@ def test_a_renewed_lease_outlives_every_kind_of_stall(seed: int) -> None:
     outcome = run_seed(seed, scenario="stalling")
 
     assert outcome.held, f"{outcome.invariant}: {outcome.message}; {outcome.replay}"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_identical_replicas_found_one_cluster(seed: int) -> None:
+    """DNS lags or differs between hosts, and replicas crash.  Later ones join, and all find each other after a move."""
+    outcome = run_seed(seed, scenario="replicas")
+
+    assert outcome.held, f"{outcome.invariant}: {outcome.message}; {outcome.replay}"

@@ -5,7 +5,10 @@ It counts to row 15, with the other rules for servers that come.
 
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
 from actors.gossip.bootstrap import Bootstrap
+from actors.gossip.messages import BootstrapStatus
 from actors.gossip.second_cluster import FounderCalls, OtherClusters
 from tests.simulation.mutations.table import Patch, Table
 
@@ -39,3 +42,39 @@ def founders_do_not_listen() -> Patch:
 def two_clusters_meet_in_silence() -> Patch:
     """a server that meets another cluster does not report it"""
     return patch.object(OtherClusters, "met", return_value=None)
+
+
+@MUTATIONS.row(15, scenario="replicas")
+def founders_pass_over_silent_addresses() -> Patch:
+    """founders start a cluster as soon as enough of them have answered"""
+    return patch.object(Bootstrap, "_gaps", lambda self, now: iter(()))
+
+
+@MUTATIONS.row(15, scenario="replicas")
+def founders_keep_their_addresses_to_themselves() -> Patch:
+    """each founder goes by its own answer of DNS alone"""
+    original = Bootstrap._status
+
+    def status(self: Bootstrap, now: float, asked: str, *, is_answer: bool) -> BootstrapStatus:
+        return replace(original(self, now, asked, is_answer=is_answer), addresses=None)
+
+    return patch.object(Bootstrap, "_status", status)
+
+
+@MUTATIONS.row(15, scenario="replicas")
+def founders_trust_an_old_answer_of_dns() -> Patch:
+    """founders are ready although no lookup has confirmed their set"""
+    return patch.object(Bootstrap, "_unconfirmed_names", return_value=[])
+
+
+@MUTATIONS.row(15, scenario="replicas")
+def members_call_one_address_of_a_name() -> Patch:
+    """a living cluster calls only the server that a link to the name leads to"""
+    return patch.object(FounderCalls, "_follow_names", return_value=None)
+
+
+@MUTATIONS.row(15, scenario="replicas")
+def founders_ignore_the_backup_target() -> Patch:
+    """founders take every answer of the backup target for a permission"""
+    original = Bootstrap.on_gate
+    return patch.object(Bootstrap, "on_gate", lambda self, now, cluster_id, _: original(self, now, cluster_id, ""))

@@ -1,0 +1,130 @@
+"""Founders that go by one DNS name say what they wait for.  tests/simulation/replicas.py has them under faults."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from actors.gossip.bootstrap import FOUNDERS_MAX, PLACES_MAX
+from actors.gossip.context import Source
+from actors.gossip.messages import BootstrapStatus, LookUp
+from tests.simulation.replicas import NAME, Replicas
+from tests.unit.actors.gossip.simnet import Host
+
+
+def launch(net: Replicas, count: int) -> list[Host]:
+    hosts = [net.launch() for _ in range(count)]
+    net.run(0.0)
+    return hosts
+
+
+def waits(net: Replicas, host: Host) -> list[str]:
+    lines: list[str] = host.core.report.status(net.now)["mustering"]
+    return lines
+
+
+def assert_founded(net: Replicas) -> None:
+    assert net.until(lambda: bool(net.cluster_id) and net.agree(net.up()), 30)
+
+
+def test_a_dead_address_holds_founders_back_until_it_leaves_the_name() -> None:
+    net = Replicas(0)
+    dead = net.publish()
+    first, *_ = launch(net, 5)
+    net.run(60)
+
+    assert not net.cluster_id
+    (line,) = waits(net, first)
+    assert line.startswith(f"{NAME} at {dead}: no answer yet; it may be a member of a cluster")
+    assert first.notes().count(line) == 1
+    net.withdraw(dead)
+    assert_founded(net)
+
+
+def test_founders_wait_for_a_name_without_addresses_and_then_for_more_servers() -> None:
+    net = Replicas(1)
+    net.failing_share = 1.0
+    first, _ = launch(net, 2)
+    net.run(20)
+    assert waits(net, first) == [f"{NAME}: the name gives no address yet (no address)"]
+
+    net.failing_share = 0.0
+    net.run(20)
+    assert waits(net, first) == ["the peers lead to 2 of the 3 servers that are expected"]
+    launch(net, 1)
+    assert_founded(net)
+
+
+def test_founders_wait_while_dns_does_not_confirm_their_set() -> None:
+    net = Replicas(2)
+    first, *_ = launch(net, 3)
+    net.run(0.5)
+    net.failing_share = 1.0
+    net.run(30)
+
+    assert waits(net, first) == [f"{NAME}: DNS does not confirm the name (no address)"]
+    net.failing_share = 0.0
+    assert_founded(net)
+
+
+def test_a_slow_resolver_is_asked_one_question_at_a_time() -> None:
+    net = Replicas(3)
+    net.lookup_s = 20.0
+    (host,) = launch(net, 1)
+    net.run(19)
+
+    assert sum(isinstance(effect, LookUp) for _, effect in host.effects) == 1
+
+
+def test_a_later_replica_joins_before_the_members_find_it_in_the_name() -> None:
+    net = Replicas(4)
+    old = launch(net, 3)
+    assert_founded(net)
+    net.views = {host.name: [one.address for one in old] for host in old}
+    (late,) = launch(net, 1)
+
+    assert net.until(lambda: late.disk.cluster_id == net.cluster_id, 10)
+
+
+def test_founders_say_why_the_backup_target_holds_them_back() -> None:
+    net = Replicas(5)
+    net.is_gated = True
+    net.ask_gate(net.launch(), "0ld")
+    first, _ = launch(net, 2)
+    net.run(20)
+
+    assert waits(net, first) == ["cluster 0ld holds the mark"]
+    assert "starting no cluster yet: cluster 0ld holds the mark" in first.notes()
+    assert_founded(net)
+
+
+def test_a_permission_for_an_earlier_set_founds_nothing() -> None:
+    net = Replicas(6)
+    net.is_gated = True
+    net.ask_gate(net.launch(), "0ld")
+    first, _ = launch(net, 2)
+    net.run(20)
+    first.call(first.core.gate_answered, "0" * 16, "")
+
+    assert not net.cluster_id
+
+
+@pytest.mark.parametrize(
+    "addresses", [[""], ["x" * 5_000], ["a\nb:1"], [f"10.1.0.1:{port}" for port in range(PLACES_MAX + 1)]]
+)
+def test_unsound_addresses_of_another_founder_are_ignored(addresses: list[str]) -> None:
+    net = Replicas(7)
+    first, second, _ = launch(net, 3)
+    status = BootstrapStatus(3, second.core.own, "", first.address, is_answer=False)
+    first.call(first.core.handle, Source(second.id, second.address), replace(status, addresses=addresses))
+
+    assert first.core.report.status(net.now)["counters"]["ignored messages"] == 1
+    assert_founded(net)
+
+
+def test_more_founders_than_a_configuration_holds_are_told_so() -> None:
+    net = Replicas(8)
+    first, *_ = launch(net, FOUNDERS_MAX + 1)
+    net.run(0.5)
+
+    assert waits(net, first) == [f"more than {FOUNDERS_MAX} servers are named; start fewer, and add the others later"]

@@ -1,0 +1,105 @@
+"""A server with a wildcard bind finds the address at which its peers reach it, or says why it cannot."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+import pytest
+from attrs import Factory, define
+
+from transport import address_choice, own_address
+from transport.address import Address, parse_address
+from transport.address_choice import servers_of
+from transport.own_address import OwnAddressError, find_own_address
+
+NAME = Address("app.internal", 7946)
+
+
+@define
+class Machine:
+    """A made-up host.  It reaches a peer from its address that differs only in the last character."""
+
+    hosts: list[str] = Factory(list)
+    answers: list[list[str]] = Factory(list)
+    """What DNS says, one after the other; the last one stays."""
+
+    def resolve(self, name: Address) -> dict[Address, None]:
+        answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
+        if not answer:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return dict.fromkeys(Address(host, name.port) for host in answer)
+
+    def source(self, target: Address) -> str:
+        return next((host for host in [*self.hosts, "127.0.1.1"] if host[:-1] == target.host[:-1]), "")
+
+
+@pytest.fixture
+def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
+    made = Machine()
+    monkeypatch.setattr(address_choice, "addresses_of", made.resolve)
+    monkeypatch.setattr(own_address, "_source", made.source)
+    monkeypatch.setattr(own_address, "own_hosts", lambda _bind: made.hosts)
+    monkeypatch.setattr(own_address, "_PAUSE_S", 0.001)
+    return made
+
+
+def find(bind: str = "0.0.0.0:7946", peers: tuple[Address, ...] = (NAME,), patience_s: float = 30.0) -> str:
+    return asyncio.run(find_own_address(parse_address(bind), peers, patience_s)).host
+
+
+@pytest.mark.parametrize(
+    ("hosts", "answers"),
+    [
+        (["10.0.0.1", "10.9.0.1"], [["10.9.0.2", "10.0.0.1"]]),
+        (["10.0.0.1", "10.9.0.1"], [["10.0.0.2", "127.0.1.1"]]),
+        (["10.0.0.1", "10.9.0.1"], [[], [], ["10.0.0.2"]]),
+        (["10.0.0.1", "fd00::1"], [["fd00::1", "10.0.0.2"]]),
+        (["10.0.0.1"], [[]]),
+        (["10.0.0.1"], [["127.0.1.1"]]),
+    ],
+    ids=["in the name", "by the route", "after a wait", "of its family", "the only one", "never a name's loopback"],
+)
+def test_the_address_is_found(machine: Machine, hosts: list[str], answers: list[list[str]]) -> None:
+    machine.hosts, machine.answers = hosts, answers
+
+    assert find() == "10.0.0.1"
+
+
+def test_a_bind_to_both_families_takes_ipv6(machine: Machine) -> None:
+    machine.hosts, machine.answers = ["10.0.0.1", "fd00::1"], [["10.0.0.1", "fd00::1"]]
+
+    assert find("[::]:7946") == "fd00::1"
+
+
+@pytest.mark.parametrize(
+    ("answer", "peers", "why"),
+    [
+        ([], (NAME,), "app.internal:7946 did not resolve within 0 s"),
+        (["10.0.0.2", "10.9.0.2"], (NAME,), "the routes to the peers do not decide"),
+        ([], (), "no peer can decide"),
+    ],
+)
+def test_two_addresses_are_not_guessed_between(
+    machine: Machine, answer: list[str], peers: tuple[Address, ...], why: str
+) -> None:
+    machine.hosts, machine.answers = ["10.0.0.1", "10.9.0.1"], [answer]
+
+    with pytest.raises(OwnAddressError, match=f"this host has the addresses 10.0.0.1, 10.9.0.1, and {why}"):
+        find(peers=peers, patience_s=0)
+
+
+def test_peers_on_this_machine_are_reached_by_loopback() -> None:
+    assert find(peers=(Address("127.0.0.1", 7956),)) == "127.0.0.1"
+
+
+@pytest.mark.parametrize(
+    ("bind", "hosts"),
+    [("0.0.0.0", ["10.0.0.2"]), ("fd00::1", ["fd00::2"]), ("::", ["10.0.0.2", "fd00::2"])],
+)
+def test_a_name_gives_the_addresses_at_which_equal_servers_listen(
+    machine: Machine, bind: str, hosts: list[str]
+) -> None:
+    machine.answers = [["10.0.0.2", "fd00::2"]]
+
+    assert [one.host for one in asyncio.run(servers_of(NAME, Address(bind, 7946)))] == hosts

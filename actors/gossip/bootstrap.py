@@ -330,14 +330,18 @@ class Bootstrap:
             lookup = self._names.get(peer)
             if not lookup.addresses:
                 yield f"{peer}: the name gives no address yet ({lookup.error or 'no answer from DNS'})"
-        for address, place in self._places.items():
-            if place.member_id == self._shared.roster.own_id:
-                continue
-            status = self._heard.get(place.member_id)
-            if status is None or not self._answers(now, place):
-                yield f"{_label(address, place)}: {_DEAD_ADDRESS if self._goes_by_name else 'no answer yet'}"
-            elif status.expect != self._expect:
-                yield f"{_label(address, place)}: expects {status.expect} servers, not {self._expect}"
+        for address, place in self._others():
+            if gap := self._gap(now, place):
+                yield f"{_label(address, place)}: {gap}"
+
+    def _others(self) -> list[tuple[str, _Place]]:
+        return [(address, one) for address, one in self._places.items() if one.member_id != self._shared.roster.own_id]
+
+    def _gap(self, now: float, place: _Place) -> str:
+        status = self._heard.get(place.member_id)
+        if status is None or not self._answers(now, place):
+            return _DEAD_ADDRESS if self._goes_by_name else "no answer yet"
+        return "" if status.expect == self._expect else f"expects {status.expect} servers, not {self._expect}"
 
     def _fault(self, members: list[Claim]) -> str:
         """Why these servers cannot be a cluster's founders, or ""."""
@@ -368,10 +372,11 @@ class Bootstrap:
         if self._callers:
             callers = self._callers.items()
             return [f"{address}: has called, so its cluster {one.cluster_id} is joined" for address, one in callers]
-        if obstacles := self._obstacles(now):
+        obstacles = self._obstacles(now)
+        if obstacles and (self._goes_by_name or self._gate):
             return obstacles
-        others = ((address, place) for address, place in self._places.items() if place.member_id in self._heard)
-        return [f"{_label(address, place)}: {self._want(place)}" for address, place in others]
+        lines = [f"{_label(address, one)}: {self._gap(now, one) or self._want(one)}" for address, one in self._others()]
+        return [*(line for line in obstacles if line not in lines), *lines]
 
     def _obstacles(self, now: float) -> list[str]:
         """What may need a person's help."""

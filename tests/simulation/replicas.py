@@ -121,9 +121,9 @@ class Replicas(Net):
 
     def ask_gate(self, host: Host, cluster_id: str) -> tuple[float, str]:
         """The mark belongs to one cluster, whose running servers renew it."""
+        if self._mark[0] and any(one.disk.cluster_id == self._mark[0] for one in self.up()):
+            self._mark = self._mark[0], self.now
         owner, renewed_at = self._mark
-        if any(one.disk.cluster_id == owner for one in self.up() if owner):
-            self._mark = owner, renewed_at = owner, self.now
         delay_s = self.rng.uniform(0.01, 2.0)
         if self.rng.random() < self.failing_share:
             return delay_s, "the backup target does not answer"

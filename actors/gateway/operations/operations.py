@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from actors.backups.mark_messages import News, NewsRequest
 from actors.events.messages import EventsStatusRequest, FollowQuery, WatchEvents
+from actors.gateway.data.leaderless import why_unjoined
 from actors.gateway.data.messages import OperatorRequest
 from actors.gateway.operations.log_tap import Level
 from actors.gateway.operations.metrics import (
@@ -340,7 +341,10 @@ class Operations:
         raft, view = await _or_none(self._raft()), await _or_none(self._gossip())
         # The reconciler starts after Raft: a probe does not wait for both.
         why_wait = await _or_none(self._ask("reconciler", ReadinessRequest(), LOOK_TIMEOUT_S)) if raft else None
-        return with_mark(health_report(self._server, raft, view, why_wait), (await self._mark()).trouble)
+        identity = self._server.identity
+        gossip = await _or_none(self._gossip_status()) if view and not identity.cluster_id else None
+        unjoined = why_unjoined(identity.name, gossip) if gossip and gossip["mustering"] else ""
+        return with_mark(health_report(self._server, raft, view, why_wait, unjoined), (await self._mark()).trouble)
 
     async def _metrics(self, _arguments: NoArguments, _timeout_s: float) -> Samples:
         """What all actors of this server count; one that does not answer is left out."""

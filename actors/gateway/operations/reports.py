@@ -220,14 +220,17 @@ def force_leave_report(member: Mapping[str, Any], raft: Raft | None) -> Json:
     return {**member, "keeps_vote": any(peer["id"] == member["id"] and peer["voter"] for peer in peers)}
 
 
-def health_report(server: Server, raft: Raft | None, view: MembersView | None, why_wait: str | None) -> Json:
+def health_report(
+    server: Server, raft: Raft | None, view: MembersView | None, why_wait: str | None, unjoined: str = ""
+) -> Json:
     """The answer to `health`: all checks and their results.
 
     healthy: this server works, and its cluster has a leader and a quorum.  ready: it also listens at all its ports, is
     a member, is in the Raft configuration, has applied nearly all committed entries, and waits for no vote.  `why_wait`
     is from its `Readiness` (actors/reconciler/readiness.py).  An argument is None where its actor does not answer.
+    `unjoined`: why this server has no cluster yet.
     """
-    why = _why_no_quorum(server.identity, raft, view) if raft and view else ""
+    why = unjoined or (_why_no_quorum(server.identity, raft, view) if raft and view else "")
     healthy = [_actors_check(server.system.actors()), _loop_check(server.system.loop_lag_s()), *_raft_checks(raft, why)]
     ready = [_member_check(view), *_serving_checks(raft, server.identity, why_wait)]
     if raft and raft["voters"] and not raft.get("serves", True):

@@ -36,6 +36,7 @@ class Machine:
 
 @pytest.fixture
 def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
+    """DNS, routes and interfaces are those of a made-up host."""
     made = Machine()
     monkeypatch.setattr(address_choice, "addresses_of", made.resolve)
     monkeypatch.setattr(own_address, "_source", made.source)
@@ -45,6 +46,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
 
 
 def find(bind: str = "0.0.0.0:7946", peers: tuple[Address, ...] = (NAME,), patience_s: float = 30.0) -> str:
+    """The host that a server would advertise."""
     return asyncio.run(find_own_address(parse_address(bind), peers, patience_s)).host
 
 
@@ -61,12 +63,14 @@ def find(bind: str = "0.0.0.0:7946", peers: tuple[Address, ...] = (NAME,), patie
     ids=["in the name", "by the route", "after a wait", "of its family", "the only one", "never a name's loopback"],
 )
 def test_the_address_is_found(machine: Machine, hosts: list[str], answers: list[list[str]]) -> None:
+    """Each rule of the manual decides one case."""
     machine.hosts, machine.answers = hosts, answers
 
     assert find() == "10.0.0.1"
 
 
 def test_a_bind_to_both_families_takes_ipv6(machine: Machine) -> None:
+    """Equal replicas have to choose the same family."""
     machine.hosts, machine.answers = ["10.0.0.1", "fd00::1"], [["10.0.0.1", "fd00::1"]]
 
     assert find("[::]:7946") == "fd00::1"
@@ -83,6 +87,7 @@ def test_a_bind_to_both_families_takes_ipv6(machine: Machine) -> None:
 def test_two_addresses_are_not_guessed_between(
     machine: Machine, answer: list[str], peers: tuple[Address, ...], why: str
 ) -> None:
+    """The error lists them, and says what is missing."""
     machine.hosts, machine.answers = ["10.0.0.1", "10.9.0.1"], [answer]
 
     with pytest.raises(OwnAddressError, match=f"this host has the addresses 10.0.0.1, 10.9.0.1, and {why}"):
@@ -90,6 +95,7 @@ def test_two_addresses_are_not_guessed_between(
 
 
 def test_peers_on_this_machine_are_reached_by_loopback() -> None:
+    """The kernel's own routes say so."""
     assert find(peers=(Address("127.0.0.1", 7956),)) == "127.0.0.1"
 
 
@@ -100,6 +106,7 @@ def test_peers_on_this_machine_are_reached_by_loopback() -> None:
 def test_a_name_gives_the_addresses_at_which_equal_servers_listen(
     machine: Machine, bind: str, hosts: list[str]
 ) -> None:
+    """An address of the other family would never answer."""
     machine.answers = [["10.0.0.2", "fd00::2"]]
 
     assert [one.host for one in asyncio.run(servers_of(NAME, Address(bind, 7946)))] == hosts

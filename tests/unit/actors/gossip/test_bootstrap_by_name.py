@@ -13,21 +13,25 @@ from tests.unit.actors.gossip.simnet import Host
 
 
 def launch(net: Replicas, count: int) -> list[Host]:
+    """Start so many empty replicas at once."""
     hosts = [net.launch() for _ in range(count)]
     net.run(0.0)
     return hosts
 
 
 def waits(net: Replicas, host: Host) -> list[str]:
+    """What `status` says that a founder waits for."""
     lines: list[str] = host.core.report.status(net.now)["mustering"]
     return lines
 
 
 def assert_founded(net: Replicas) -> None:
+    """All running replicas become one cluster."""
     assert net.until(lambda: bool(net.cluster_id) and net.agree(net.up()), 30)
 
 
 def test_a_dead_address_holds_founders_back_until_it_leaves_the_name() -> None:
+    """Five answer and three are expected. The log says so once."""
     net = Replicas(0)
     dead = net.publish()
     first, *_ = launch(net, 5)
@@ -42,6 +46,7 @@ def test_a_dead_address_holds_founders_back_until_it_leaves_the_name() -> None:
 
 
 def test_founders_wait_for_a_name_without_addresses_and_then_for_more_servers() -> None:
+    """Each wait has a line of its own."""
     net = Replicas(1)
     net.failing_share = 1.0
     first, _ = launch(net, 2)
@@ -56,6 +61,7 @@ def test_founders_wait_for_a_name_without_addresses_and_then_for_more_servers() 
 
 
 def test_founders_wait_while_dns_does_not_confirm_their_set() -> None:
+    """The last answer may lack servers that came since."""
     net = Replicas(2)
     first, *_ = launch(net, 3)
     net.run(0.5)
@@ -68,6 +74,7 @@ def test_founders_wait_while_dns_does_not_confirm_their_set() -> None:
 
 
 def test_a_slow_resolver_is_asked_one_question_at_a_time() -> None:
+    """Each question takes a thread."""
     net = Replicas(3)
     net.lookup_s = 20.0
     (host,) = launch(net, 1)
@@ -77,6 +84,7 @@ def test_a_slow_resolver_is_asked_one_question_at_a_time() -> None:
 
 
 def test_a_later_replica_joins_before_the_members_find_it_in_the_name() -> None:
+    """Members call a founder that asks them."""
     net = Replicas(4)
     old = launch(net, 3)
     assert_founded(net)
@@ -87,6 +95,7 @@ def test_a_later_replica_joins_before_the_members_find_it_in_the_name() -> None:
 
 
 def test_founders_say_why_the_backup_target_holds_them_back() -> None:
+    """They go on once the mark is stale."""
     net = Replicas(5)
     net.is_gated = True
     net.ask_gate(net.launch(), "0ld")
@@ -99,6 +108,7 @@ def test_founders_say_why_the_backup_target_holds_them_back() -> None:
 
 
 def test_a_permission_for_an_earlier_set_founds_nothing() -> None:
+    """The target may answer after the founders have changed."""
     net = Replicas(6)
     net.is_gated = True
     net.ask_gate(net.launch(), "0ld")
@@ -113,6 +123,7 @@ def test_a_permission_for_an_earlier_set_founds_nothing() -> None:
     "addresses", [[""], ["x" * 5_000], ["a\nb:1"], [f"10.1.0.1:{port}" for port in range(PLACES_MAX + 1)]]
 )
 def test_unsound_addresses_of_another_founder_are_ignored(addresses: list[str]) -> None:
+    """They would be dialled, logged and waited for."""
     net = Replicas(7)
     first, second, _ = launch(net, 3)
     status = BootstrapStatus(3, second.core.own, "", first.address, is_answer=False)
@@ -123,6 +134,7 @@ def test_unsound_addresses_of_another_founder_are_ignored(addresses: list[str]) 
 
 
 def test_more_founders_than_a_configuration_holds_are_told_so() -> None:
+    """Nobody chooses some of them."""
     net = Replicas(8)
     first, *_ = launch(net, FOUNDERS_MAX + 1)
     net.run(0.5)

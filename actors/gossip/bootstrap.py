@@ -19,12 +19,11 @@ The rules:
    has, and it comes to the same.  Nothing is served before a majority of them has: that is Raft's election.
 
 Why there is one cluster.  Suppose that a cluster X exists, and a set Y is founded.  By rule 4 each member of Y was
-ready for Y, and so had no cluster: a server that has one is ready for no other, ever.  By rule 2 every address that a
-member of Y knew was answered by a member of Y.  So no name of any member of Y gave the address of a server of X, be it
-alive or down, and by rule 3 no server of X reached any of them.  That holds for a cluster that is founded at the same
-moment too: a server that gives up one plan for another keeps the first one's members in its set while they answer, and
-one that has founded goes on answering for the first.  Replacements and crash loops change the set, which only makes
-founders listen again.
+ready for Y, and so had no cluster.  By rule 2 every address that a member of Y knew was answered by a member of Y.  So
+no name of any member of Y gave the address of a server of X, alive or down, and by rule 3 no server of X reached any of
+them while they listened.  X may be founded at the same moment, too: a server that gives up its plan for X keeps X's
+members in its set while they answer or are named, and one that has founded X says "ready for X" for ever, which holds Y
+back.  Replacements and crash loops change the set, and that only makes founders listen again.
 
 What remains is a group of N empty servers that knows of no other server and is reached by none, for `listen_s`.  It
 cannot tell that from a first start.  Only a backup target tells it; without one it founds, and the two clusters report

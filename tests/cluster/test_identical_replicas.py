@@ -51,6 +51,7 @@ def test_five_replicas_found_one_cluster_once_a_dead_address_has_left_the_name(
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
     *hosts, dead = records[:] = [f"127.0.0.{last}" for last in range(2, 8)]
+    (tmp_path / "backups").mkdir()
 
     def replica(host: str) -> Node:
         settings: dict[str, Any] = {"backup_to": tmp_path / "backups"} if has_target else {}

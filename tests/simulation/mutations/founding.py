@@ -50,7 +50,7 @@ def founders_pass_over_silent_addresses() -> Patch:
     return patch.object(Bootstrap, "_gaps", lambda self, now: iter(()))
 
 
-@MUTATIONS.row(15, scenario="replicas")
+@MUTATIONS.row(15, scenario="replicas", seed=10)
 def founders_keep_their_addresses_to_themselves() -> Patch:
     """each founder goes by its own answer of DNS alone"""
     original = Bootstrap._status
@@ -61,7 +61,7 @@ def founders_keep_their_addresses_to_themselves() -> Patch:
     return patch.object(Bootstrap, "_status", status)
 
 
-@MUTATIONS.row(15, scenario="replicas")
+@MUTATIONS.row(15, scenario="replicas", seed=2)
 def founders_trust_an_old_answer_of_dns() -> Patch:
     """founders are ready although no lookup has confirmed their set"""
     return patch.object(Bootstrap, "_unconfirmed_names", return_value=[])
@@ -73,7 +73,7 @@ def members_call_one_address_of_a_name() -> Patch:
     return patch.object(FounderCalls, "_follow_names", return_value=None)
 
 
-@MUTATIONS.row(15, scenario="replicas")
+@MUTATIONS.row(15, scenario="replicas", seed=1)
 def founders_ignore_the_backup_target() -> Patch:
     """founders take every answer of the backup target for a permission"""
     original = Bootstrap.on_gate

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from quorate.client import Client
 from quorate.internals import loop_of, spawn
 from transport.client.blocking import CLOSED
+from transport.client.entered_loop import RestingLoop, rest_loops
 from transport.client.errors import Unreachable
 from transport.util.greenlets import make_signal, original
 
@@ -44,6 +45,8 @@ def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]]) -> Future
     if not client.is_open or loop_of(client).is_closed():
         future.cancel()
         raise Unreachable("the client is not connected, or was closed")
+    if isinstance(loop := loop_of(client), RestingLoop):
+        loop.run_for(future)
     return future
 
 
@@ -63,4 +66,6 @@ def wait_for(future: Future[T]) -> T:
         is_waiting = False
         future.cancel()
         raise
+    finally:
+        rest_loops()
     return future.result()

@@ -27,6 +27,7 @@ from quorate.replicated.fence import FENCE, Fence
 from quorate.sync_client import SyncClient
 from transport.client.errors import ClientError, Unreachable
 from transport.telemetry.logs import logger
+from transport.util.forks import is_uwsgi_master
 from transport.util.greenlets import thread_starter
 
 RESTART_S: Final = 1.0
@@ -106,6 +107,8 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
     def _begin(self, home: asyncio.AbstractEventLoop | None) -> None:
         if self._pid == os.getpid():
             raise RuntimeError("this singleton is started already")
+        if is_uwsgi_master():
+            _log.warning("a singleton in uWSGI's master can hang the workers that it forks: give uWSGI --lazy-apps")
         self._start_thread = thread_starter()
         client, stopping = async_client(self._client), asyncio.Event()
         self._ended = submit(client, partial(self._serve, client, home, stopping))

@@ -18,12 +18,11 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from transport.client.client import Client
 from transport.client.dealer import check_free
-from transport.client.entered_loop import EnteredLoop
+from transport.client.entered_loop import EnteredLoop, RestingLoop
 from transport.client.errors import Unreachable
 from transport.client.requests import Call
 from transport.protocol import LINEARIZABLE, STALE, Stale
-from transport.util.forks import keep_for_ever, tell_forks
-from transport.util.greenlets import make_signal
+from transport.util.forks import is_uwsgi_master, keep_for_ever, notice_fork, tell_forks
 
 C = TypeVar("C", bound=Client)
 T = TypeVar("T")
@@ -42,7 +41,7 @@ class Answer(Generic[T]):
 
     def __init__(self, loop: EnteredLoop) -> None:
         self._loop = loop
-        self._arrived = make_signal()
+        self._arrived = loop.make_signal()
         self._is_done = False
         self._error: BaseException | None = None
         self._result: T
@@ -90,7 +89,7 @@ class ClientThread(Generic[C]):
         check_free(_LOOP_DESCRIPTORS)
         self.pid = os.getpid()
         self.client = client
-        self.loop = EnteredLoop()
+        self.loop = RestingLoop(lambda: bool(self._tasks)) if is_uwsgi_master() else EnteredLoop()
         self._tasks: dict[Answer[None], asyncio.Task[None]] = {}
         """The tasks created by `start`, by the answer that each completes at its end."""
         self._is_last = False
@@ -233,6 +232,7 @@ class BlockingClient(Generic[C]):
 
     def close(self) -> None:
         """Close all connections; `with` does it.  Calls of other threads that still wait raise Unreachable."""
+        notice_fork()
         self.is_open = False
         thread, self._current = self._current, None
         if thread is not None:
@@ -247,12 +247,9 @@ class BlockingClient(Generic[C]):
     def _thread(self) -> ClientThread[C]:
         """The client on its loop, started by the first call in each process."""
         thread = self._current
-        if thread is not None and thread.pid != os.getpid():
-            # A program in C has forked without telling Python.
-            thread.forked()
-            self.forked()
-        elif thread is not None and not thread.loop.is_closed():
+        if thread is not None and thread.pid == os.getpid() and not thread.loop.is_closed():
             return thread
+        notice_fork()
         try:
             with self._opening:
                 if not self.is_open:

@@ -11,20 +11,30 @@ Under gevent the threads of a program are greenlets, and `select` has no epoll. 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
 from threading import get_ident
-from typing import Any, TypeVar, TypeVarTuple
+from types import SimpleNamespace
+from typing import Any, Final, TypeVar, TypeVarTuple
+from weakref import WeakSet
 
-from transport.util.greenlets import original
+from transport.util.forks import in_uwsgi_workers, is_uwsgi_master, tell_forks
+from transport.util.greenlets import make_signal, original
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
+_THREAD_END_S: Final = 2.0
+_THREAD_POLL_S: Final = 0.0002
+
 
 class EnteredLoop(asyncio.SelectorEventLoop):
     """`start` runs it, `enter` runs a function as if the loop did, and `end` stops it."""
+
+    make_signal = staticmethod(make_signal)
 
     def __init__(self) -> None:
         self._entrance = original("_thread", "RLock")()
@@ -132,6 +142,122 @@ class EnteredLoop(asyncio.SelectorEventLoop):
         if self._is_waiting:
             self.call_soon_threadsafe(_nothing)
         return handle
+
+
+class RestingLoop(EnteredLoop):
+    """The loop in uWSGI's master, which must have no thread when it forks (transport/util/forks.py).
+
+    It has one only while a caller waits for a signal or a future, or while `is_busy()`, as for a lock's renewals.
+    """
+
+    def __init__(self, is_busy: Callable[[], bool]) -> None:
+        super().__init__()
+        self._is_busy = is_busy
+        self._switch = original("_thread", "RLock")()
+        self._waiters = 0
+        self._futures: list[Future[Any]] = []
+        self._thread_end: Any = None
+        """A lock that the thread releases at its end; None while the loop rests."""
+        self._thread_path = ""
+
+    def start(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Get ready to run.  last: the cleanup to run at the end."""
+        self._running.acquire()
+        self._last = last
+        _resting.add(self)
+        tell_forks(self)
+        in_uwsgi_workers(_resume_loops)
+
+    def forked(self) -> None:
+        """In a child: the loop is the parent's."""
+        _resting.discard(self)
+
+    def run_for(self, future: Future[Any]) -> None:
+        """Run at least until the future is done.  A caller that has waited for it calls `rest_loops`."""
+        with self._switch:
+            self._futures.append(future)
+            self._resume()
+
+    def rest(self) -> None:
+        """End the thread unless it is needed, and wait until it has gone."""
+        with self._switch:
+            self._futures = [future for future in self._futures if not future.done()]
+            is_needed = self._waiters or self._futures or self._is_busy() or not is_uwsgi_master()
+            if self._thread_end is not None and not is_needed and get_ident() != self._runner:
+                with suppress(RuntimeError):  # it has ended
+                    self.call_soon_threadsafe(self._pause)
+                self._await_thread(-1)
+
+    def make_signal(self) -> Any:
+        """A signal whose `acquire` runs the loop."""
+        signal = make_signal()
+        return SimpleNamespace(acquire=lambda: self._run_during(signal.acquire), release=signal.release)
+
+    def end(self) -> None:
+        """Stop the loop, and wait for that if the fork may come next."""
+        super().end()
+        with self._switch:
+            self._resume()
+            if is_uwsgi_master() and get_ident() not in (self._inside, self._runner):
+                self._await_thread(_THREAD_END_S)
+
+    def _run_during(self, wait: Callable[[], object]) -> None:
+        with self._switch:
+            self._waiters += 1
+            self._resume()
+        try:
+            wait()
+        finally:
+            with self._switch:
+                self._waiters -= 1
+                self.rest()
+
+    def _pause(self) -> None:
+        if not self._is_ending:  # The cleanup has to run to its end.
+            self.stop()
+
+    def _resume(self) -> None:
+        if self._thread_end is None and not self.is_closed():
+            self._thread_end = original("_thread", "allocate_lock")()
+            self._thread_end.acquire()
+            original("_thread", "start_new_thread")(self._run_until_rest, (self._thread_end,))
+
+    def _run_until_rest(self, end: Any) -> None:
+        try:
+            self._thread_path = os.path.realpath("/proc/thread-self")
+            with self._entrance:
+                self._runner = get_ident()
+                self.run_forever()
+                self._runner = 0
+                self._wake()
+            if self._is_ending:
+                self.stop()
+                self._run(self._last)
+        finally:
+            end.release()
+
+    def _await_thread(self, timeout_s: float) -> None:
+        if self._thread_end is not None and self._thread_end.acquire(timeout=timeout_s):
+            self._thread_end = None
+            # A thread needs the GIL beyond its last line of Python.
+            while os.path.exists(self._thread_path):
+                original("time", "sleep")(_THREAD_POLL_S)
+
+
+_resting: WeakSet[RestingLoop] = WeakSet()
+
+
+def rest_loops() -> None:
+    """In uWSGI's master: end the threads that are not needed any more."""
+    for loop in list(_resting):
+        loop.rest()
+
+
+def _resume_loops() -> None:
+    """Without --master, the process that has made them goes on as the first worker."""
+    for loop in list(_resting):
+        with loop._switch:
+            loop._resume()
 
 
 def _make_selector(loop: EnteredLoop) -> Any:

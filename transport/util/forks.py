@@ -8,17 +8,24 @@ A descriptor is not closed but covered: it stands for /dev/null from then on. If
 child opens would get its number, and an object that still has the old number would write to that file or close it.
 
 Quorate's TCP sockets are found by a mark, since neither ZeroMQ nor aiomonitor tells their descriptors.
+
+uWSGI forks in C, without Python's preparations and hooks. If another thread of its master has the GIL at that moment,
+the worker waits for it for ever. So Quorate leaves no thread there (`is_uwsgi_master`), and `notice_fork` makes up for
+the hooks.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 import weakref
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from socket import AF_INET, AF_INET6, IPPROTO_TCP, SO_ACCEPTCONN, SOCK_STREAM, SOL_SOCKET, TCP_KEEPCNT, socket
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
+
+from transport.util.greenlets import original
 
 if TYPE_CHECKING:
     from asyncio.trsock import TransportSocket
@@ -40,11 +47,48 @@ class Owner(Protocol):
 
 
 _owners: weakref.WeakSet[Owner] = weakref.WeakSet()
+_pid = os.getpid()
+"""The process that the owners take themselves to be in."""
+_noticing = original("_thread", "RLock")()
 
 
 def tell_forks(owner: Owner) -> None:
     """Have `owner.forked()` called in every child and grandchild, as long as the owner exists."""
+    notice_fork()
     _owners.add(owner)
+
+
+def notice_fork() -> None:
+    """Tell the owners now, if a program in C has forked this process without telling Python."""
+    with _noticing:
+        if _pid != os.getpid():
+            _tell_owners()
+
+
+def is_uwsgi_master() -> bool:
+    """Whether uWSGI may fork this process.  Without --master that is its first worker, while it loads the program."""
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or not hasattr(uwsgi, "masterpid"):
+        return False
+    return uwsgi.worker_id() == 0 and uwsgi.masterpid() in (0, os.getpid())
+
+
+def in_uwsgi_workers(action: Callable[[], None]) -> None:
+    """In uWSGI's master: have each worker call this before its first request, unless the program replaces the hook."""
+    uwsgi: Any = sys.modules["uwsgi"]
+    if not isinstance(hook := getattr(uwsgi, "post_fork_hook", None), _PostForkHook):
+        uwsgi.post_fork_hook = _PostForkHook([hook] if hook else [])
+    uwsgi.post_fork_hook.actions.insert(0, action)
+
+
+class _PostForkHook:
+    def __init__(self, actions: list[Callable[[], None]]) -> None:
+        self.actions = actions
+
+    def __call__(self) -> None:
+        notice_fork()
+        for action in self.actions:
+            action()
 
 
 def keep_for_ever(thing: object) -> None:
@@ -116,6 +160,14 @@ def _opened() -> list[tuple[int, str]]:
 
 
 def _in_child() -> None:
+    global _noticing  # noqa: PLW0603 - another thread of the parent may have held it
+    _noticing = original("_thread", "RLock")()
+    notice_fork()
+
+
+def _tell_owners() -> None:
+    global _pid  # noqa: PLW0603 - one for the process
+    _pid = os.getpid()
     owners = list(_owners)  # they stay registered: a child may open them anew, and fork too
     if owners:
         _cover_marked()

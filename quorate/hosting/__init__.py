@@ -9,4 +9,6 @@ workers have gone.  Both learn this from file locks, which the kernel frees howe
 - server.py: the server's process
 - folder.py: the locks and notes that they share in the data directory
 - manager.py: the process that replaces workers, such as gunicorn's master
+- sigterm.py: the handover in a container whose program has no handler for SIGTERM
+- advice.py: a server's errors, in the terms of a user of `hosted`
 """

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import os
 import time
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, ExitStack
 from os import PathLike
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from attrs import asdict, evolve
 
-from actors.config import NodeConfig
+from actors.config import ConfigError, NodeConfig
 from quorate.client import Client
+from quorate.hosting.advice import as_variables
 from quorate.hosting.guest import Guest, find_run, local_address
 from quorate.hosting.worker import Worker
 from quorate.internals import HostedClient, async_client, hosted_sync_client
+from quorate.settings.environment import PREFIX
 from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
 from transport.client.blocking import give_back
@@ -55,10 +58,20 @@ class Hosted:
         self._worker: Worker | Guest | None = None
 
     def start(self) -> SyncClient:
-        """Keep the server until this process ends; returns a client.  Use it where no `with` fits, as in Flask."""
-        client = self.__enter__()
-        atexit.register(self._end_with_process)
-        return client
+        """Keep the server until this process ends; returns a client.  Use it where no `with` fits, as in Flask.
+
+        Each further `start()` with the same settings returns the same client, and opens it if it was closed.
+        """
+        variables = {name: value for name, value in os.environ.items() if name.startswith(PREFIX)}
+        settings = (self._config, self._timeout_s, variables, os.path.realpath("/proc/self/cwd"))
+        started = next((one for one in _started if one.settings == settings), None)
+        if started is None:
+            # Two threads that come first at once get a client each.  A lock would block other greenlets.
+            started = _Started(settings, self, self.__enter__())
+            _started.append(started)
+            atexit.register(self._end_with_process)
+        self._worker = self._worker or started.hosted._worker
+        return started.client.__enter__()
 
     def is_ready(self) -> bool:
         """Whether this host's server is in a cluster with a quorum, and has caught up.  It never waits."""
@@ -96,10 +109,13 @@ class Hosted:
     def _make_worker(self) -> Worker | Guest:
         if self._worker is not None:
             raise RuntimeError("this hosted() is in use already: share its client, or call hosted() again")
-        if guest := find_run(self._config):
-            self._worker = guest
-            return guest
-        config = read_settings(self._config)
+        try:
+            if guest := find_run(self._config):
+                self._worker = guest
+                return guest
+            config = read_settings(self._config)
+        except ConfigError as error:
+            raise ConfigError(as_variables(str(error))) from None
         # The program may change its directory before a restart of the server.
         paths: dict[str, Any] = {name: one.absolute() for name, one in asdict(config).items() if isinstance(one, Path)}
         if config.key_file and variable_of(config.key_file):
@@ -115,6 +131,16 @@ class Hosted:
     def _end_with_process(self) -> None:
         give_back()  # Locks and leases need the server for their end.
         _run(self._leave())
+
+
+class _Started(NamedTuple):
+    settings: object
+    hosted: Hosted
+    client: SyncClient
+
+
+_started: list[_Started] = []
+"""What `start()` has begun in this process.  Streamlit runs its script again at each click."""
 
 
 def _run(pauses: Iterator[float]) -> None:

@@ -26,6 +26,8 @@ RECOVERED: Final = "recovered"
 """The note with the ids of the server's clusters, if it has moved by a recovery.  The present one is last."""
 RUN: Final = "run"
 """The note that describes the server of `quorate run`."""
+NEW: Final = "new"
+"""The note that a server has found the directory empty, and none has said so yet."""
 MANAGER: Final = "manager-"
 """With a process's name, a note which says that this process may start more workers."""
 

@@ -11,11 +11,13 @@ from __future__ import annotations
 import multiprocessing
 import os
 import signal
+import sys
 from contextlib import suppress
 from pathlib import Path
 from socket import SO_ACCEPTCONN, SOL_SOCKET
 from typing import Final
 
+from transport.util.forks import is_uwsgi_master
 from transport.util.greenlets import original
 
 _STATE, _FLAGS, _START_TIME = 0, 6, 19
@@ -39,6 +41,8 @@ class Manager:
         # gunicorn's master closes its listening sockets before it stops the workers.
         if self._listeners - _sockets(self._pid).keys():
             return True
+        if multiprocessing.parent_process() is None:
+            return False  # gunicorn's UvicornWorker has uvicorn's settings too, and is signalled at a reload.
         # uvicorn signals its workers.  One that has served its last request ends without `should_exit`.
         server = getattr(signal.getsignal(signal.SIGTERM), "__self__", None)
         config = getattr(server, "config", None)
@@ -48,6 +52,8 @@ class Manager:
 
 def find_manager() -> Manager | None:
     """The manager of this process; None if this is the main process of its program."""
+    if is_uwsgi_master() and sys.modules["uwsgi"].masterpid():
+        return Manager(os.getpid())  # A reload starts the program anew in this same process.
     parent = os.getppid()
     is_spawned = multiprocessing.parent_process() is not None or any(map(os.environ.get, _RELOADERS))
     with suppress(OSError):

@@ -16,9 +16,11 @@ from typing import Final
 from actors.config import NodeConfig
 from actors.exposure import warn_if_left_open
 from actors.server.node import Node, on_recovery, why_it_gave_up
-from quorate.hosting.folder import ERROR, RECOVERED, Flag, Folder, Locks
+from quorate.hosting.advice import advise, as_variables
+from quorate.hosting.folder import ERROR, NEW, RECOVERED, Flag, Folder, Locks
 from quorate.settings.log_setup import configure_logs
 from quorate.settings.trace_setup import exported_traces
+from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.frozen_texts import HOSTED_SERVER_LEFT
@@ -29,10 +31,14 @@ LINGER_S: Final = 30.0
 """How long a manager may take to replace its last worker.  gunicorn gives a worker as long to boot."""
 DRAIN_S: Final = 10.0
 """How long a signalled server waits for its workers: systemd signals all processes of a service at once."""
-STOP_S: Final = 20
-"""A server that has not stopped after so long hangs, and is killed."""
+OVERTIME_S: Final = 11
+"""A server that has not stopped so long after its `stop_timeout` hangs, and is killed."""
 _WORKERS_POLL_S: Final = 0.1
 _HEALTH_POLL_S: Final = 0.5
+_NO_DATA: Final = (
+    "this server starts with a new, empty store in %s. If it should have data, set QUORATE_DATA_DIR to the absolute "
+    "path of that"
+)
 
 _log = logger("quorate.hosted")
 
@@ -51,8 +57,8 @@ def main(descriptor: int, settings: str) -> None:
             raise_open_files()
             reason = asyncio.run(_Server(config, Locks(descriptor)).run())
     except QuorateError as error:
-        _log.error("%s", error)
-        reason = str(error)
+        reason = advise(error, config)
+        _log.error("%s", reason)
     except Exception as error:
         _log.exception("the server has failed")
         reason = f"{type(error).__name__}: {error}"
@@ -64,6 +70,9 @@ class _Server:
         self._node = Node(config)
         on_recovery(self._node, self._note_recovery)
         self._folder = Folder(config.data_dir)
+        self._is_new = not os.path.exists(config.data_dir / RAFT_DB) or bool(self._folder.read(NEW))
+        if self._is_new:
+            self._folder.write(NEW, "yes")  # This start may make the files, and then fail.
         self._locks = locks
         self._signalled_at = inf
         self._stop = asyncio.Event()
@@ -82,6 +91,9 @@ class _Server:
             gc.freeze()
             _log.info("serving at %s as process %d, from %s", node.identity.address, os.getpid(), node.config.data_dir)
             warn_if_left_open(node.config)
+            if self._is_new:
+                _log.warning(_NO_DATA, node.config.data_dir)
+                self._folder.remove(NEW)
             self._locks.take(Flag.SERVING)
             ends = [loop.create_task(node.wait()), loop.create_task(self._stop.wait())]
             while not any(end.done() for end in ends):
@@ -90,7 +102,7 @@ class _Server:
             self._locks.free(Flag.READY)
             reason = "it was stopped"
             if ends[0].done():
-                reason = f"it gave up: {why_it_gave_up(node)}" if ends[0].result() else HOSTED_SERVER_LEFT
+                reason = f"it gave up: {as_variables(why_it_gave_up(node))}" if ends[0].result() else HOSTED_SERVER_LEFT
         _log.info("the server has ended: %s", reason)
         return reason
 
@@ -123,7 +135,7 @@ class _Server:
             elif not self._lingers(now - needed_at) and self._locks.take(Flag.WORKERS):
                 break
             time.sleep(_WORKERS_POLL_S)
-        signal.alarm(STOP_S)
+        signal.alarm(int(self._node.config.stop_timeout) + OVERTIME_S)
         with suppress(RuntimeError):  # The loop has ended.
             loop.call_soon_threadsafe(self._stop.set)
 

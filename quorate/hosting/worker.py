@@ -15,16 +15,19 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
-from attrs import asdict
+from attrs import asdict, evolve
 
 from actors.config import ConfigError, NodeConfig
+from quorate.hosting.advice import advise
 from quorate.hosting.folder import ERROR, MANAGER, RECOVERED, SETTINGS, Flag, Folder, Locks
 from quorate.hosting.manager import find_manager
+from quorate.hosting.sigterm import call_at_sigterm, forget_at_sigterm
 from storage.disk.data_dir import make_folder
+from storage.errors import DataDirError
 from transport.errors import QuorateError
 from transport.frozen_texts import HOSTED_SERVER_LEFT
 from transport.telemetry.logs import logger
-from transport.util.forks import tell_forks
+from transport.util.forks import in_uwsgi_workers, is_uwsgi_master, notice_fork, tell_forks
 from transport.util.greenlets import original
 
 _POLL_S: Final = 0.02
@@ -33,8 +36,12 @@ _PAUSES_S: Final = (0, 0, 1, 2, 4, 8)
 """The pauses before the restarts of a server that fails again and again.  The last one is repeated."""
 _STABLE_S: Final = 10.0
 """A server that has served for so long is restarted at once again."""
-_LEAVE_S: Final = 25.0
-"""Longer than a server may take to stop."""
+_LEAVE_S: Final = 16.0
+"""Longer than a server may take to stop, beyond its `stop_timeout`."""
+_NO_HANDOVER: Final = (
+    "this program has no handler for SIGTERM, so the end of its container will kill the server without a handover: "
+    "start it with `quorate run -- COMMAND`, or call hosted() in the main thread"
+)
 
 # The fork makes the server nobody's child, so no worker has to reap it.  The descriptors include the program's own
 # listening sockets, which must close with the program.
@@ -59,25 +66,29 @@ class Worker:
     """This process's hold on the server of a data directory.  Forked children share it."""
 
     def __init__(self, config: NodeConfig) -> None:
-        self.config = config
         self.failure = ""
         """Why the server does not serve; "" while it does."""
-        self._settings = json.dumps(asdict(config), default=lambda v: dict(v) if isinstance(v, Mapping) else str(v))
-        self._folder = Folder(config.data_dir)
         self._manager = find_manager()
         self._is_watching = False
+        self._watcher_pid = 0
         self._restart_at: float | None = None
         self._restarts = 0
         self._down_at = 0.0
         try:
             make_folder(config.data_dir)
+            # A link to the data may be removed with its release's folder while the server runs.
+            self.config = evolve(config, data_dir=config.data_dir.resolve())
+            self._folder = Folder(self.config.data_dir)
             make_folder(self._folder.path)
             self._hold = self._folder.open_locks()
             self._locks = self._hold.reopen()
         except OSError as error:
-            raise QuorateError(
-                f"cannot use data directory {config.data_dir}: {error.strerror}; choose another with QUORATE_DATA_DIR"
-            ) from None
+            reason = f"cannot use data directory {config.data_dir}: {error.strerror}; choose another with --data-dir"
+            raise QuorateError(advise(DataDirError(reason), config)) from None
+        except DataDirError as error:
+            raise DataDirError(advise(error, config)) from None
+        settings = asdict(self.config)
+        self._settings = json.dumps(settings, default=lambda v: dict(v) if isinstance(v, Mapping) else str(v))
         tell_forks(self)
 
     def join(self) -> Iterator[float]:
@@ -91,16 +102,22 @@ class Worker:
                 raise QuorateError(f"the hosted server cannot start: {self._reason()}")
             yield _POLL_S
         self._compare_settings()
+        self._is_watching = True
         self._start_watching()
+        if is_uwsgi_master():
+            in_uwsgi_workers(self._start_watching)
+        if self._manager is None and not call_at_sigterm(self._leave_now):
+            _log.warning("%s", _NO_HANDOVER)
 
     def leave(self) -> Iterator[float]:
         """Let go of the server.  If that ends it, wait until it has stopped."""
+        forget_at_sigterm(self._leave_now)
         with _mutex:
             self._is_watching = False
         if self._manager and self._manager.is_stopping():
             self._folder.remove(f"{MANAGER}{self._manager.name}")
         self._hold.close()
-        deadline = time.monotonic() + _LEAVE_S
+        deadline = time.monotonic() + self.config.stop_timeout + _LEAVE_S
         with closing(self._locks) as locks:
             while locks.is_taken(Flag.ALIVE) and time.monotonic() < deadline:
                 if locks.has_workers() or self._folder.expects_workers():
@@ -109,6 +126,7 @@ class Worker:
 
     def is_ready(self) -> bool:
         """Whether the server says that it is ready."""
+        notice_fork()
         return self._is_watching and self._locks.is_taken(Flag.READY)
 
     def recovered_as(self, cluster_id: str) -> str:
@@ -119,8 +137,11 @@ class Worker:
     def forked(self) -> None:
         """In a child: watch the server too, since the parent may end first."""
         self._manager = None
-        if self._is_watching:
-            self._start_watching()
+        self._start_watching()
+
+    def _leave_now(self) -> None:
+        for seconds in self.leave():
+            original("time", "sleep")(seconds)
 
     def _note_manager(self) -> None:
         if self._manager and not os.path.exists(self._folder.path / (note := f"{MANAGER}{self._manager.name}")):
@@ -156,7 +177,9 @@ class Worker:
             raise QuorateError(f"the hosted server cannot start: {error}") from None
 
     def _start_watching(self) -> None:
-        self._is_watching = True
+        if not self._is_watching or self._watcher_pid == os.getpid() or is_uwsgi_master():
+            return
+        self._watcher_pid = os.getpid()
         # A real thread under gevent too: it has to run while the worker is blocked.
         original("_thread", "start_new_thread")(self._watch, ())
 

@@ -17,7 +17,7 @@ from click.types import StringParamType
 from storage.backup.location import LocationError, parse_location
 from transport.address import parse_address
 from transport.key_text import NOT_A_NAME, is_key_text
-from transport.util.paths import expand_home, is_quoted
+from transport.util.paths import expand_home, is_quoted, user_name
 from transport.util.text import is_utf8, shortened
 
 if TYPE_CHECKING:
@@ -189,9 +189,12 @@ class NonEmptyPath(PathType):
         if path.endswith("\r") and not os.path.lexists(path):
             self.fail(f"{shortened(path)} ends with the line end of a file from Windows", param, ctx)
         path = expand_home(path)
-        if self.readable and os.path.isfile(path) and not os.access(path, os.R_OK):
+        if self.readable and os.path.exists(path) and not os.access(path, os.R_OK):
             # Often root has made it for a service.
-            self.fail(f"{path} is not readable for this user: use sudo, or chgrp and chmod 640 the file", param, ctx)
+            advice = "chown -R the folder" if os.path.isdir(path) else "chgrp and chmod 640 the file"
+            owner = user_name(os.stat(path).st_uid)
+            whose = f"{os.path.abspath(path)} is not readable for this user, and belongs to {owner}"
+            self.fail(f"{whose}: use sudo, or {advice}", param, ctx)
         return super().convert(path, param, ctx)
 
 

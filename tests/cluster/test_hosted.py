@@ -13,13 +13,15 @@ import pytest
 from attrs import evolve
 
 from quorate import ConfigError, NodeConfig, NoLeader, QuorateError, Unreachable, hosted
+from quorate.hosting.advice import advise, as_variables
 from quorate.settings.server_options import read_settings
-from tests.support.hosting import STOPPED, Host
+from storage.errors import StorageError
+from tests.support.hosting import HOLD, STOPPED, Host
 from tests.support.waiting import pass_time, wait_until
 
 pytestmark = pytest.mark.cluster
 
-HOLD = "import quorate, signal; quorate.hosted().start(); print('entered', flush=True); signal.pause()"
+CONTAINER = ("unshare", "--user", "--map-root-user", "--pid", "--fork", "--mount-proc")
 
 
 @pytest.fixture
@@ -55,6 +57,117 @@ async def test_every_worker_hears_why_the_server_cannot_start(host: Host, config
         assert isinstance(error, QuorateError)
         assert host.address in str(error)
         assert "in use" in str(error)
+        assert f"held by process {os.getpid()}" in str(error)
+
+
+@pytest.mark.slow
+def test_a_second_project_hears_who_has_the_port_and_that_its_store_is_new(
+    host: Host, config: NodeConfig, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    """The start that failed does not use up the warning, and the next but one does not repeat it."""
+    second = evolve(config, data_dir=tmp_path / "second")
+    with hosted(config), pytest.raises(QuorateError, match=f"QUORATE_BIND.*the Quorate of {host.data_dir} "):
+        hosted(second).start()
+    for _ in range(2):
+        with hosted(second):
+            pass
+    assert capfd.readouterr().err.count(f"new, empty store in {second.data_dir}.") == 1
+
+
+def test_errors_name_variables_in_place_of_options(config: NodeConfig) -> None:
+    """Commands and paths stay as they are."""
+    with pytest.raises(ConfigError, match=r"^QUORATE_MAX_VOTERS must be"):
+        hosted(evolve(config, max_voters=0)).start()
+    config.data_dir.touch()
+    with pytest.raises(QuorateError, match=r"it is a file; choose another with QUORATE_DATA_DIR$"):
+        hosted(config).start()
+    assert as_variables("give --key FILE, --http off or --insecure-port") == (
+        "give QUORATE_KEY=FILE, QUORATE_HTTP=off or QUORATE_INSECURE_PORT=true"
+    )
+    assert as_variables(text := "run `recover --data-dir x` on /srv/--bind, with --undo") == text
+
+
+def test_an_error_names_the_owner_of_a_file_in_the_way(config: NodeConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As after a command under sudo.  The test plays the other user, since only root could become one."""
+    config.data_dir.mkdir()
+    (file := config.data_dir / "raft.db").touch()
+    monkeypatch.setattr(os, "geteuid", lambda: 54321)
+    monkeypatch.setattr(os, "access", lambda path, *_, **__: path != file)
+    assert f"{file} belongs to the user {file.owner()}, and this program runs as 54321" in advise(
+        StorageError("cannot use it"), config
+    )
+    monkeypatch.setattr(os, "access", lambda *_, **__: False)
+    monkeypatch.setenv("QUORATE_DATA_DIR", str(config.data_dir))
+    with pytest.raises(ConfigError, match=f"QUORATE_DATA_DIR.*{config.data_dir} is not .* belongs to {file.owner()}"):
+        hosted().start()
+
+
+def test_further_starts_use_nothing_up(host: Host) -> None:
+    """Streamlit runs its script again at each click.  The client is opened again if the script has closed it."""
+    program = """if True:
+        import os, quorate
+        def click():
+            server = quorate.hosted(timeout_s=60)
+            (client := server.start()).kv.put("clicked", "yes")
+            return server, client
+        def used():
+            return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
+        server, client = click()
+        while not server.is_ready():
+            client.kv.get("clicked")
+        before, clicks = used(), [click() for _ in range(20)]
+        assert used() == before and clicks[-1][0].is_ready()
+        client.close()
+        click()
+    """
+    with host.running("-c", program) as main:
+        assert main.wait() == 0
+        assert STOPPED in host.log
+
+
+@pytest.mark.slow
+def test_the_server_outlasts_the_link_to_its_data(host: Host, config: NodeConfig, tmp_path: Path) -> None:
+    """Each release has a link to the data, and old releases are removed."""
+    host.data_dir.mkdir()
+    (link := tmp_path / "release-1").symlink_to(host.data_dir)
+    with hosted(evolve(config, data_dir=link), timeout_s=60) as client:
+        client.kv.put("seat", "ann")
+        link.unlink()
+        os.kill(host.server_pid, signal.SIGKILL)
+        assert client.kv.get("seat").value == b"ann"
+
+
+def test_sigterm_stops_the_server_before_the_container_ends(host: Host) -> None:
+    """The program is process 1, and has no handler.  Its forked child dies of the signal as before."""
+    program = """if True:
+        import os, quorate, signal
+        quorate.hosted().start()
+        if not (child := os.fork()):
+            signal.raise_signal(signal.SIGTERM)
+        assert os.waitpid(child, 0)[1] == signal.SIGTERM
+        signal.raise_signal(signal.SIGTERM)
+    """
+    with host.running("-c", program, under=CONTAINER) as main:
+        assert main.wait() == 128 + signal.SIGTERM
+        assert STOPPED in host.log
+        (host.data_dir / "lock").unlink()  # It names a process of the container.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("program", "said"),
+    [
+        ("threading.Thread(target=quorate.hosted().start).start()", "start it with `quorate run -- COMMAND`"),
+        ("signal.signal(15, print); quorate.hosted().start(); signal.raise_signal(15)", "15 <frame"),
+    ],
+    ids=["thread", "own-handler"],
+)
+def test_a_container_that_gets_no_handler(host: Host, program: str, said: str) -> None:
+    """Only the main thread may set one, and the program's own stays."""
+    with host.running("-c", f"import quorate, signal, threading; {program}", under=CONTAINER) as main:
+        assert main.wait() == 0
+        assert said in host.log
+        (host.data_dir / "lock").unlink()
 
 
 def test_the_server_is_shared_restarted_and_stopped(host: Host, config: NodeConfig) -> None:

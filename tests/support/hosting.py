@@ -6,7 +6,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -16,6 +16,7 @@ from tests.support.command import environment
 from tests.support.waiting import wait_until
 
 STOPPED = "the server has ended: it was stopped"
+HOLD = "import quorate, signal; quorate.hosted().start(); print('entered', flush=True); signal.pause()"
 
 
 class Host:
@@ -47,11 +48,11 @@ class Host:
         return False
 
     @contextmanager
-    def running(self, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
-        """Python with these arguments, in a process group that is killed at the end."""
+    def running(self, *arguments: str, under: Sequence[str] = ()) -> Iterator[subprocess.Popen[bytes]]:
+        """Python with these arguments, in a process group that is killed at the end.  under: a command that runs it."""
         with (self.folder / "log").open("ab") as log:
             process = subprocess.Popen(
-                [sys.executable, *arguments],
+                [*under, sys.executable, *arguments],
                 cwd=self.folder,
                 env=environment(self.variables),
                 stdin=subprocess.DEVNULL,

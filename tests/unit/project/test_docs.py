@@ -40,6 +40,7 @@ OPTIONS_OF_OTHERS = {
     "--user",
 }
 OPTIONS_OF_OTHERS |= {"--config-file", "--bump-revision", "--mark-compacted", "--now"}  # etcd, etcdutl, systemctl
+OPTIONS_OF_OTHERS |= {"--master", "--lazy-apps", "--die-on-term", "--enable-threads"}  # uWSGI
 
 
 @pytest.mark.parametrize(("page", "line"), LINES)

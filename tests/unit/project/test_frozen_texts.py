@@ -31,6 +31,7 @@ MESSAGE = re.compile(r"str\((error|exc)\w*\)|[\w.]+\.(message|strerror)")
 # What looks like a sentence and is no message: by file, the beginning of each.
 NO_MESSAGES: dict[str, tuple[str, ...]] = {
     "actors/http/certificates.py": ("PRIVATE KEY",),  # a label of PEM
+    "quorate/hosting/advice.py": ("`[^`]*`|",),  # a pattern for the names of options
     "storage/backup/file_format.py": ("QUORATE BACKUP ",),  # the first bytes of a file
     "storage/disk/wal.py": ("SQLite format 3",),
     "transport/key_text.py": ("# Quorate key ",),  # the first bytes of a file

@@ -1,0 +1,118 @@
+"""A server's errors for a user of `hosted`, who has no command line, and may not know of the other server or user."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import click
+from attrs import asdict
+
+from actors.config import NodeConfig
+from actors.http.port import HttpError
+from quorate.settings.server_options import SERVER
+from storage.disk.raft_db import FILE_NAME as RAFT_DB
+from storage.errors import StorageError
+from transport.address import parse_address
+from transport.errors import KeyFileError, LinkError, QuorateError
+from transport.util.paths import user_name
+
+_OPTION: Final = re.compile(r"`[^`]*`|(?<![^\s('])(--[a-z][a-z-]*[a-z])(?![\w/-])( (?=off\b|\d|[A-Z]{4}))?")
+"""An option, with the blank before a value.  A command in backticks is matched whole, and so keeps its options."""
+_LISTENING: Final = "0A"
+"""The state of a socket in /proc/net/tcp."""
+
+
+def advise(error: QuorateError, config: NodeConfig) -> str:
+    """The text of an error at a server's start, with who is in its way."""
+    found = ""
+    if isinstance(error, LinkError):
+        found = _port_holder([config.bind])
+    elif isinstance(error, HttpError):
+        found = _port_holder([config.http_address, config.etcd])
+    elif isinstance(error, StorageError | KeyFileError) or isinstance(error.__context__, PermissionError):
+        found = _file_owner(config)
+    return ". ".join(filter(None, (as_variables(str(error)), found)))
+
+
+def as_variables(text: str) -> str:
+    """The text with QUORATE_BIND for --bind, and so for all options of a server."""
+    options = {name: one for one in SERVER.params if isinstance(one, click.Option) for name in one.opts}
+
+    def replace(match: re.Match[str]) -> str:
+        option = options.get(match[1])
+        if option is None or not option.envvar:
+            return match[0]
+        if option.is_flag:
+            return f"{option.envvar}=true{match[2] or ''}"
+        return f"{option.envvar}{'=' if match[2] else ''}"
+
+    return _OPTION.sub(replace, text)
+
+
+def _port_holder(addresses: list[str | None]) -> str:
+    """Who listens on the port of one of these addresses; "" if nobody does."""
+    for port in (parse_address(address).port for address in addresses if address):
+        for socket, uid in _listeners(port):
+            for process in Path("/proc").glob("[0-9]*"):
+                files = _open_files(process)
+                if socket not in files:
+                    continue
+                for file in map(Path, files):
+                    if file.name == RAFT_DB:
+                        return (
+                            f"Port {port} is held by the Quorate of {file.parent} (process {process.name}): to share "
+                            "that one, set QUORATE_DATA_DIR to its folder"
+                        )
+                return f"Port {port} is held by process {process.name}"
+            return f"Port {port} is held by a process of the user {user_name(uid)}"
+    return ""
+
+
+def _listeners(port: int) -> Iterator[tuple[str, int]]:
+    """The kernel's name and the user of each socket that listens on this port."""
+    for table in ("tcp", "tcp6"):
+        with suppress(OSError):
+            for line in Path("/proc/net", table).read_text().splitlines()[1:]:
+                _, local, _, state, _, _, _, uid, _, inode, *_ = line.split()
+                if state == _LISTENING and local.endswith(f":{port:04X}"):
+                    yield f"socket:[{inode}]", int(uid)
+
+
+def _open_files(process: Path) -> set[str]:
+    """The names of a process's open files and sockets.  Those of another user cannot be seen."""
+    found = set()
+    with suppress(OSError):
+        for entry in (process / "fd").iterdir():
+            with suppress(OSError):
+                found.add(os.readlink(entry))
+    return found
+
+
+def _file_owner(config: NodeConfig) -> str:
+    """Whose file the server needs and may not use; "" if there is none."""
+    for path, access in _needed_files(config):
+        with suppress(OSError):
+            if (owner := path.stat().st_uid) != os.geteuid() and not os.access(path, access, effective_ids=True):
+                return (
+                    f"{path} belongs to the user {user_name(owner)}, and this program runs as "
+                    f"{user_name(os.geteuid())}: run it as the owner, or give it access"
+                )
+    return ""
+
+
+def _needed_files(config: NodeConfig) -> Iterator[tuple[Path, int]]:
+    """The server's files and their folders, outermost first, each with the access that it needs."""
+    data_dir = config.data_dir
+    for path in asdict(config).values():
+        if isinstance(path, Path):
+            yield from ((folder, os.X_OK) for folder in reversed(path.parents))
+            yield path, os.R_OK
+    yield next(folder for folder in (data_dir, *data_dir.parents) if os.path.exists(folder)), os.W_OK | os.X_OK
+    for pattern in ("hosted", "hosted/locks", "lock", "*.db*"):
+        with suppress(OSError):
+            yield from ((path, os.R_OK | os.W_OK) for path in data_dir.glob(pattern))

@@ -1,0 +1,83 @@
+"""SIGTERM in a container whose program has no handler for it.
+
+Elsewhere such a program dies, and its server notices that and hands over.  In a container the server would die with it,
+and process 1 does not even get a signal that it has no handler for.  So there, and only there, a handler stops the
+server first, and then lets the signal end the program as it would have.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+_HOST_NAMESPACE: Final = "pid:[4026531836]"
+"""The kernel gives its first PID namespace this fixed number."""
+
+_actions: list[Callable[[], None]] = []
+
+
+def call_at_sigterm(action: Callable[[], None]) -> bool:
+    """Have the signal call this first, if it needs to; returns False if it needs to and cannot."""
+    if _actions or _would_kill_server():
+        if not _actions:
+            try:
+                signal.signal(signal.SIGTERM, _on_sigterm)
+            except ValueError:  # Only the main thread may.
+                return False
+        _actions.append(action)
+    return True
+
+
+def forget_at_sigterm(action: Callable[[], None]) -> None:
+    """Undo `call_at_sigterm`."""
+    if action in _actions:
+        _actions.remove(action)
+        if not _actions:
+            _restore()
+
+
+def _would_kill_server() -> bool:
+    if "uwsgi" in sys.modules:  # It sets its handlers after it has loaded the program.
+        return False
+    if signal.getsignal(signal.SIGTERM) is _on_sigterm:
+        return True
+    try:
+        # The kernel knows of handlers in C too.
+        masks = re.findall(r"^Sig(?:Ign|Cgt):\s*(\w+)", Path("/proc/self/status").read_text("latin-1"), re.MULTILINE)
+        is_in_container = os.readlink("/proc/self/ns/pid") != _HOST_NAMESPACE
+    except OSError:
+        return False
+    return is_in_container and not any(int(mask, 16) >> (signal.SIGTERM - 1) & 1 for mask in masks)
+
+
+def _on_sigterm(number: int, _frame: object) -> None:
+    if signal.getsignal(signal.SIGTERM) is not _on_sigterm:
+        return  # A later handler of the program calls the one before it, and does not expect that to end the process.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    try:
+        for action in _actions.copy():
+            action()
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        signal.raise_signal(number)
+        os._exit(128 + number)  # Process 1 outlives the signal.
+
+
+def _restore() -> None:
+    if signal.getsignal(signal.SIGTERM) is _on_sigterm:
+        with suppress(ValueError):  # In another thread the handler stays, and acts as the default does.
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+def _in_child() -> None:
+    _actions.clear()
+    _restore()
+
+
+os.register_at_fork(after_in_child=_in_child)

@@ -78,6 +78,10 @@ _DESCRIPTORS = 64
 _log = logger("quorate.node")
 
 
+class StoppedEarlyError(QuorateError):
+    """A stop was asked for before the server had an address, so no other has heard of it."""
+
+
 @public
 class Node:
     """One server inside this process and event loop: `async with Node(config) as node` starts and stops it.
@@ -182,16 +186,21 @@ class Node:
 
     async def _find_address(self) -> None:
         config = self.config
+        search = asyncio.create_task(find_own_address(parse_address(config.bind), [*map(parse_address, config.peers)]))
         try:
-            found = await find_own_address(parse_address(config.bind), [*map(parse_address, config.peers)])
+            # It may wait long for DNS, and a stop must not.
+            while self._is_open and not self._exit.done() and not search.done():
+                await asyncio.wait([search], timeout=_LOOK_S)
+            if not self._is_open or not search.done():
+                raise StoppedEarlyError("this node was stopped while it started")
+            self.config = evolve(self.config, advertise=str(search.result()))
         except OwnAddressError as error:
             raise ConfigError(
                 f"cannot tell at which address other servers reach --bind {config.bind}: {error}; "
                 "give --advertise HOST:PORT"
             ) from None
-        if not self._is_open:
-            raise asyncio.CancelledError
-        self.config = evolve(config, advertise=str(found))
+        finally:
+            search.cancel()
 
     async def _run(self, found_cluster: bool) -> None:
         """Make the actors, and start them."""

@@ -17,7 +17,7 @@ from actors.config import CONSOLE_PORTS, HISTORY_SIZE_DEFAULT, HTTP_PORT_OFFSET,
 from actors.exposure import unprotected
 from actors.gateway.operations.log_tap import json_line
 from actors.identity import Identity
-from actors.server.node import Node
+from actors.server.node import EXIT_OK, Node, StoppedEarlyError
 from actors.server.systemd import Systemd
 from transport.address import PORT_MAX, Address, format_address, parse_address
 from transport.links.port import why_not_free
@@ -157,7 +157,10 @@ async def run(config: NodeConfig, reload_settings: Callable[[], None] = lambda: 
         reload = asyncio.Event()
         for number in (signal.SIGUSR1, signal.SIGHUP) if systemd.address else (signal.SIGUSR1,):
             loop.add_signal_handler(number, reload.set)
-        await node.start()
+        try:
+            await node.start()
+        except StoppedEarlyError:
+            return EXIT_OK
         reloads = reload_when_asked(reload, reload_settings, node, systemd)
         chores = systemd.feed_watchdog(), systemd.report(node.health), reloads
         tasks = [loop.create_task(chore) for chore in chores]

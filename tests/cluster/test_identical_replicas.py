@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from quorate import Node, NodeConfig
+from quorate import Node, NodeConfig, QuorateError
+from transport import own_address
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 NAME = "app.internal"
 
@@ -42,6 +43,7 @@ async def all_ready(nodes: list[Node]) -> None:
         await asyncio.sleep(0.05)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_target", [False, True])
 def test_five_replicas_found_one_cluster_once_a_dead_address_has_left_the_name(
     tmp_path: Path, records: list[str], has_target: bool
@@ -69,3 +71,20 @@ def test_five_replicas_found_one_cluster_once_a_dead_address_has_left_the_name(
             return {node.identity.cluster_id for node in nodes}
 
     assert len(asyncio.run(story())) == 1
+
+
+def test_a_stop_ends_the_wait_for_an_address(
+    tmp_path: Path, records: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The host has two addresses, and the name gives none yet."""
+    monkeypatch.setattr(own_address, "own_hosts", lambda _bind: ["10.0.0.1", "10.9.0.1"])
+    node = Node(NodeConfig(tmp_path, bind="0.0.0.0:7946", peers=(f"{NAME}:7946",), insecure_port=True))
+
+    async def story() -> None:
+        start = asyncio.create_task(node.start())
+        await asyncio.sleep(0)
+        node.request_stop()
+        await start
+
+    with pytest.raises(QuorateError, match="stopped while it started"):
+        asyncio.run(story())

@@ -8,7 +8,7 @@ Raft does not run here: a founding is evidence enough.  A run has these steps:
 3. All come back with their disks at new addresses, and have to find each other.
 4. With a backup target, all are replaced by empty ones that have heard of them, and those have to found a cluster.
 
-Without a target, the weather keeps to what bootstrap.py assumes: no three replicas are unknown to all the others.
+Without a target, the weather keeps to what founders assume: no three replicas are unknown to all the others.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ import click
 from attrs import evolve
 
 from actors.config import NodeConfig
-from actors.server.node import Node, on_recovery, why_it_gave_up
+from actors.server.node import EXIT_OK, Node, StoppedEarlyError, on_recovery, why_it_gave_up
 from actors.server.process import reload_when_asked
 from actors.server.systemd import Systemd
 from commands.common.printing import say_lines
@@ -105,16 +105,19 @@ class _Server:
         # In a thread, so that a server whose loop hangs does not outlive the supervisor.
         threading.Thread(target=self._await_stop, args=(loop,), name="supervisor", daemon=True).start()
         with closing(_RelayedSystemd(self._channel)) as systemd:
-            await node.start()
+            stopper = loop.create_task(self._request_stop())
+            try:
+                await node.start()
+            except StoppedEarlyError:
+                return EXIT_OK
             self._announce()
             chores = (
                 self._show_readiness(),
                 systemd.feed_watchdog(),
                 systemd.report(node.health),
                 reload_when_asked(wants_reload, reload, node, systemd),
-                self._request_stop(),
             )
-            tasks = [loop.create_task(chore) for chore in chores]
+            tasks = [stopper, *map(loop.create_task, chores)]
             try:
                 code = await node.wait()
                 if code:

@@ -167,7 +167,7 @@ def self_environment(name: str, address: str, key_file: Path | None, tags: Mappi
     # Scripts print their environment, so a key's text is not inherited.
     variable = variable_of(key_file) if key_file else ""
     told |= {name: "" for name in (KEY_TEXT, variable) if name in os.environ}
-    if variable:
+    if variable and os.environ.get(variable):  # A program with a Node may have removed it since the start.
         told["QUORATE_KEY"] = _file_in_memory(client_only(load(f"env:{variable}")))
     return told | {f"QUORATE_TAG_{re.sub(r'[^A-Z0-9_]', '_', key.upper())}": value for key, value in tags.items()}
 

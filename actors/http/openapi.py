@@ -162,14 +162,17 @@ SCHEMAS: Final[Json] = {
     "Events": _object({"entries": _list(_ref("Event")), "cursor": _STRING, "dropped": _COUNT}, is_open=True),
     "Health": _object(
         {
-            "node": _STRING,
             **_all(_BOOLEAN, "healthy", "ready"),
             "checks": _list(_object({"name": _STRING, "ok": _BOOLEAN, "detail": _STRING})),
+        },
+        # A closed server leaves these out for a caller without a token.
+        {
+            "node": _STRING,
             "alarms": _list(_STRING),
             "differences": _list(_STRING),
             "other_clusters": _list(_STRING),
             "warnings": _list(_STRING),
-        }
+        },
     ),
     "Report": {"type": "object"},
 }

@@ -231,9 +231,10 @@ def _check_vacated(me: Claimant, found: Mark, place: str, *, is_stale: bool) -> 
             "same, or another --backup-to"
         )
     if not (found.released or is_stale):
+        joining = "empty this server's data directory to join it" if me.term else "let this server reach it"
         raise MustWaitError(
-            f"cluster {_shown(found.cluster_id)} holds the mark at {place}: waiting to join it, or until it has "
-            "stopped renewing the mark; if it lives and is not this server's, use another --backup-to"
+            f"cluster {_shown(found.cluster_id)} holds the mark at {place}: waiting until it has stopped renewing "
+            f"that; if it lives, {joining}, or use another --backup-to"
         )
 
 

@@ -1,6 +1,7 @@
 """Founders with --backup-to restore the latest backup before they serve, on real servers."""
 
 import asyncio
+import fcntl
 import shutil
 import threading
 from pathlib import Path
@@ -10,7 +11,7 @@ import pytest
 from actors.backups.mark import NAME, Mark, decode
 from storage.backup.catalog import name_of
 from storage.backup.file_format import BackupWriter, Head
-from storage.backup.folder_target import FolderTarget
+from storage.backup.folder_target import _LOCK, FolderTarget
 from storage.kv.protocol import get, put
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM, run
@@ -273,7 +274,10 @@ def test_an_owner_that_was_paused_writes_nothing_over_its_successor(cluster, tar
     wait_ready(old)
     old.put("seat", "ann")
     wait_saved(target, b"ann")
-    old.pause()
+    with (target / _LOCK).open("ab") as lock:  # a process that is paused with the folder's lock keeps all others out
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        old.pause()
+        wait_until("it stands", lambda: Path(f"/proc/{old.pid}/stat").read_text().rpartition(") ")[2][0] == "T")
     (new,) = founders(cluster, target, 1, first=1)
     wait_ready(new)
     new.put("other seat", "bob")

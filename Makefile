@@ -14,6 +14,7 @@ PATRONI_READY := $(VENV)/.patroni-ready
 PACKAGE_READY := $(VENV)/.package-ready
 DOCS_READY := $(VENV)/.docs-ready
 ACTIONLINT := $(VENV)/actionlint/bin/actionlint
+WEED := build/seaweedfs/bin/weed
 ROUNDS ?= 20
 SECONDS ?= 60
 SEEDS ?= 0-1999
@@ -69,7 +70,7 @@ clean:          ## Remove the virtual environment and what the tools left
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 ##@ Suites that CI runs too
-.PHONY: slow recipes etcd kubernetes operating package workflow
+.PHONY: slow recipes etcd kubernetes replicas operating package workflow
 
 slow: $(READY) ## The stories that take too long for make test (8 minutes)
 	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
@@ -86,6 +87,11 @@ kubernetes: $(READY) ## Kubernetes' control plane on Quorate through kills, rest
 	@$(RUN) -m bench.needs etcdctl
 	@$(RUN) -m tests.kubernetes.needs
 	@QUORATE_KUBERNETES_SIZE=$(SIZE) $(RUN) -m pytest tests/kubernetes -m kubernetes --quiet --capture=no
+
+replicas: SIZE = full
+replicas: $(READY) $(WEED) ## Identical replicas of the example come and go under bookings; SIZE=short, STAGES="zone zero" (root; micromamba; Debian: iproute2, curl)
+	@$(INSTALL) --editable '.[bookings-tests]'
+	@$(RUN) -m tests.replicas --size $(SIZE) $(STAGES)
 
 operating: $(READY) ## Quorate beside the software of operators (root; Debian: prometheus, etcd-server, etcd-client, nghttp2-client, iproute2, nftables)
 	@$(RUN) -m pytest tests/operating -m "operating and not long" -n 2 --dist loadfile
@@ -153,7 +159,7 @@ patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: R
 
 deployments: $(READY) ## The unit under systemd, the image, compose and Kubernetes (root; Compose 2; Debian: debootstrap, systemd-container, buildah)
 	@$(INSTALL) --editable '.[deploy-tests]'
-	@$(RUN) -m pytest tests/operating/test_systemd.py tests/operating/test_containers.py -m operating
+	@$(RUN) -m pytest tests/operating/test_systemd.py tests/operating/test_containers.py tests/operating/test_replica_recipes.py -m operating
 
 ##@ Benchmarks
 .PHONY: bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-serf failover distance growth scale snapshots gossip-scale
@@ -258,6 +264,9 @@ $(PATRONI_READY): $(READY)
 $(DOCS_READY): $(READY)
 	@$(INSTALL) --editable '.[docs]'
 	@touch $@
+
+$(WEED):
+	@micromamba create -qy -p "$(CURDIR)/build/seaweedfs" --override-channels -c conda-forge seaweedfs=4.18
 
 $(ACTIONLINT): | $(RUN)
 	@micromamba create -qy -p "$(CURDIR)/$(VENV)/actionlint" --override-channels -c conda-forge actionlint=1.7.11

@@ -5,9 +5,10 @@
 #
 # It evicts them, so Kubernetes checks the disruption budget and removes the pod in one step.
 # It may be interrupted and run again. WAIT_S is how many seconds it waits for a pod (900).
+# STATEFULSET names another set, whose budget and label have the same name.
 set -eu
 
-name=quorate
+name=${STATEFULSET:-quorate}
 patience=${WAIT_S:-900}
 # A line for each pod: whether it is ready, its name, id and revision, and since when it is being deleted.
 pods_as='{range .items[*]}ready={.status.conditions[?(@.type=="Ready")].status} {.metadata.name} {.metadata.uid}'

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import shutil
 import signal
 from pathlib import Path
 
@@ -17,15 +18,28 @@ from tests.support.waiting import wait_until
 class Image:
     """files: its root.  config: its user, environment, commands and health check."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, dockerfile=ROOT / "Dockerfile"):
         buildah = ["buildah", f"--root={folder}/images", f"--runroot={folder}/run", "--storage-driver=vfs"]
         base = call(*buildah, "from", "scratch")
         call(*buildah, "add", base, debian(), "/")
         call(*buildah, "commit", "--rm", base, "plain")
         options = ["--isolation=chroot", "--format=docker", "--pull-never", "--build-arg=BASE=localhost/plain"]
-        call(*buildah, "build", *options, "--tag=quorate", ROOT)
+        call(*buildah, "build", *options, f"--file={dockerfile}", "--tag=quorate", ROOT)
         self.config = json.loads(call(*buildah, "inspect", "--type=image", "quorate"))["Docker"]["config"]
         self.files = Path(call(*buildah, "mount", call(*buildah, "from", "--pull-never", "quorate")))
+
+
+def volume(image, path, folder):
+    """A volume as Docker makes it: at first a copy of the image's folder."""
+    if not folder.exists():
+        call("cp", "-a", f"{image.files}{path}", folder)
+    return folder
+
+
+def compose_services(folder):
+    """The services of the compose file in a folder, as Compose reads them."""
+    compose = ["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]
+    return json.loads(call(*compose, "config", "--format=json", cwd=folder))["services"]
 
 
 class Container:
@@ -61,7 +75,8 @@ class Container:
 
     @property
     def init(self):
-        return wait_until("the container runs", lambda: child_of(self.process.pid, self._command[0]))
+        # `quorate run` executes Python anew, and so has its name.
+        return wait_until("the container runs", lambda: child_of(self.process.pid, f"{self._command[0]}|python.*"))
 
     def stop(self, number=signal.SIGTERM):
         """Signal its first process; returns the exit code."""

@@ -13,7 +13,7 @@ import pytest
 import trustme
 import yaml
 
-from tests.operating.containers import Container, Image
+from tests.operating.containers import Container, Image, compose_services, volume
 from tests.operating.debian import call
 from tests.support.command import ROOT, typed
 from tests.support.waiting import wait_until
@@ -36,13 +36,6 @@ def image(tmp_path_factory):
     shutil.rmtree(folder)
 
 
-def volume(image, path, folder):
-    """A volume as Docker makes it: at first a copy of the image's folder."""
-    if not folder.exists():
-        call("cp", "-a", f"{image.files}{path}", folder)
-    return folder
-
-
 def test_the_image_alone(image, hosts, tmp_path):
     """It serves without settings, has no build tools, passes signals on and leaves no zombies."""
     config, host = image.config, hosts.add("alone")
@@ -63,8 +56,7 @@ def test_the_image_alone(image, hosts, tmp_path):
 
 def test_the_compose_file(image, hosts, tmp_path):
     """Up, down, and up again at new addresses; a token made meanwhile opens HTTP."""
-    compose = ["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]
-    services = json.loads(call(*compose, "config", "--format=json", cwd=ROOT / "deploy/container"))["services"]
+    services = compose_services(ROOT / "deploy/container")
     servers = {}
     for name, service in services.items():
         command = (service["entrypoint"] or image.config["Entrypoint"]) + (service["command"] or image.config["Cmd"])

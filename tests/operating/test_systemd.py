@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import sys
 from contextlib import ExitStack
 
@@ -11,6 +12,7 @@ import trustme
 
 from tests.operating.debian import call, debian
 from tests.operating.hosts import child_of
+from tests.replicas.recipe import RECIPES
 from tests.support.command import ROOT
 from tests.support.waiting import wait_until
 
@@ -197,3 +199,47 @@ def test_the_watchdog_ends_a_hung_loop(boot):
     one.becomes("NRestarts", "1")
     one.becomes("ActiveState", "active")
     assert re.search(r'(?s)Watchdog timeout.*stuck.py", line 4 in read', one.journal())
+
+
+def test_the_unit_of_the_application(hosts, root, tmp_path):
+    """Installed as its comment says.  A booking outlasts a reload, restarts, a kill, and a reboot of all hosts."""
+    own = tmp_path / "root"
+    call("cp", "-a", root, own)
+    for folder in ("deploy/replicas", "examples/bookings"):
+        shutil.copytree(ROOT / folder, own / "checkout" / folder)
+    *install, enable = re.findall(r"^#   (.*)", (RECIPES / "bookings.service").read_text("utf-8"), re.MULTILINE)
+    # The hosts share no folder and have no bucket here: make replicas tries the backups.
+    prepare = "cd /checkout; /opt/quorate/bin/quorate keys generate cluster.key; echo QUORATE_BACKUP_TO= >bucket.env"
+    # pip needs the name service that the root was made with, and the hosts must have none.
+    shutil.copy(debian() / "etc/resolv.conf", own / "etc")
+    script = "\n".join([prepare, *install, ": >/etc/resolv.conf"]).replace("'.[s3]'", '"$(echo /root/*.whl)[s3]"')
+    call("chroot", own, "env", "-i", "PATH=/usr/sbin:/usr/bin", "sh", "-ec", script)
+
+    def book(machine, guest):
+        def look():
+            seat = f'-X PUT --json \'{{"email": "{guest}@example.org"}}\' 127.0.0.1:8000/shows/1/seats/A7'
+            status = machine.run(f"curl -f 127.0.0.1:8000/ready; curl -o /dev/null -w '%{{http_code}}' {seat}").out
+            return status in ("200", "409") and int(status)
+
+        return wait_until(f"{machine.host.name} answers", look)
+
+    with ExitStack() as stack:
+        stack.callback(call, "rm", "-rf", own)
+        one, two, three = machines = [Machine(hosts.add(name), own, tmp_path, stack) for name in ("a", "b", "c")]
+        stack.callback(lambda: print(one.run("journalctl --unit bookings --output cat").out))
+        for machine in machines:
+            (machine.files / "etc/hosts").write_text("".join(f"{m.host.address} app.internal\n" for m in machines))
+            machine.sh(f"echo multi on >/etc/host.conf; systemd-analyze verify bookings.service; {enable}")
+        assert book(one, "ann") == 200
+
+        for machine, action in ((one, "reload"), (two, "restart"), (three, "kill --signal KILL")):
+            assert book(machine, "bob") == 409
+            machine.sh(f"systemctl {action} bookings")
+            assert book(machine, "bob") == 409
+        for machine in machines:
+            machine.shut_down()
+        for machine in machines:
+            machine.boot()
+        assert [book(machine, "bob") for machine in machines] == [409] * 3
+        journal = two.sh("journalctl --unit bookings --output cat")
+        assert not re.search("chmod|Traceback|Failed with result", journal)

@@ -32,6 +32,7 @@ LINES = [
 OPTIONS_OF_OTHERS = {
     "--initial-cluster",
     "--preload",
+    "--scale",
     "--threads",
     "--wait",
     "--workers",

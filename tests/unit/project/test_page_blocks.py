@@ -162,6 +162,12 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/reference-config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
     "docs/reference-http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
+    "docs/replicas.md": {
+        # make replicas runs the Dockerfile's lines.
+        "Deploying an application": [
+            "unit/project/test_replica_recipes.py::test_the_page_shows_the_last_lines_of_the_dockerfile"
+        ],
+    },
     "docs/replicated.md": {
         "Replicated classes": [REPLICATED],
         "Queues": ["unit/quorate/replicated/test_queues.py::test_the_manuals_command_drops_only_an_unreadable_item"],

@@ -1,0 +1,37 @@
+# The booking example, with a Quorate server in every replica. At the top of the checkout:
+#
+#   docker build --file deploy/replicas/Dockerfile --tag bookings .
+#
+# For your own application, copy the last three lines, and add quorate-ha[s3] to its requirements.
+ARG BASE=debian:bookworm-slim
+
+FROM ${BASE} AS python
+RUN apt-get update \
+    && DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends ca-certificates python3 \
+    && apt-get clean && rm -rf /var/lib/apt/lists/*
+
+FROM python AS build
+RUN apt-get update && apt-get install --yes --no-install-recommends python3-pip
+COPY . /source
+RUN python3 -m venv --without-pip /opt/bookings \
+    && python3 -m pip --python /opt/bookings/bin/python install --no-cache-dir "/source[s3]" \
+        --requirement /source/deploy/replicas/requirements.txt
+
+FROM python
+RUN useradd --uid 7946 --user-group --home-dir /var/lib/bookings --shell /usr/sbin/nologin bookings \
+    && install --directory --owner bookings --group bookings /var/lib/bookings /var/backups/bookings /run/secrets
+COPY --from=build /opt/bookings /opt/bookings
+COPY examples/bookings /opt/bookings/src/examples/bookings
+COPY deploy/replicas/app.py /opt/bookings/src/app.py
+ENV PATH=/opt/bookings/bin:/usr/bin:/bin PYTHONPATH=/opt/bookings/src
+ENV GUNICORN_CMD_ARGS="--bind 0.0.0.0:8000 --worker-class uvicorn_worker.UvicornWorker" WEB_CONCURRENCY=2
+USER 7946:7946
+# The server keeps its data in quorate-data, below this folder.
+WORKDIR /var/lib/bookings
+VOLUME /var/lib/bookings
+EXPOSE 8000 7946
+HEALTHCHECK --interval=10s --timeout=10s --start-period=120s CMD ["quorate", "health", "--ready"]
+
+ENV QUORATE_BIND=0.0.0.0:7946 QUORATE_PEER=app.internal:7946 QUORATE_BOOTSTRAP_EXPECT=3
+ENV QUORATE_KEY=/run/secrets/quorate QUORATE_LEAVE_ON_STOP=true QUORATE_BACKUP_TO=s3://bucket/app
+CMD ["quorate", "run", "--", "gunicorn", "app:app"]

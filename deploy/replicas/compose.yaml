@@ -1,0 +1,46 @@
+# Identical replicas of the booking example on one machine. In this folder:
+#
+#   docker compose up --wait --scale app=3
+#   docker compose port --index 1 app 8000        shows where to open the page
+#   docker compose up --wait --scale app=7
+#
+# `docker compose down` ends with a final backup, and the next `up` restores it. A first start needs three replicas.
+# `docker compose down --volumes` deletes the backups and the key too.
+name: bookings
+
+x-container: &container
+  build: {context: ../.., dockerfile: deploy/replicas/Dockerfile}
+  read_only: true
+  tmpfs: [/tmp]
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+
+services:
+  # Makes the cluster's key once, in a volume: the image's user could not read a private file of the host.
+  key:
+    <<: *container
+    command: [sh, -ec, "test -e /run/secrets/quorate || quorate keys generate /run/secrets/quorate"]
+    volumes: ["key:/run/secrets"]
+    network_mode: none
+    healthcheck: {disable: true}
+  app:
+    <<: *container
+    depends_on:
+      key: {condition: service_completed_successfully}
+    scale: 3
+    # One name for all replicas, ready or not.
+    networks:
+      default: {aliases: [app.internal]}
+    ports: ["127.0.0.1::8000"]
+    environment:
+      # A volume ends with this machine. For a bucket, give its URL here, with AWS_ACCESS_KEY_ID and so on.
+      QUORATE_BACKUP_TO: /var/backups/bookings
+      # A little less than stop_grace_period.
+      QUORATE_GRACE: "25"
+    volumes: ["key:/run/secrets:ro", "backups:/var/backups/bookings"]
+    restart: unless-stopped
+    stop_grace_period: 30s
+
+volumes:
+  key:
+  backups:

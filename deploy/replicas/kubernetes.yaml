@@ -1,0 +1,137 @@
+# Identical replicas of the booking example, without volumes.
+# Push the Dockerfile's image to your registry, and put its name and
+# your bucket below. bucket.env has lines such as AWS_ACCESS_KEY_ID=... Keep cluster.key: the backups belong to it.
+#
+#   quorate keys generate cluster.key
+#   kubectl create secret generic bookings-key --from-file=quorate=cluster.key
+#   kubectl create secret generic bookings-bucket --from-env-file=bucket.env
+#   kubectl apply -f kubernetes.yaml
+#
+# Update:   kubectl apply -f kubernetes.yaml
+# Scale:    kubectl scale deployment bookings --replicas 7. After zero, it takes three to come back.
+
+# One name for all replicas.
+apiVersion: v1
+kind: Service
+metadata:
+  name: bookings-peers
+spec:
+  clusterIP: None
+  # No replica is ready before it has found the others.
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: bookings}
+  ports:
+    - {name: quorate, port: 7946}
+---
+# For guests: it leads to ready replicas only.
+apiVersion: v1
+kind: Service
+metadata:
+  name: bookings
+spec:
+  selector: {app.kubernetes.io/name: bookings}
+  ports:
+    - {name: http, port: 80, targetPort: http}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: bookings
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: bookings}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: bookings
+spec:
+  replicas: 3
+  # An old pod stops only when a new one is ready.
+  strategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  selector:
+    matchLabels: {app.kubernetes.io/name: bookings}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: bookings}
+    spec:
+      # It has to cover preStop and QUORATE_GRACE.
+      terminationGracePeriodSeconds: 30
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        fsGroup: 7946
+        # Otherwise each start would open the data to the group.
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: bookings}
+          matchLabelKeys: [pod-template-hash]
+        # DoNotSchedule would insist on zones, but leave pods pending on nodes that have none.
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: bookings}
+          matchLabelKeys: [pod-template-hash]
+      containers:
+        - name: app
+          image: localhost/bookings
+          imagePullPolicy: IfNotPresent
+          # The other settings, and the command, are those of the image.
+          env:
+            - {name: QUORATE_PEER, value: "bookings-peers:7946"}
+            - {name: QUORATE_BACKUP_TO, value: "s3://bucket/app"}
+            - {name: QUORATE_GRACE, value: "25"}
+            # Spreads the votes of more than five replicas. It is empty unless Kubernetes copies the node's label to
+            # the pod (the feature PodTopologyLabelsAdmission).
+            - name: ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            - {name: QUORATE_TAG, value: "zone=$(ZONE)"}
+          envFrom:
+            - secretRef: {name: bookings-bucket}
+          ports:
+            - {name: http, containerPort: 8000}
+            - {name: quorate, containerPort: 7946}
+          # The page needs no quorum, which no restart would bring back.
+          startupProbe:
+            httpGet: {path: /, port: http}
+            periodSeconds: 3
+            failureThreshold: 200
+          livenessProbe:
+            httpGet: {path: /, port: http}
+            periodSeconds: 20
+            timeoutSeconds: 10
+          readinessProbe:
+            httpGet: {path: /ready, port: http}
+            periodSeconds: 2
+            timeoutSeconds: 5
+          # The service takes a moment to stop sending guests.
+          lifecycle:
+            preStop: {sleep: {seconds: 3}}
+          # docs/limits.md has the memory for a larger store. A limit on CPU would delay heartbeats.
+          resources:
+            requests: {cpu: 250m, memory: 1Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/bookings}
+            - {name: key, mountPath: /run/secrets, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        - name: key
+          secret: {secretName: bookings-key, defaultMode: 0440}
+        - name: tmp
+          emptyDir: {}
+        - name: data
+          emptyDir: {}

@@ -1,0 +1,171 @@
+"""A platform that knows nothing of Quorate: it starts containers, keeps one name for them, probes, and signals."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+from collections import Counter
+from contextlib import suppress
+from http.client import HTTPException
+from itertools import count
+from pathlib import Path
+
+from tests.bookings.guests import request
+from tests.operating.hosts import Hosts
+from tests.replicas.recipe import COMMAND, VARIABLES
+from tests.support.waiting import wait_until
+
+NAME, PORT = VARIABLES["QUORATE_PEER"].split(":")
+ZONES = "abc"
+GRACE_S = 60
+READY_S = 300
+
+
+class Replica:
+    """A container: a network, process ids, mounts, a host name and a disk of its own, and no capabilities."""
+
+    def __init__(self, host, zone, disk, key, variables):
+        self.host, self.name, self.zone, self.disk = host, host.name, zone, disk
+        self._key, self._variables = key, variables
+        self.server = f"{host.address}:{PORT}"
+        (disk / "tmp").mkdir(parents=True)
+
+    def start(self):
+        secret = Path(VARIABLES["QUORATE_KEY"])
+        variables = self._variables | {"HOME": self.disk, "TMPDIR": self.disk / "tmp"}
+        command = ["setpriv", "--nnp", "--bounding-set=-all", "env", "-i", f"--chdir={self.disk}"]
+        command += [*(f"{name}={value}" for name, value in variables.items()), *COMMAND]
+        script = f"mount -t tmpfs none /run; install -D -m 400 {self._key} {secret}; exec {shlex.join(command)}"
+        self.process = self.host.spawn("unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", script)
+
+    def signal(self, number):
+        """Signal its process 1, unless that has ended."""
+        pid = self.process.pid
+        while self.process.poll() is None:
+            with suppress(ProcessLookupError, FileNotFoundError, ValueError):
+                os.kill(int(Path(f"/proc/{pid}/task/{pid}/children").read_text()), number)
+                return
+
+    def inside(self, *command):
+        """Run a command among its mounts."""
+        namespaces = f"/proc/{self.process.pid}/ns"
+        subprocess.run(
+            ["nsenter", f"--mount={namespaces}/mnt", f"--pid={namespaces}/pid_for_children", *command], check=True
+        )
+
+    def kill(self):
+        self.signal(signal.SIGKILL)
+        self.process.wait(GRACE_S)
+
+    def ask(self, method, path, body=None):
+        """The application's status and text; 503 for no answer."""
+        try:
+            return request(f"{self.host.address}:8000", method, path, body)
+        except (OSError, HTTPException) as error:
+            return 503, repr(error)
+
+    def is_ready(self):
+        return self.ask("GET", "/ready")[0] == 200
+
+
+class Fleet:
+    """The replicas.  It needs root, and moves this process into their closed network for good."""
+
+    def __init__(self, folder, stack, key, variables):
+        self.network = Hosts(folder, stack)
+        self.own_address = self.network.enter()
+        self.folder, self.key, self.variables = folder, key, variables
+        self.running = []
+        """Those that the name stands for, ready or not, oldest first."""
+        self.balanced = []
+        """Those that have passed the probe, and get the guests."""
+        self._numbers = count(1)
+
+    def _create(self, number, zones=ZONES, **variables):
+        """Containers with new names, new addresses and empty disks, in the emptiest zones."""
+        made = []
+        for _ in range(number):
+            host = self.network.add(f"app-{next(self._numbers)}")
+            zone = min(zones, key=Counter(one.zone for one in self.running + made).__getitem__)
+            made.append(Replica(host, zone, self.folder / host.name, self.key, self.variables | variables))
+        return made
+
+    def start(self, number, zones=ZONES, **variables):
+        """Start so many at once."""
+        replicas = self._create(number, zones, **variables)
+        for replica in replicas:
+            self._publish([*self.running, replica])
+            replica.start()
+        return replicas
+
+    def start_apart(self, number):
+        """Start replicas that exchange no packet with the others, and have a name service of their own."""
+        replicas, names = self._create(number), self.folder / "hosts-apart"
+        names.write_text("".join(f"{one.host.address} {NAME} {one.name}\n" for one in replicas))
+        for replica in replicas:
+            # Packets for an address that nobody has are lost without a word, as in a partition.
+            nobody = "lladdr 02:00:00:00:00:00 dev eth0"
+            replica.host.sh("\n".join(f"ip neighbour replace {one.host.address} {nobody}" for one in self.running))
+            replica.host.sh(f"mount --bind {names} /etc/hosts")
+            replica.start()
+        self._publish(self.running + replicas)
+        return replicas
+
+    def reunite(self, replicas):
+        """Mend the network and the name service."""
+        for one in replicas:
+            one.host.sh("ip neighbour flush dev eth0 nud permanent")
+            one.inside("umount", "--no-mtab", "--lazy", "/etc/hosts")
+
+    def admit(self, replicas):
+        """Wait for their probes, and send them guests."""
+
+        def look():
+            for one in replicas:
+                assert one.process.poll() is None, f"{one.name} has ended with code {one.process.returncode}"
+                if one not in self.balanced and one.is_ready():
+                    self.balanced = [*self.balanced, one]
+            return set(replicas) <= set(self.balanced)
+
+        wait_until(f"{', '.join(one.name for one in replicas)} are ready", look, READY_S)
+
+    def scale(self, number, **variables):
+        """Start new replicas, or stop the oldest, all at once."""
+        if number > len(self.running):
+            self.admit(self.start(number - len(self.running), **variables))
+        else:
+            self.stop(self.running[: len(self.running) - number])
+
+    def stop(self, replicas):
+        """SIGTERM for all at once.  Each has to end well within the grace."""
+        self.balanced = [one for one in self.balanced if one not in replicas]
+        for one in replicas:
+            one.signal(signal.SIGTERM)
+        for one in replicas:
+            with suppress(subprocess.TimeoutExpired):
+                one.process.wait(GRACE_S)
+        codes = {one.name: one.process.poll() for one in replicas}
+        assert set(codes.values()) <= {0}, f"the exit codes after SIGTERM are {codes}"
+        self.remove(replicas)
+
+    def unplug(self, replicas):
+        """From now on they answer no packet."""
+        self.balanced = [one for one in self.balanced if one not in replicas]
+        self.network.switch.sh("\n".join(f"ip link set {one.name} nomaster" for one in replicas))
+
+    def remove(self, replicas):
+        """Kill what still runs, and take their addresses and disks away."""
+        for one in replicas:
+            one.signal(signal.SIGKILL)
+        self.unplug(replicas)
+        self._publish([one for one in self.running if one not in replicas])
+        for one in replicas:
+            one.process.wait(GRACE_S)
+            shutil.rmtree(one.disk)
+
+    def _publish(self, replicas):
+        self.running = replicas
+        self.network.publish({NAME: [one.host for one in replicas]} | {one.name: [one.host] for one in replicas})

@@ -1,0 +1,198 @@
+"""What a platform does to replicas, stage by stage.  Nobody runs a command of Quorate's meanwhile."""
+
+from __future__ import annotations
+
+import io
+from contextlib import contextmanager
+
+from actors.backups.mark_actor import STALE_S
+from storage.backup.file_format import BackupReader
+from tests.replicas.fleet import READY_S, ZONES
+from tests.replicas.ledger import LOST, NOT_THE_BACKUP, SEATS, SECOND_CLUSTER, SOLD_TWICE, BrokenPromiseError, ids_of
+from tests.support.waiting import pass_time, wait_until
+
+FAILS_AT_IMPORT = {"PYTHONPATH": "/nonexistent"}
+CUT_OFF_S = 2 * STALE_S["lan"] + 10
+
+
+class Trial:
+    """Each stage begins with any number of replicas, and ends with ready ones."""
+
+    def __init__(self, fleet, ledger, bucket, is_short):
+        self._fleet, self._ledger, self._bucket, self._is_short = fleet, ledger, bucket, is_short
+
+    @contextmanager
+    def _under_bookings(self, replicas=3):
+        with self._ledger.booking():
+            if replicas:
+                self._fleet.scale(replicas)
+                self._ledger.wait_for_bookings()
+            yield
+            self._ledger.wait_for_bookings()
+        self._ledger.check()
+
+    def five(self):
+        """Five start at once, although three are expected."""
+        with self._under_bookings(0):
+            self._fleet.scale(5)
+
+    def surge(self):
+        """A new replica starts, and an old one stops as soon as that is ready, until all are new."""
+        with self._under_bookings():
+            for old in self._fleet.running[: 1 if self._is_short else None]:
+                self._fleet.scale(4)
+                self._fleet.stop([old])
+
+    def blue_green(self):
+        """Three new replicas start, and the three old ones stop at once."""
+        with self._under_bookings():
+            self._fleet.scale(6)
+            self._fleet.scale(3)
+
+    def scale(self):
+        """3, 7, 2, 3."""
+        with self._under_bookings():
+            for number in (7, 2, 3):
+                self._fleet.scale(number)
+                self._ledger.wait_for_bookings()
+
+    def crash_loop(self):
+        """A release whose application cannot start, then a replica that is killed whenever it has joined."""
+        fleet, rounds = self._fleet, 1 if self._is_short else 3
+        with self._under_bookings():
+            for _ in range(rounds):
+                (broken,) = fleet.start(1, **FAILS_AT_IMPORT)
+                assert broken.process.wait(READY_S) != 0, "the application's failure is not the container's"
+                broken.start()
+                assert broken.process.wait(READY_S) != 0
+                fleet.remove([broken])
+            fleet.remove([self._leader()])
+            for _ in range(rounds):
+                (doomed,) = fleet.start(1)
+                self._wait_joined(doomed)
+                doomed.kill()
+                doomed.start()
+                self._wait_joined(doomed)
+                fleet.remove([doomed])
+                self._ledger.wait_for_bookings()
+            fleet.scale(3)
+
+    def zone(self):
+        """The leader's zone goes silent.  The name lists its replicas until their replacements are ready."""
+        fleet = self._fleet
+        with self._under_bookings():
+            if not self._is_short:
+                fleet.scale(5)
+            zone = self._leader().zone
+            lost = [one for one in fleet.running if one.zone == zone]
+            assert 2 * len(lost) < len(fleet.running), "the platform has not spread the replicas"
+            fleet.unplug(lost)
+            for one in lost:
+                one.kill()
+            self._ledger.wait_for_bookings()
+            fleet.admit(fleet.start(len(lost), ZONES.replace(zone, "")))
+            fleet.remove(lost)
+
+    def cut_off(self):
+        """Three new replicas reach the bucket and each other, and their name lists no others.  They have to wait."""
+        fleet = self._fleet
+        with self._under_bookings():
+            old = fleet.running
+            new = fleet.start_apart(3)
+            pass_time(CUT_OFF_S)
+            assert not any(one.is_ready() for one in new), "replicas that are cut off are ready"
+            fleet.reunite(new)
+            fleet.admit(new)
+            fleet.stop(old)
+
+    def zero(self):
+        """All stop at once, their disks are deleted, and three new ones start."""
+        with self._under_bookings():
+            self._fleet.scale(0)
+            self._come_back()
+
+    def zero_in_turn(self):
+        """The same, but each stops after the one before has ended."""
+        with self._under_bookings():
+            for number in (2, 1, 0):
+                self._fleet.scale(number)
+            self._come_back()
+
+    def kill(self, **variables):
+        """SIGKILL for all, and their disks are deleted.  Exactly the last backup comes back."""
+        fleet, ledger = self._fleet, self._ledger
+        if not self._last_backup():
+            self.zero()
+        with ledger.booking():
+            fleet.scale(3)
+            ledger.wait_for_bookings()
+            fleet.remove(fleet.running)
+        saved = self._last_backup()
+        assert all(ledger.confirmed.get(seat, found) == found for seat, found in saved.items())
+        ledger.confirmed = dict(saved)
+        with ledger.booking(guests=0):
+            self._come_back(**variables)
+        if differing := sorted(ledger.stored().items() ^ saved.items()):
+            raise BrokenPromiseError({NOT_THE_BACKUP: differing})
+        with self._under_bookings():
+            pass
+
+    def kill_after_schedule(self):
+        """The same after scheduled backups, for which these replicas alone get a short interval."""
+        with self._under_bookings():
+            self._fleet.scale(0)
+            self._come_back(QUORATE_BACKUP_EVERY="5s")
+            for _ in range(2):
+                self._ledger.wait_for_bookings()
+                sold = set(self._ledger.confirmed)
+                wait_until("a backup", lambda sold=sold: pass_time(1) or sold <= self._last_backup().keys())
+        self.kill()
+
+    def controls(self):
+        """Wrong settings break each promise, and the checks have to notice.  This spoils the store, so it is last."""
+        fleet, ledger = self._fleet, self._ledger
+        elsewhere = {"QUORATE_BACKUP_TO": fleet.variables["QUORATE_BACKUP_TO"] + "-elsewhere"}
+        alone = {"QUORATE_PEER": "", "QUORATE_BOOTSTRAP_EXPECT": "1", "QUORATE_BACKUP_TO": ""}
+        with _breaking(NOT_THE_BACKUP):
+            self.kill(**elsewhere)
+        with _breaking(LOST):
+            ledger.check()
+        ledger.confirmed, ledger.faults[SOLD_TWICE] = ledger.stored(), []
+        with _breaking(SOLD_TWICE, SECOND_CLUSTER), self._under_bookings():
+            fleet.start(1, **alone)
+            wait_until("the stray sells a seat", lambda: ledger.faults[SOLD_TWICE], READY_S)
+            wait_until("its cluster is known", lambda: len(ledger.clusters) > 1)
+
+    def _come_back(self, **variables):
+        assert len(self._ledger.clusters) <= 1, self._ledger.clusters
+        self._ledger.clusters = {}
+        self._fleet.scale(3, **variables)
+
+    def _wait_joined(self, replica):
+        wait_until(f"{replica.name} has joined", lambda: self._ledger.status_of(replica).get("leader"), READY_S)
+
+    def _leader(self):
+        def look():
+            leading = (one for one in self._fleet.running if self._ledger.status_of(one).get("role") == "leader")
+            return next(leading, None)
+
+        return wait_until("a leader", look)
+
+    def _last_backup(self):
+        """Its bookings.  All replicas have this machine's clock, so the time in a backup's head tells the order."""
+        readers = [BackupReader(io.BytesIO(content), name) for name, content in self._bucket.backups().items()]
+        if not readers:
+            return {}
+        last = max(readers, key=lambda one: one.head.made_at)
+        return ids_of(value for pairs in last.pairs() for key, value in pairs if key.startswith(SEATS))
+
+
+@contextmanager
+def _breaking(*promises):
+    try:
+        yield
+    except BrokenPromiseError as error:
+        if error.promises >= set(promises):
+            return
+        raise
+    raise AssertionError(f"the checks have not noticed that {' and '.join(promises)}")

@@ -1,0 +1,30 @@
+"""The recipes in deploy/replicas agree with their Dockerfile, whose lines `make replicas` tries."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+from tests.replicas.recipe import COMMAND, RECIPES, VARIABLES
+from tests.support.pages import blocks
+
+
+def test_the_page_shows_the_last_lines_of_the_dockerfile() -> None:
+    """They have all of its settings for Quorate."""
+    (shown,) = (block.text for block in blocks("docs/replicas.md") if block.language == "dockerfile")
+
+    assert (RECIPES / "Dockerfile").read_text("utf-8").strip().endswith(shown.strip())
+    assert set(re.findall(r"QUORATE_\w+", shown)) == {name for name in VARIABLES if name.startswith("QUORATE_")}
+
+
+def test_the_unit_has_the_variables_and_the_command_of_the_image() -> None:
+    """Only the key, the home folder and the grace are systemd's."""
+    unit = (RECIPES / "bookings.service").read_text("utf-8")
+    words = shlex.split(" ".join(re.findall(r"^Environment=(.*)", unit, re.MULTILINE)))
+
+    assert dict(word.split("=", 1) for word in words) == VARIABLES | {
+        "QUORATE_KEY": "%d/quorate",
+        "HOME": "%S/bookings",
+        "QUORATE_GRACE": "25",
+    }
+    assert f"\nExecStart=/opt/bookings/bin/{shlex.join(COMMAND)}\n" in unit

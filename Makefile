@@ -89,7 +89,7 @@ kubernetes: $(READY) ## Kubernetes' control plane on Quorate through kills, rest
 	@QUORATE_KUBERNETES_SIZE=$(SIZE) $(RUN) -m pytest tests/kubernetes -m kubernetes --quiet --capture=no
 
 replicas: SIZE = full
-replicas: $(READY) $(WEED) ## Identical replicas of the example come and go under bookings; SIZE=short, STAGES="zone zero" (root; micromamba; Debian: iproute2, curl)
+replicas: $(READY) $(WEED) ## Identical replicas of the example come and go under bookings; SIZE=short, STAGES="zone zero" (root; micromamba; Debian: iproute2)
 	@$(INSTALL) --editable '.[bookings-tests]'
 	@$(RUN) -m tests.replicas --size $(SIZE) $(STAGES)
 

@@ -110,6 +110,7 @@ ROWS: Final = {
     "Access": [
         _plot("Certificate expires in", "s", f"quorate_tls_expiry_timestamp_seconds{_CHOSEN} - time()"),
         _plot("Last backup", "dateTimeFromNow", _LAST_BACKUP_MS, "cluster"),
+        _graph("Backups fail", "short", "backup_failing"),
         _graph("Operators' changes", "ops", "audit_changes"),
     ],
 }

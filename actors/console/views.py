@@ -128,6 +128,7 @@ def status_view(status: Row) -> str:
             ("http", f"https://{http}" if http and tls else http or "off"),
             *([("tls", tls["fault"] or expiry)] if tls else ()),
             *([("tokens", status["http_tokens_fault"])] if status.get("http_tokens_fault") else ()),
+            *([("backups", _backups(status["backups"]))] if status.get("backups") else ()),
             ("console", status.get("monitor_port") or "off"),
             ("data", status.get("data_dir")),
             ("up", _duration(status.get("uptime_s"))),
@@ -136,6 +137,11 @@ def status_view(status: Row) -> str:
             *(_releases(status["servers"], status["upgrade"]) if "servers" in status else ()),
         ]
     )
+
+
+def _backups(backups: Row) -> str:
+    latest = f"the latest is {backups['latest']}" if backups["latest"] else "none is known"
+    return f"FAILING: {backups['error']}; {latest}" if backups["error"] else f"to {backups['target']}; {latest}"
 
 
 def _store(status: Row) -> str:

@@ -1,19 +1,19 @@
-"""The command `backup`: write all keys to a file, once or again and again.
+"""The command `backup`: write all keys to a file, a folder or a bucket, once or again and again.
 
 backup_source.py reads the keys.  The format of the file is in storage/backup/file_format.py.
 """
 
 from __future__ import annotations
 
+import asyncio
 import fcntl
 import os
 import signal
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from errno import EINVAL, ENOLCK, ENOSYS, ENOTSUP
-from functools import partial
 from pathlib import Path
 from threading import Event
 from typing import Any, Final
@@ -22,11 +22,16 @@ import click
 from msgspec import to_builtins
 
 from commands.backups.backup_source import Source
+from commands.backups.places import OutputPlace, backups_at, scratch_file, split, upload
 from commands.common.atomic_file import sync_name, whole_file
 from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
-from quorate.settings.option_types import STDIO, Choice, OutputPath, Seconds
+from quorate.settings.option_types import STDIO, Choice, Seconds
+from storage.backup.catalog import Backup, name_of
 from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head, Staleness
+from storage.backup.folder_target import FolderTarget
+from storage.backup.location import Bucket
+from storage.backup.target import Target, TargetError
 from storage.disk.sqlite_file import sync
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
@@ -35,22 +40,22 @@ from transport.util.text import amount, counted, escaped
 
 RETRY_S: Final = 30.0
 _DRAFT: Final = ".quorate-backup"
-_ANY_TIME: Final = f"{'[0-9]' * 8}T{'[0-9]' * 6}Z"
 
 
 @click.command()
-@click.argument("file", type=OutputPath(allow_dash=True), metavar="FILE|DIR")
+@click.argument("file", type=OutputPlace(allow_dash=True), metavar="FILE|DIR|URL")
 @click.option(
     "--every",
     type=Seconds(1, 366 * 86_400),
-    help="Write into DIR at this interval, such as 1h, until stopped.  A restart keeps the schedule, and a failed "
-    f"backup is tried again within {RETRY_S:g} s.",
+    help="Write into DIR or URL at this interval, such as 1h, until stopped.  A restart keeps the schedule, and a "
+    f"failed backup is tried again within {RETRY_S:g} s.",
 )
 @click.option(
     "--keep",
     type=click.IntRange(min=1),
     metavar="N",
-    help="After a good backup into DIR, remove all but the N newest of this cluster.  [default: keep all]",
+    help="After a good backup into DIR or URL, remove all but the N newest that this command has made of this "
+    "cluster.  [default: keep all]",
 )
 @click.option(
     "--state",
@@ -66,19 +71,20 @@ _ANY_TIME: Final = f"{'[0-9]' * 8}T{'[0-9]' * 6}Z"
     "quorum.  The command says what that may lack, and marks the file.",
 )
 @remote_command()
-def backup(remote: Remote, file: str, every: float | None, keep: int | None, state: bool, consistency: str) -> None:
+def backup(
+    remote: Remote, file: str | Bucket, every: float | None, keep: int | None, state: bool, consistency: str
+) -> None:
     """Write all keys and their values to FILE (- for stdout).
 
     They are as they were at one revision.  The file gets its name once it is on disk, and was read back and checked.
-    With --every or --keep it is DIR/quorate-TIME-CLUSTER.backup, with the time in UTC.  --address can name several
-    servers, with commas between, in case one is down.
+    In a folder, or at s3://BUCKET/PREFIX, it is quorate-TIME-CLUSTER.backup, with the time in UTC.  A URL that ends in
+    .backup names the file.  --address can name several servers, with commas between, in case one is down.
 
     For a program's own state machine, it writes the snapshot at one index of the log.
     """
-    if (every or keep) and (file == STDIO or os.path.isfile(file)):
+    is_file = bool(split(file)[1]) if isinstance(file, Bucket) else file == STDIO or os.path.isfile(file)
+    if (every or keep) and is_file:
         raise click.UsageError(f"--every and --keep need a folder, and {file} is none")
-    if not (every or keep) and file != STDIO and os.path.isdir(file):
-        raise click.UsageError(f"{file} is a directory: name a file, or give --keep or --every")
     source, stopped = Source(remote, of_state=state or None, is_stale=consistency == STALE), Event()
 
     def stop(number: int, _frame: object) -> None:
@@ -88,12 +94,15 @@ def backup(remote: Remote, file: str, every: float | None, keep: int | None, sta
     before = signal.signal(signal.SIGTERM, stop)
     try:
         if every:
-            for pause_s in _rounds(remote, source, Path(file), every, keep):
+            for pause_s in _rounds(remote, source, file, every, keep):
                 if stopped.is_set():
                     break
                 time.sleep(pause_s)
         else:
-            made = _add(source, Path(file), keep) if keep else report_of(file, _write(source, file))
+            if isinstance(file, Bucket) or keep or (not is_file and os.path.isdir(file)):
+                made = _add(source, file, keep)
+            else:
+                made = report_of(file, _write(source, file))
             source.report_done()
             # The backup itself may be on stdout.
             remote.show(made, _line, err=file == STDIO)
@@ -111,37 +120,66 @@ def _write(source: Source, name: str) -> BackupWriter:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, not the cache
             file.seek(0)
             BackupReader(file, f"what was written to {name}").check()
+    _warn(source, written)
+    return written
+
+
+def _warn(source: Source, written: BackupWriter) -> None:
     warn_of_marks(written.head)
     if not source.knows_leases:
         say("the servers did not say which keys have a lease: a restore makes such keys permanent", err=True)
     if source.left_out:
         say(f"the backup has only the keys of {source.left_out}: --state saves its whole snapshot", err=True)
-    return written
 
 
-def _add(source: Source, folder: Path, keep: int | None) -> dict[str, Any]:
-    """Add a backup to a folder, then remove the oldest."""
+def _add(source: Source, place: str | Bucket, keep: int | None) -> dict[str, Any]:
+    """Add a backup to a bucket or a folder, then remove the oldest."""
+    if isinstance(place, Bucket):
+        target, name = split(place)
+        backups_at(target)  # so that a wrong URL fails before the store is read
+        with scratch_file() as file:
+            written = source.write(file)
+            name = name or name_of(written.head)
+            upload(target, name, file)
+        _warn(source, written)
+        _prune(target, written.head, keep)
+        return report_of(f"{target}/{name}", written)
+    folder = Path(place)
     with _locked(folder):
         for unfinished in folder.glob(f".{_DRAFT}.*.part"):
             unfinished.unlink()
         written = _write(source, str(folder / _DRAFT))
-        cluster_id, when = written.head.cluster_id, time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(written.head.made_at))
-        name = partial(_name, cluster_id=cluster_id, source=source, is_in_doubt=bool(written.head.doubt))
-        path = (folder / _DRAFT).replace(folder / name(when))
+        path = (folder / _DRAFT).replace(folder / name_of(written.head))
         sync(folder)
-        # Only this cluster's: a new, empty cluster at the old address must not push out the backups that it needs.
-        others = sorted(set(folder.glob(name(_ANY_TIME))) - {path}, reverse=True)
-        for old in others[keep - 1 :] if keep else ():
-            old.unlink()
+        _prune(FolderTarget(folder), written.head, keep)
     return report_of(str(path), written)
 
 
-def _rounds(remote: Remote, source: Source, folder: Path, every_s: float, keep: int | None) -> Iterator[float]:
+def _prune(target: Target, added: Head, keep: int | None) -> None:
+    if keep:
+        alike = _alike(target, added.cluster_id, is_stale=bool(added.stale), is_in_doubt=bool(added.doubt))
+        others = [one for one in reversed(alike) if one.name != name_of(added)]
+        for old in others[keep - 1 :]:
+            asyncio.run(target.delete(old.name))
+
+
+def _alike(target: Target, cluster_id: str, *, is_stale: bool, is_in_doubt: bool = False) -> list[Backup]:
+    """This command's backups of one cluster and with the same marks, the latest last.
+
+    A new, empty cluster at the old address must not push out the backups that it needs, nor a cut-off or damaged server
+    better ones.  The numbered backups are the servers' own.
+    """
+    own = (one for one in backups_at(target) if not one.number and one.is_of(cluster_id))
+    return [one for one in own if (one.is_stale, one.is_in_doubt) == (is_stale, is_in_doubt)]
+
+
+def _rounds(remote: Remote, source: Source, place: str | Bucket, every_s: float, keep: int | None) -> Iterator[float]:
     """Make backups for ever; yields the pauses between them."""
     newest = 0.0
-    with _locked(folder), suppress(ClientError):
-        made = folder.glob(_name(_ANY_TIME, source.cluster_id(), source))
-        newest = max((path.stat().st_mtime for path in made), default=0.0)
+    target = split(place)[0] if isinstance(place, Bucket) else FolderTarget(Path(place))
+    with nullcontext() if isinstance(place, Bucket) else _locked(Path(place)), suppress(ClientError, TargetError):
+        made = _alike(target, source.cluster_id(), is_stale=source.is_stale)
+        newest = max((one.entry.modified_at for one in made), default=0.0)
     age_s = time.time() - newest
     if 0 <= age_s < every_s:
         say(f"the newest backup is {age_s:.0f} s old: the next follows in {every_s - age_s:.0f} s", err=True)
@@ -150,7 +188,7 @@ def _rounds(remote: Remote, source: Source, folder: Path, every_s: float, keep: 
         due = time.monotonic() + every_s
         with suppress(OSError):  # the output may go to the disk that is full
             try:
-                added = _add(source, folder, keep)
+                added = _add(source, place, keep)
                 source.report_done()
                 remote.show_row(added, _line)
             except QuorateError as error:
@@ -179,18 +217,12 @@ def _locked(folder: Path) -> Iterator[None]:
         raise BackupError(f"cannot keep backups in {folder}: {error.strerror or error}") from None
 
 
-def _name(when: str, cluster_id: str, source: Source, *, is_in_doubt: bool = False) -> str:
-    """Marked backups are series of their own: those of a cut-off or damaged server must not push out better ones."""
-    return (
-        f"quorate-{when}-{cluster_id[:8]}{'-stale' if source.is_stale else ''}{'-doubt' if is_in_doubt else ''}.backup"
-    )
-
-
 def report_of(file: str, content: BackupReader | BackupWriter) -> dict[str, Any]:
     """What `backup` and `restore` print as JSON."""
     sizes = {"keys": content.keys, "bytes": content.bytes} | ({"app": content.head.app} if content.head.app else {})
     marks = {"stale": to_builtins(content.head.stale)} if content.head.stale else {}
     marks |= {"doubt": content.head.doubt} if content.head.doubt else {}
+    marks |= {"final": True} if content.head.final else {}
     return {"file": file, **sizes, "revision": content.head.revision, "cluster_id": content.head.cluster_id, **marks}
 
 

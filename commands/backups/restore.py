@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from shutil import copyfileobj
 from typing import BinaryIO
 
 import click
 
 from commands.backups.backup import report_of, summary, warn_of_marks
+from commands.backups.places import InputPlace, choose, scratch_file, split
 from commands.backups.restore_batches import restore_batches
 from commands.backups.restore_keys import restore_keys
 from commands.backups.restore_state import restore_state
+from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
-from quorate.settings.option_types import INPUT_PATH, STDIO
-from storage.backup.file_format import BackupError, BackupReader
+from quorate.settings.option_types import STDIO
+from storage.backup.catalog import number_of
+from storage.backup.file_format import BackupError, BackupReader, Head
+from storage.backup.folder_target import FolderTarget
+from storage.backup.location import Bucket
 from storage.backup.upload import Survey
 
 
 @click.command()
-@click.argument("file", type=INPUT_PATH)
+@click.argument("place", type=InputPlace(allow_dash=True), metavar="FILE|DIR|URL")
 @click.option(
     "--force",
     is_flag=True,
@@ -35,8 +43,10 @@ from storage.backup.upload import Survey
     "stay.  It needs --force if FILE is of another cluster.",
 )
 @remote_command()
-def restore(remote: Remote, file: str, force: bool, replace: bool) -> None:
-    """Write the keys of a backup FILE into an empty store.
+def restore(remote: Remote, place: str | Bucket, force: bool, replace: bool) -> None:
+    """Write the keys of a backup FILE into a store that is empty, or holds only locks.
+
+    Of a folder, or of s3://BUCKET/PREFIX, it takes the latest backup.  A URL that ends in .backup names the file.
 
     FILE can be - for stdin.  It is checked first, and then restored all at once or not at all.  Below level 3, with a
     key file for some prefixes, or into a subclass of the store, the keys arrive in batches: if that is interrupted, run
@@ -44,10 +54,11 @@ def restore(remote: Remote, file: str, force: bool, replace: bool) -> None:
 
     The backup of a program's own state machine takes --replace if that state is not empty.
     """
-    with _read(file) as wanted:
+    with _fetched(place) as (file, wanted):
         try:
             checked = BackupReader(wanted, _shown(file))
             warn_of_marks(checked.head)
+            _say_if_final(checked.head, is_of_series=number_of(os.path.basename(file)) > 0)
             if checked.head.app:
                 checked.check()
                 restore_state(remote, wanted, checked, force=force, replace=replace)
@@ -62,6 +73,30 @@ def restore(remote: Remote, file: str, force: bool, replace: bool) -> None:
     report = report_of(file, checked) | ({"deleted": deleted} if replace else {})
     line = f"restored {summary(report)}" + (f", and deleted {deleted}" if replace else "")
     remote.show(report, lambda _: line, err=file == STDIO)
+
+
+def _say_if_final(head: Head, *, is_of_series: bool) -> None:
+    """Only servers make final backups, so it is no news that the command's own are not."""
+    if head.final:
+        say("the backup is final: its cluster took no more writes when it was made", err=True)
+    elif is_of_series:
+        say("the backup is not final: it lacks any write that its cluster took later", err=True)
+
+
+@contextmanager
+def _fetched(place: str | Bucket) -> Iterator[tuple[str, BinaryIO]]:
+    """The name of the backup that is meant, and its content."""
+    if isinstance(place, Bucket):
+        target, name = split(place)
+        name = name or choose(target)
+        with scratch_file() as file:
+            asyncio.run(target.download(name, file))
+            yield f"{target}/{name}", file
+        return
+    if place != STDIO and os.path.isdir(place):
+        place = os.path.join(place, choose(FolderTarget(Path(place))))
+    with _read(place) as file:
+        yield place, file
 
 
 @contextmanager

@@ -10,14 +10,15 @@ import asyncio
 import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator
-from contextlib import AsyncExitStack, contextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from actors.etcd.store_client import result_of
 from commands.backups.backup_source import Progress, Source
-from commands.backups.restore_keys import HAS_KEYS, check_cluster, new_epoch
+from commands.backups.restore_keys import HAS_KEYS, check_cluster, holds_only_locks, new_epoch
+from commands.backups.restore_upload import Cluster
 from commands.common.remote import Remote
 from quorate.errors import Conflict, StoreFull
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
@@ -69,7 +70,7 @@ async def _restore(remote: Remote, wanted: BinaryIO, present: BinaryIO | None, *
     async with remote.cluster_client() as client, AsyncExitStack() as stack:
         details = {"revision": _reader(wanted).head.revision, "force": force, "replace": present is not None}
         if not force and present is None and (await client.kv.list(limit=1)).items:
-            raise BackupError(HAS_KEYS)
+            await asyncio.to_thread(_check_only_locks, remote)
         remote.audit("restore", "begun", **details)  # this process may not live to report the end
         stack.enter_context(remote.audited("restore", **details))
         with suppress(Refused):  # by a key file for some prefixes
@@ -83,6 +84,12 @@ async def _restore(remote: Remote, wanted: BinaryIO, present: BinaryIO | None, *
         for ttl_ms, some in leased.items():
             await _send("restored", some, partial(_put_leased, client, ttl_ms))
     return deleted
+
+
+def _check_only_locks(remote: Remote) -> None:
+    with closing(Cluster(remote)) as cluster:
+        if not holds_only_locks(lambda query: cluster.ask(lambda client: client.read(query))):
+            raise BackupError(HAS_KEYS)
 
 
 async def _raise_revision(client: Client, head: Head) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import closing
 from typing import BinaryIO, Final
 
@@ -11,14 +12,17 @@ from actors.etcd.store_client import result_of
 from commands.backups.restore_upload import Cluster, current_status
 from commands.common.printing import say
 from commands.common.remote import Remote
+from commands.kv import answer_of
 from quorate.errors import StoreFull
 from storage.backup.file_format import BackupError, Head
 from storage.backup.staging import STAGING_LEVEL, Mode, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX
 from storage.backup.upload import Survey, next_epoch, upload_of_keys
-from storage.kv.etcd_protocol import EtcdError, LeaseLeasesRequest, LeaseLeasesResponse, ResponseHeader
-from storage.kv.protocol import encode
-from transport.client.errors import Refused
+from storage.kv.etcd_protocol import EtcdError, LeaseLeasesRequest, LeaseLeasesResponse, RangeRequest, ResponseHeader
+from storage.kv.keys import key_bytes
+from storage.kv.protocol import Page, encode, list_keys
+from storage.kv.records import is_lock
+from transport.client.errors import BadRequest, Refused
 from transport.frozen_texts import STORE_FULL
 from transport.util.text import counted
 
@@ -26,6 +30,7 @@ CLOCK_SKEW_S: Final = 300
 HAS_KEYS: Final = "the store has keys: take it back to the backup with --replace, or add it with --force"
 
 _APPENDS_LAST_LEVEL: Final = 4
+_LOCKS_AT_ONCE: Final = 32
 
 
 def restore_keys(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool, replace: bool) -> int | None:
@@ -52,7 +57,7 @@ def restore_keys(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool,
                 )
             return None
         count = status["store_keys"]
-        if count and not force:
+        if count and not force and not holds_only_locks(lambda query: cluster.ask(lambda client: client.read(query))):
             if not replace:
                 raise BackupError(HAS_KEYS)
             check_cluster(survey.head.cluster_id, status["cluster_id"], count)
@@ -71,6 +76,24 @@ def restore_keys(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool,
             if STORE_FULL in str(error):
                 raise StoreFull("the store would be over its quota: raise --quota; nothing was restored") from None
             raise
+
+
+def holds_only_locks(read: Callable[[bytes], bytes]) -> bool:
+    """Whether the store has no other keys than those of locks and elections, which a program takes as it starts."""
+    start = ""
+    while True:
+        page = answer_of(read(list_keys(start=start, limit=_LOCKS_AT_ONCE)), Page)
+        for found in page.items:
+            try:
+                # Only etcd's view of a key has its lease.  It is empty if the lock was released just now.
+                now = result_of(read(encode(RangeRequest(key_bytes(found.key), keys_only=True)))).kvs
+            except (EtcdError, BadRequest, Refused):  # a cluster at level 1
+                return False
+            if not all(one.lease and is_lock(one.key, one.lease) for one in now):
+                return False
+        if not page.next:
+            return True
+        start = page.next
 
 
 def check_cluster(of_backup: str, of_store: str, keys: int) -> None:

@@ -156,7 +156,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has had no backup for 25 hours"
-          description: Start `quorate backup --every`, or read its errors (journalctl -u quorate-backup).
+          description: Give the servers --backup-to, or read the errors of `quorate backup --every`.
+
+      - alert: QuorateBackupFailing
+        expr: max by (job) (quorate_backup_failing) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} cannot back up"
+          description: "`quorate health` says why. Writes go on, but would be lost with the servers' disks."
 
       - alert: QuorateRequestsSlow
         expr: histogram_quantile(0.99, rate(quorate_gateway_request_seconds_bucket[5m])) > 1

@@ -23,6 +23,7 @@ from quorate.internals import HostedClient, async_client, hosted_sync_client
 from quorate.settings.environment import PREFIX
 from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
+from storage.backup.location import anchored
 from transport.client.blocking import give_back
 from transport.key_text import variable_of
 
@@ -120,7 +121,7 @@ class Hosted:
         paths: dict[str, Any] = {name: one.absolute() for name, one in asdict(config).items() if isinstance(one, Path)}
         if config.key_file and variable_of(config.key_file):
             del paths["key_file"]
-        self._worker = Worker(evolve(config, **paths))
+        self._worker = Worker(evolve(config, backup_to=anchored(config.backup_to), **paths))
         return self._worker
 
     def _leave(self) -> Iterator[float]:

@@ -37,6 +37,7 @@ _PARTS_MAX: Final = 10_000
 _SECRET_VARIABLE: Final = re.compile(r"AWS_\w*(KEY|KEY_ID|TOKEN|SECRET|KEY_BASE64)", re.IGNORECASE)
 _SECRET_IN_URL: Final = re.compile(r"(?<=://)[^\s]*@|\?[^\s)]*")
 _ANSWER: Final = re.compile(r"<Code>(\w+)</Code>(?:\s*<Message>([^<]*)</Message>)?")
+_SERVER: Final = re.compile(r"(https?://[^/\s]+)")
 _CAUSE: Final = re.compile(r'(?:message|error): "([^"]+)"')
 _REASON_CHARS_MAX: Final = 400
 
@@ -121,12 +122,14 @@ class BucketTarget(Target):
             self._store.delete(name)
 
     def _explain(self, error: Exception) -> str:
-        """The service's own words, or else the library's first line with its root cause."""
+        """The service's own words, or the root cause of a failed connection, or the library's first line."""
         text = str(error)
         if answer := _ANSWER.search(text):
             reason = f"{answer[1]}: {answer[2]}" if answer[2] else answer[1]
+        elif (server := _SERVER.search(text)) and (causes := _CAUSE.findall(text)):
+            reason = f"{server[1]}: {causes[-1]}"
         else:
-            reason = ": ".join([text.partition("\n")[0], *_CAUSE.findall(text)[-1:]])
+            reason = text.partition("\n")[0]
         for variable, value in os.environ.items():
             if value.strip() and _SECRET_VARIABLE.fullmatch(variable):
                 reason = reason.replace(value.strip(), f"${variable}")

@@ -74,6 +74,11 @@ def parse_location(text: str) -> Path | Bucket:
     return bucket
 
 
+def anchored(text: str) -> str:
+    """The same place for a process with another working directory."""
+    return str(Path(expand_home(text)).absolute()) if text and not is_url(text) else text
+
+
 def _parse_bucket(text: str) -> Bucket:
     path, _, query = text.partition("?")
     name, _, prefix = path.partition("/")

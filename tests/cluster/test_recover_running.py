@@ -303,7 +303,7 @@ def test_the_commands_of_the_pages_save_a_survivor(cluster: Cluster, tmp_path: P
     wait_until("it would recover", lambda: "confirm with --yes" in survivor.cli("recover").err)
     backup, recovery = commands("docs/recovery.md", "Recover a running server")
 
-    terminal.type(*commands("docs/operating.md", "Back up without a quorum"), backup)
+    terminal.type(*commands("docs/backups.md", "Back up without a quorum"), backup)
     terminal.type(recovery, answer="y")
 
     assert survivor.get("seat") == b"ann"

@@ -54,7 +54,7 @@ def test_a_server_with_tls(terminal):
 def test_a_backup_by_etcdctl_is_restored(terminal, cluster):
     """A later write is undone."""
     (server,) = form(cluster, count=1).servers
-    save, check, restore = commands("docs/operating.md", "Back up with etcdctl")
+    save, check, restore = commands("docs/backups.md", "Back up with etcdctl")
     server.put("stock", "3")
     terminal.type(save)
     server.put("stock", "0")

@@ -58,6 +58,7 @@ HEALTHY = {
     "quorate_store_quota_bytes": "0x30",
     "quorate_store_full": "0x30",
     "quorate_backup_timestamp_seconds": "0x30",
+    "quorate_backup_failing": "0x30",
     "quorate_rate_limited_total": "7x30",
     "quorate_loop_lag_seconds": "0.01x30",
     'quorate_actor_restarts_total actor="raft"': "1x20 0x9",
@@ -90,6 +91,7 @@ FAULTS = [
     ("StoreFull", "ab", "quorate_store_full", "0x29 1"),
     ("StoreNearQuota", "ab", "quorate_store_quota_bytes", "100x30"),
     ("BackupMissing", "ab", "quorate_backup_timestamp_seconds", "-90000+0x30"),  # the clock begins at 0
+    ("BackupFailing", "ab", "quorate_backup_failing", "1x30"),
     ("RequestsSlow", "a", 'quorate_gateway_request_seconds_bucket le="0.1"', "0+90x30"),
     ("RequestsFailing", "a", "quorate_gateway_unknown_outcomes_total", "0+9x30"),
     ("ClientsLimited", "a", "quorate_rate_limited_total", "0+1x30"),

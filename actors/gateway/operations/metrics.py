@@ -118,7 +118,12 @@ DEFINITIONS: Final = (
         {"route": "the routes of the API, else unmatched", "status": "1xx to 5xx"},
     ),
     Metric("http_streams", "gauge", "Streams of server-sent events that are open."),
-    Metric("backup_timestamp_seconds", "gauge", "When a backup from this server was last stored; 0 after a start."),
+    Metric(
+        "backup_timestamp_seconds",
+        "gauge",
+        "When a backup from this server was last stored, or that at --backup-to was last up to date; 0 after a start.",
+    ),
+    Metric("backup_failing", "gauge", "1 while the backups to --backup-to fail."),
     Metric("tls_expiry_timestamp_seconds", "gauge", "The earliest expiry of the certificate, chain, CAs and CRLs."),
     Metric("tls_failing", "gauge", "1 while the TLS files are invalid, or a certificate or CRL is out of date."),
 )

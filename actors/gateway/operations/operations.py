@@ -20,6 +20,7 @@ import msgspec
 from msgspec.structs import replace
 
 from actors.backups.mark_messages import News, NewsRequest
+from actors.backups.messages import BackupStatus, BackupStatusRequest
 from actors.events.messages import EventsStatusRequest, FollowQuery, WatchEvents
 from actors.gateway.data.leaderless import why_unjoined
 from actors.gateway.data.messages import OperatorRequest
@@ -299,6 +300,12 @@ class Operations:
             return News()
         return await _or_none(self._context.ref("mark").ask(NewsRequest(), timeout_s=LOOK_TIMEOUT_S)) or News()
 
+    async def _backups(self) -> BackupStatus | None:
+        """None without --backup-to, and while its actor does not answer."""
+        if not self._server.config.backup_to:
+            return None
+        return await _or_none(self._context.ref("backups").ask(BackupStatusRequest(), timeout_s=LOOK_TIMEOUT_S))
+
     async def _ask(self, actor: str, message: object, timeout_s: float) -> Any:
         """The JSON that an actor answers.  Raises OperationError when it says {"ok": false, "reason": …}."""
         value = (await self._context.ref(actor).ask(message, timeout_s=timeout_s)).value
@@ -311,7 +318,8 @@ class Operations:
     async def _status(self, _arguments: NoArguments, _timeout_s: float) -> Any:
         gossip = await self._gossip_status()
         status, news = status_report(self._server, await self._raft(), await self._gossip(), gossip), await self._mark()
-        return status | {"mark_error": news.trouble, "restored": news.restored}
+        backups = msgspec.to_builtins(await self._backups())
+        return status | {"mark_error": news.trouble, "restored": news.restored, "backups": backups}
 
     async def _releases(self, arguments: NoArguments, timeout_s: float) -> Any:
         """Ask every living server for its `status`, which all releases answer."""
@@ -344,7 +352,10 @@ class Operations:
         identity = self._server.identity
         gossip = await _or_none(self._gossip_status()) if view and not identity.cluster_id else None
         unjoined = why_unjoined(identity.name, gossip) if gossip and gossip["mustering"] else ""
-        return with_mark(health_report(self._server, raft, view, why_wait, unjoined), (await self._mark()).trouble)
+        report = health_report(self._server, raft, view, why_wait, unjoined)
+        if (backups := await self._backups()) and backups.error:
+            report["warnings"].append(f"backups fail: {backups.error}")
+        return with_mark(report, (await self._mark()).trouble)
 
     async def _metrics(self, _arguments: NoArguments, _timeout_s: float) -> Samples:
         """What all actors of this server count; one that does not answer is left out."""
@@ -354,7 +365,9 @@ class Operations:
         )
         if self._server.tls:
             samples |= tls_samples(self._server.tls)
-        samples["backup_timestamp_seconds"] = [([], self._backed_up_at)]
+        backups = await self._backups()
+        samples["backup_timestamp_seconds"] = [([], max(self._backed_up_at, backups.current_at if backups else 0.0))]
+        samples["backup_failing"] = [([], int(bool(backups and backups.error)))]
         samples["audit_changes"] = [([outcome], count) for outcome, count in audit.counts.items()]
         for part in (self._raft_samples, self._gossip_samples, self._storage_samples):
             samples |= await _or_none(part()) or {}

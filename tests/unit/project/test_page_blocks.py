@@ -75,6 +75,12 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             COMMANDS + "test_a_server_answers_to_the_name_of_its_proxy",
         ],
     },
+    "docs/backups.md": {
+        "Let the servers back up": ["cluster/test_backup_to.py::test_the_line_of_the_manual_backs_up"],
+        "Back up and restore": [OPERATORS],
+        "Back up without a quorum": [SURVIVOR],
+        "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],
+    },
     "docs/deploying.md": {
         "systemd": [f"{INSTALL} operating/test_systemd.py::test_three_hosts"],
         "Back up on a schedule": [TOOLS + "test_the_drop_in_moves_backups_to_another_folder"],
@@ -129,9 +135,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Operating a cluster": [OPERATORS],
         "Start on several hosts": [COMMANDS + "test_three_hosts_found_one_cluster"],
         "Add, replace or remove a server": [OPERATORS],
-        "Back up and restore": [OPERATORS],
-        "Back up without a quorum": [SURVIVOR],
-        "Back up with etcdctl": [TOOLS + "test_a_backup_by_etcdctl_is_restored"],
     },
     "docs/patroni.md": {
         "Setting it up": [

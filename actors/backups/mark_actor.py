@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from attrs import evolve
@@ -36,8 +35,7 @@ from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in
 from storage.backup.file_format import BackupError
-from storage.backup.location import parse_location
-from storage.backup.target import LostRaceError, Target, TargetError, in_thread
+from storage.backup.target import LostRaceError, Target, TargetError
 from transport.telemetry.logs import logger
 from transport.util.text import escaped
 
@@ -280,8 +278,6 @@ class MarkActor(Actor):
     ) -> tuple[Mark, list[Backup]]:
         place, asked_at = str(self._target), self.context.now()
         stored = await self._target.read(NAME)
-        if stored is None:
-            await self._check_folder()
         version = stored.version if stored else None
         is_stale = self._watch.is_stale(version, asked_at, self.context.now())
         found = decode(stored.data, place) if stored else None
@@ -292,9 +288,3 @@ class MarkActor(Actor):
         mark = change(mark, backups) if change else mark
         await self._target.put(NAME, mark.encode(), replaces=version)
         return mark, backups
-
-    async def _check_folder(self) -> None:
-        """A folder that is missing may be on a volume that is not mounted, and have backups there."""
-        folder = parse_location(self._config.backup_to)
-        if isinstance(folder, Path) and not await in_thread(folder.is_dir):
-            raise TargetError(f"there is no folder {self._target}: mount its volume, or make it if it is to be new")

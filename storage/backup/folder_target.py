@@ -3,8 +3,7 @@
 A file is written under a hidden name, synced and renamed. A conditional put compares and renames under a lock on a
 file, so it is right wherever `flock` is: on a local disk, and on NFS unless it is mounted with local locks.
 
-The folder is made if its parent exists. A missing parent, or a folder that has gone since, may be a volume that is not
-mounted, and never counts as empty.
+The folder is never made, and a missing one never counts as empty: it may be on a volume that is not mounted.
 """
 
 from __future__ import annotations
@@ -35,13 +34,11 @@ class FolderTarget(Target):
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder.absolute()
-        self._was_there = False
         super().__init__(str(self._folder))
 
     def _read(self, name: str) -> Stored | None:
         # Opening the folder also makes NFS check what it has cached of absent names.
-        if not self._exists():
-            return None
+        self._check_folder()
         try:
             with (self._folder / name).open("rb") as file:
                 data = file.read(SMALL_BYTES_MAX + 1)
@@ -79,8 +76,9 @@ class FolderTarget(Target):
             yield from call.pieces(file)
 
     def _entries(self) -> list[Entry]:
+        self._check_folder()
         entries = []
-        for path in self._folder.iterdir() if self._exists() else ():
+        for path in self._folder.iterdir():
             if path.name.startswith(".") or path.is_dir():
                 continue
             try:
@@ -95,26 +93,16 @@ class FolderTarget(Target):
     def _delete(self, name: str) -> None:
         (self._folder / name).unlink(missing_ok=True)
 
-    def _exists(self) -> bool:
-        """False only for a folder that is yet to be made."""
+    def _check_folder(self) -> None:
         try:
             os.close(os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY))
         except FileNotFoundError:
-            if self._was_there or self._folder.is_symlink():
-                raise OSError("the folder has gone: mount its volume, or make it again") from None
-            if not self._folder.parent.is_dir():
-                raise OSError(f"there is no folder {self._folder.parent}: mount its volume, or make it") from None
-            return False
-        self._was_there = True
-        return True
+            raise OSError("there is no folder of that name: mount its volume, or make it if it is to be new") from None
 
     @contextmanager
     def _draft(self, pieces: Iterable[bytes]) -> Iterator[Path]:
         """A hidden file with these bytes on disk. It is removed unless it was renamed."""
-        if not self._exists():
-            self._folder.mkdir(mode=0o700, exist_ok=True)
-            with suppress(PermissionError):  # a directory that cannot be read cannot be synced
-                sync(self._folder.parent)
+        self._check_folder()
         draft = self._folder / _DRAFT.format(secrets.token_hex(8))
         try:
             with open(draft, "xb", opener=_private) as file:

@@ -96,6 +96,6 @@ def test_a_hanging_bucket_is_shown_and_holds_neither_writes_nor_the_stop(cluster
         server.put("seat", "Ann")
         assert place in failing(server)
         assert server.ask("health")["ready"]
-        assert server.stop() in (0, 74)
+        assert server.stop() == 74
     finally:
         os.kill(s3.pid, signal.SIGCONT)

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.cluster
 @pytest.fixture
 def folder(tmp_path):
     """The target."""
+    (tmp_path / "backups").mkdir()
     return tmp_path / "backups"
 
 
@@ -47,7 +48,6 @@ def content(path):
 def write(folder, number, revision, cluster_id="aaaaaaaa", **marks):
     """Add a backup whose one key has its revision as value."""
     head = Head(revision, cluster_id, 1000, "", **marks)
-    folder.mkdir(exist_ok=True)
     path = folder / name_of(head, number, "d1")
     with path.open("wb") as file:
         writer = BackupWriter(file, head)
@@ -93,7 +93,7 @@ def test_a_failing_target_is_shown_and_the_cluster_goes_on(cluster, folder):
     """The warning ends when the folder is back."""
     server = start(cluster, folder)
     away = folder.rename(folder.with_name("away"))
-    assert "the folder has gone" in failing(server)
+    assert "there is no folder" in failing(server)
     server.put("seat", "Ann")
     assert server.ask("health")["ready"]
     assert server.ask("metrics")["backup_failing"] == [[[], 1]]
@@ -110,13 +110,13 @@ def test_a_hanging_target_holds_neither_a_write_nor_the_stop(cluster, folder):
     with (folder / ".quorate-target.lock").open("ab") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         server.put("seat", "Ann")
-        assert server.stop() in (0, 74)
+        assert server.stop() == 74
 
 
 @pytest.mark.slow
 def test_a_programs_own_state_is_backed_up(cluster, folder):
     """It is larger than a page, and is not uploaded twice."""
-    server, guests = start(cluster, folder, *APP), [letter * 300_000 for letter in (b"a", b"b", b"c")]
+    server, guests = start(cluster, folder, *APP), [letter * 250_000 for letter in (b"a", b"b", b"c", b"d")]
     with server.client(DEADLINE_S) as client:
         for guest in guests:
             client.propose(guest)

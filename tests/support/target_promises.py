@@ -59,6 +59,7 @@ class TargetPromises:
         await target.delete("file")
         assert await target.entries() == []
 
+    @pytest.mark.slow
     async def test_competing_processes_lose_no_put(self, target, place):
         pipes = {"stdin": asyncio.subprocess.PIPE, "stdout": asyncio.subprocess.PIPE}
         rivals = [

@@ -19,7 +19,8 @@ from tests.support.target_promises import TargetPromises
 
 @pytest.fixture
 def place(tmp_path):
-    """A folder that is yet to be made."""
+    """An empty folder."""
+    (tmp_path / "backups").mkdir()
     return str(tmp_path / "backups")
 
 

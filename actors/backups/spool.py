@@ -142,7 +142,7 @@ class OwnCopy:
     async def scratch_file(self) -> AsyncIterator[BinaryIO]:
         """An empty file in the data directory."""
         try:
-            file = await in_thread(partial(tempfile.TemporaryFile, dir=self._folder))
+            file = await in_thread(lambda: tempfile.TemporaryFile(dir=self._folder))  # noqa: SIM115
             try:
                 yield file
             finally:

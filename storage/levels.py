@@ -43,6 +43,10 @@ NEW_AT: Final = {
         "values of 1.5 MiB",
         "a history that outlasts restarts",
     ),
-    4: ("repairs that count a copy and its descendants as one witness", "queues that append after restored items"),
+    4: (
+        "repairs that count a copy and its descendants as one witness",
+        "queues that append after restored items",
+        "final backups",
+    ),
 }
 """What users gain with each level, as `status` says it."""

@@ -4,5 +4,5 @@
 - plan.py: the rules: what to change next, and why
 - zones.py: which servers may fail together, and how evenly their votes are spread
 - readiness.py: when a server that has started has the vote that it needs to be ready
-- stop_plan.py: what a stopping server does with its leadership and its vote
+- stop_plan.py: what a stopping server does with its leadership and its vote, and when it stays for a final backup
 """

@@ -112,11 +112,11 @@ class Handover:
 
     def _may_get_heir(self, now: float, statuses: Mapping[str, str], stopping: Container[str], view: RaftView) -> bool:
         """Whether a new server may have joined that Raft does not know yet.  A seal would leave it without a quorum."""
-        if not (self.leaves and self.policy.backs_up) or view.seal:
+        if not (self.leaves and self.policy.backs_up):
             return False
         known = {self.server_id, *(server.id for server in view.servers)}
         alive = [one for one, status in statuses.items() if status == Status.ALIVE]
-        is_early = len(known) > 1 and now - self.began < NEWCOMERS_S
+        is_early = len(known) > 1 and not view.seal and now - self.began < NEWCOMERS_S
         return is_early or any(one not in known and one not in stopping for one in alive)
 
     def _runs(self, server: ServerView, status: str | None, view: RaftView) -> bool:

@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import shutil
 import signal
 import threading
 from collections.abc import Iterator
@@ -234,26 +235,37 @@ def test_a_replacement_seals_nothing(cluster: Cluster, at_once: int) -> None:
 
 
 @LONG
-@pytest.mark.parametrize("after_s", [0.0, 0.4, 0.8])
-def test_empty_replicas_that_start_while_the_old_ones_end_come_to_serve(cluster: Cluster, after_s: float) -> None:
-    """They take the cluster over, or found the next one from its final backup."""
-    servers = equals(cluster, 6)
-    old, new = servers[:3], servers[3:]
-    for group in (old, new):
-        peers = [option for server in group for option in ("--peer", server.address)]
+def test_empty_replicas_wait_for_the_last_old_server_and_found_the_next_cluster(cluster: Cluster) -> None:
+    """Had it let them in, they would wait for a quorum for ever."""
+    servers = equals(cluster, 3)
+    for server in servers:
+        server.options += ("--backup-to", str(target_of(cluster)), *PATIENT)
+    start(*servers)
+    servers[0].put("kept", "1")
+    for group in (servers[:2], servers[2:]):
+        assert {*stop_together(*group)} == {0}
         for server in group:
-            server.options = (*peers, "--bootstrap-expect", "3", LEAVE, "--backup-to", str(target_of(cluster)))
-    start(*old)
+            shutil.rmtree(server.data_dir)
+            server.start()
+        servers[0].wait_log("its cluster is sealed")
+
+    wait_until("all are ready", lambda: all(server.ask("health")["ready"] for server in servers))
+    servers[0].put("more", "1")
+    assert servers[0].get("kept") == b"1"
+
+
+@LONG
+def test_a_replica_that_has_joined_just_before_the_end_takes_the_cluster_over(cluster: Cluster) -> None:
+    """It is not ready yet, and Raft may not know it."""
+    old = form(cluster, 3, LEAVE)
     old[0].put("kept", "1")
-    for server in new:
-        server.options += ("--peer", old[0].address)
-        server.start()
-    pass_time(after_s)
+    new = cluster.add(*old[0].options, join=old[2])
+    new.start()
+    new.wait_log("met s2")
     assert stop_together(*old) == [0] * 3
 
-    wait_until("all are ready", lambda: all(server.ask("health")["ready"] for server in new))
-    new[0].put("more", "1")
-    assert new[0].get("kept") == b"1"
+    new.put("more", "1")
+    assert new.get("kept") == b"1"
 
 
 @LONG

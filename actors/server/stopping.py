@@ -109,6 +109,8 @@ class Stopping:
 
     async def _give_notice(self) -> bool:
         """Tell all members of the stop, this one too; returns False if it has left."""
+        # For roll calls, which must find this server stopping even if it has left, or its gossip does not answer.
+        self._system.ref("reconciler", owner="node").tell(StopNotice(self._identity.id, 0))
         gossip: MembersView = await self._ask("gossip", MembersRequest())
         own = next(member for member in gossip.members if member.id == gossip.local)
         if own.status == Status.LEFT:

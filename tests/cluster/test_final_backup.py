@@ -168,6 +168,15 @@ def test_a_restart_that_ends_the_quorum_seals_the_cluster_until_it_is_back(clust
 
 
 @LONG
+def test_the_last_server_makes_a_final_backup_when_it_is_told_to_leave(cluster: Cluster) -> None:
+    """It gets no signal."""
+    (last,) = form(cluster, 1)
+    last.ask("leave")
+    assert last.wait_exit() == 0
+    assert latest(cluster).endswith("-final.backup")
+
+
+@LONG
 def test_old_disks_take_no_write_once_another_cluster_has_had_the_target(cluster: Cluster) -> None:
     """That holds after the other has released the mark, too.  Without --backup-to they are a cluster of their own."""
     (old,) = form(cluster, 1)

@@ -154,7 +154,6 @@ class Stopping:
 
     async def _end_cluster(self, until: float) -> None:
         """Stay for the final backup if the quorum ends with this server, and log if there is none."""
-        self._verdict = "wait"
         await self._try("the final backup", self._await_final_backup(), until)
         if self._verdict == "saved":
             _log.info("the quorum has ended, and the final backup is stored")
@@ -167,6 +166,7 @@ class Stopping:
     async def _await_final_backup(self) -> None:
         from actors.backups.final import call_roll
 
+        self._verdict = "wait"
         loop = asyncio.get_running_loop()
         ending = Ending(self._identity.id, loop.time())
         while True:

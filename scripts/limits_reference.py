@@ -427,6 +427,7 @@ SECTIONS: Final = {
             "a configuration file, a key file, a file of tokens", _size, "transport.util.text FILE_BYTES_MAX", "refused"
         ),
         Limit("parts of a dotted key in such a file", _count, "transport.util.text KEY_PARTS_MAX", "refused"),
+        Limit("`--stop-timeout`, and `--grace` of `run`", _time, "actors.config STOP_TIMEOUT_MAX_S", "refused"),
         Limit("tokens in one file", _count, "actors.gateway.admission.tokens TOKENS_MAX", "refused"),
         Limit(
             "prefixes in a client's key file, plus 2 bytes each",

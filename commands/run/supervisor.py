@@ -44,6 +44,8 @@ EXIT_SERVER_FAILED: Final = 70
 EXIT_CANNOT_RUN: Final = 126
 EXIT_NOT_FOUND: Final = 127
 
+_CLEAN_ENDS: Final = (0, 128 + signal.SIGTERM, 128 + signal.SIGINT)
+"""uvicorn, like any program without a handler, ends by the signal that has asked it to stop."""
 _PAUSES_S: Final = (0, 1, 2, 4, 8)
 """The pauses before the restarts of a server that fails again and again.  The last one is repeated."""
 _STABLE_S: Final = 10.0
@@ -218,8 +220,7 @@ class Supervisor:
     def _outcome(self) -> int:
         """The application's exit code, or the server's if only that has failed."""
         code = 128 + self._stop_signal if self._code is None else self._code
-        is_clean = code in (0, 128 + self._stop_signal, 128 + signal.SIGINT)
-        if is_clean and self._server_code:
+        if code in _CLEAN_ENDS and self._server_code:
             return self._server_code if self._server_code > 0 else EXIT_SERVER_FAILED
         return code
 
@@ -275,7 +276,9 @@ class Supervisor:
 
     def _pass_on(self, got: _Signal) -> None:
         """Give the application a signal, unless it has got it already: a second Ctrl-C often means to quit at once."""
-        has_echo = self._echoes.pop(got.number, -inf) > got.due - _ECHO_AGE_S
+        has_echo = self._echoes.get(got.number, -inf) > got.due - _ECHO_AGE_S
+        if all(held.number != got.number for held in self._held):  # Signals in quick succession may share an echo.
+            self._echoes.pop(got.number, None)
         if self._application:
             # A terminal, a shell and systemd signal all of us.  Another sender may have picked processes by name.
             is_for_all = has_echo and got.sender in (0, self._parent, self._application)
@@ -310,7 +313,7 @@ class Supervisor:
         """Wait for the application, then end the processes that it has left.  What overstays is killed."""
         until = self._stop_at + self._plan.application_s
         if self._wait(lambda: self._code is not None, until):
-            if self._code and not self._stop_signal:
+            if self._code not in _CLEAN_ENDS and not self._stop_signal:
                 self._log("warning", f"the application has ended with exit code {self._code}: stopping the server")
             self._signal_application(signal.SIGTERM)
             self._signal_application(signal.SIGCONT)

@@ -83,7 +83,10 @@ def find_run(own: NodeConfig | str | PathLike[str] | None) -> Guest | None:
     except (ValueError, TypeError, KeyError, AttributeError):
         raise ConfigError(f"{VARIABLE} is not as `quorate run` sets it: leave that variable out") from None
     if own is not None:
-        _compare_settings(own if isinstance(own, NodeConfig) else read_settings(own, warns=False), given)
+        config = own if isinstance(own, NodeConfig) else read_settings(own, warns=False)
+        if os.path.realpath(config.data_dir) == os.path.realpath(guest.config.data_dir):
+            given.add("data_dir")
+        _compare_settings(config, given)
     return guest
 
 

@@ -1,0 +1,338 @@
+"""`quorate run`: a server and an application as one unit, under a platform, a terminal and a service manager."""
+
+from __future__ import annotations
+
+import json
+import os
+import pty
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from pathlib import Path
+from select import select
+
+import pytest
+
+from quorate import ConfigError, NodeConfig, SyncClient, hosted
+from tests.support.command import environment
+from tests.support.hosting import Host
+from tests.support.waiting import DEADLINE_S, wait_until
+
+pytestmark = pytest.mark.cluster
+
+RUN = ("-m", "quorate", "run")
+PATIENT = ("--grace", "120")
+
+LISTENER = """
+import os, signal, sys
+from quorate import hosted
+
+NAMES = "TERM", "INT", "HUP", "USR1", "USR2", "TTIN", "TTOU", "WINCH"
+heard = {signal.Signals["SIG" + name] for name in NAMES}
+signal.pthread_sigmask(signal.SIG_BLOCK, heard)
+os.chdir("/")
+with hosted(timeout_s=60) as client:
+    print("listening", os.getpid(), flush=True)
+    while (number := signal.sigwait(heard)) != signal.SIGUSR2:
+        client.kv.put("last", number.name)
+        print("heard", number.name, flush=True)
+    client.kv.put("last", "words")
+sys.exit(int(sys.argv[1]))
+"""
+"""Writes to the store at each signal, and ends on SIGUSR2 with the exit code of its argument."""
+
+FAMILY = "setsid sleep 600 & echo child $!; trap '' TERM; echo parent $$; exec sleep 600"
+"""Ignores SIGTERM, and has a child in another session."""
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Host:
+    """A host on which nothing runs yet."""
+    return Host(tmp_path / "host")
+
+
+def _listener(host: Host, *options: str, code: int = 0) -> AbstractContextManager[subprocess.Popen[bytes]]:
+    return host.running(*RUN, *PATIENT, *options, "--", sys.executable, "-c", LISTENER, str(code))
+
+
+def _logged(host: Host, text: str, times: int = 1) -> None:
+    wait_until(f"the log has {text!r} {times} times", lambda: host.log.count(text) >= times)
+
+
+def _pid(host: Host, word: str) -> int:
+    """The process id that a program has printed after this word."""
+
+    def look() -> list[str]:
+        return [line for line in host.log.splitlines() if line.startswith(f"{word} ")]
+
+    return int(wait_until(f"the log has {word!r}", look)[-1].split()[1])
+
+
+def _stat(process: int) -> list[str]:
+    """Its state, its parent, and more."""
+    return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
+
+
+def _lives(process: int) -> bool:
+    with suppress(OSError):
+        return _stat(process)[0] != "Z"
+    return False
+
+
+def _children(process: int) -> list[int]:
+    return [int(word) for word in Path(f"/proc/{process}/task/{process}/children").read_text().split()]
+
+
+def _typed(host: Host, *arguments: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
+    line, variables = [sys.executable, *arguments], environment(host.variables)
+    return subprocess.run(line, cwd=cwd or host.folder, env=variables, capture_output=True, text=True, check=False)
+
+
+def test_the_application_gets_each_signal_once_and_has_the_server_until_its_end(host: Host) -> None:
+    """It has changed its directory, and `run` has options that it knows nothing of."""
+    names = "SIGHUP", "SIGUSR1", "SIGTTIN", "SIGTTOU", "SIGWINCH", "SIGTERM"
+    with _listener(host, "--name", "one", code=3) as run:
+        _pid(host, "listening")
+        for name in names:
+            run.send_signal(signal.Signals[name])
+            _logged(host, f"heard {name}")
+        run.send_signal(signal.SIGUSR2)
+        assert run.wait(DEADLINE_S) == 3
+        assert not host.has_server()
+    assert [line.split()[1] for line in host.log.splitlines() if line.startswith("heard")] == list(names)
+    assert host.log.count("serving as one") == 1
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "words"),
+    [
+        (["--", "no-such-command"], 127, "no such command"),
+        (["--", "gunicorn app:app"], 127, "a word of its own"),
+        (["--", "/"], 126, "not an executable file"),
+        (["--stop-timeout", "9", "--", "true"], 2, "raise --grace to 11"),
+    ],
+)
+def test_a_wrong_command_line_starts_no_server(host: Host, arguments: list[str], code: int, words: str) -> None:
+    """It would join its cluster only to leave it."""
+    done = _typed(host, *RUN, *arguments)
+    assert (done.returncode, done.stderr.count("\n")) == (code, 1)
+    assert words in done.stderr
+    assert not host.data_dir.exists()
+
+
+def test_a_server_that_cannot_start_means_no_application(host: Host) -> None:
+    """One line says why, in the log's format."""
+    with socket.create_server(("127.0.0.1", host.port + 1)):
+        done = _typed(host, *RUN, "--log-format", "json", "echo", "started")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "in use" in json.loads(done.stderr)["message"]
+
+
+@pytest.mark.slow
+def test_a_dead_server_is_restarted_and_processes_beside_run_use_it(
+    host: Host, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Their own settings do not count, and those that would choose another store are refused."""
+    with _listener(host) as run:
+        application = _pid(host, "listening")
+        with hosted(NodeConfig(host.data_dir, max_voters=7), timeout_s=60):
+            assert "lacks (max_voters)" in caplog.text
+        with pytest.raises(ConfigError, match=r"lacks \(peers\)"):
+            hosted(NodeConfig(host.data_dir, peers=host.address)).start()
+        assert "another `quorate run` uses" in _typed(host, *RUN, "true").stderr
+
+        monkeypatch.chdir(host.folder)
+        with (server := hosted(timeout_s=60)) as client:
+            wait_until("the server is ready", server.is_ready)
+            client.kv.put("seat", "ann")
+            for restart in ("restarting it\n", "restarting it in 1 s\n"):
+                os.kill(host.server_pid, signal.SIGKILL)
+                _logged(host, "restarting it", host.log.count("serving as"))
+                _logged(host, "serving as", host.log.count("restarting it") + 1)
+                assert restart in host.log
+            wait_until("the server is ready again", server.is_ready)
+            assert client.kv.get("seat").value == b"ann"
+        assert _lives(application)
+        run.send_signal(signal.SIGUSR2)
+        assert run.wait(DEADLINE_S) == 0
+
+
+@pytest.mark.slow
+def test_an_application_that_overstays_is_killed_with_its_children(host: Host) -> None:
+    """The server has its share of the grace all the same."""
+    with host.running(*RUN, "--grace", "62", "--stop-timeout", "60", "sh", "-c", FAMILY) as run:
+        family = _pid(host, "child"), _pid(host, "parent")
+        run.terminate()
+        assert run.wait(DEADLINE_S) == 128 + signal.SIGKILL
+        assert not any(map(_lives, family))
+    assert "has not ended in 1 s" in host.log
+    assert "the server has not stopped" not in host.log
+
+
+@pytest.mark.parametrize(
+    "victim", [pytest.param("run", marks=pytest.mark.slow), pytest.param("supervisor", marks=pytest.mark.long)]
+)
+def test_a_killed_run_leaves_nothing_behind(host: Host, victim: str) -> None:
+    """Either of its two processes ends the rest."""
+    with host.running(*RUN, "sh", "-c", FAMILY) as run:
+        processes = [_pid(host, "child"), _pid(host, "parent"), host.server_pid, *_children(run.pid)]
+        os.kill(run.pid if victim == "run" else processes[-1], signal.SIGKILL)
+        wait_until("all have ended", lambda: not any(map(_lives, processes)))
+
+
+@pytest.mark.long
+def test_a_server_that_hangs_is_killed_and_the_exit_code_says_so(host: Host) -> None:
+    """The application's own end was clean."""
+    with host.running(*RUN, "--grace", "3", "sh", "-c", "echo parent $$; exec sleep 600") as run:
+        _pid(host, "parent")
+        os.kill(host.server_pid, signal.SIGSTOP)
+        run.terminate()
+        assert run.wait(DEADLINE_S) == 70
+
+
+@pytest.mark.long
+def test_a_server_that_leaves_ends_the_application(host: Host, tmp_path: Path) -> None:
+    """A replica without a server would never be ready again."""
+    other = Host(tmp_path / "other")
+    with _listener(other), host.running(*RUN, "--peer", other.address, "sleep", "600") as run:
+        wait_until(
+            "it has joined",
+            lambda: _typed(host, "-m", "quorate", "health", "--ready", "--address", host.address).returncode == 0,
+        )
+        _typed(host, "-m", "quorate", "leave", "--address", host.address)
+        assert run.wait(DEADLINE_S) == 128 + signal.SIGTERM
+    assert "restarting" not in host.log
+
+
+@pytest.mark.long
+def test_a_crash_loop_leaves_no_server_in_the_cluster(host: Host, tmp_path: Path) -> None:
+    """The replica comes back with its disk, and then without."""
+    looping = Host(tmp_path / "looping")
+    with _listener(host):
+        _pid(host, "listening")
+        for disk in ("kept", "kept", "second", "third"):
+            options = "--leave-on-stop", "--peer", host.address, "--name", disk, "--data-dir", disk
+            done = _typed(looping, *RUN, *PATIENT, *options, "false")
+            assert done.returncode == 1, done.stderr
+            print(done.stderr)
+        with SyncClient(host.address, timeout_s=60) as client:
+            client.kv.put("quorum", "kept")
+        members = _typed(host, "-m", "quorate", "members", "--address", host.address).stdout
+        peers = _typed(host, "-m", "quorate", "raft", "peers", "--address", host.address).stdout
+        assert "failed" not in members
+        assert looping.address not in peers
+
+
+@pytest.mark.slow
+def test_process_1_reaps_orphans_serves_a_command_beside_it_and_stops(host: Host) -> None:
+    """The command enters the container as with `docker exec`: in another directory, and without the options."""
+    container = "unshare", "--user", "--map-root-user", "--pid", "--kill-child", "--mount-proc", sys.executable
+    with host.running(
+        "-c",
+        "import os, sys; os.execvp('unshare', sys.argv[1:])",
+        *container,
+        *RUN,
+        *PATIENT,
+        "sh",
+        "-c",
+        "echo parent $$; exec sleep 600",
+    ) as outer:
+        _pid(host, "parent")
+        (init,) = _children(outer.pid)
+        program = "import quorate, os; os.system('sleep 0.1 &'); quorate.hosted(timeout_s=60).start().kv.put('a', 'b')"
+        (elsewhere := host.folder / "elsewhere").mkdir()
+        enter = ["nsenter", f"--target={init}", "--user", "--preserve-credentials", "--pid", "--mount"]
+        line = [*enter, f"--wd={elsewhere}", sys.executable, "-c", program]
+        subprocess.run(line, env=environment(host.variables), check=True)
+        assert not list(elsewhere.iterdir())
+        wait_until("the orphan is reaped", lambda: len(_children(init)) == 1)
+        os.kill(init, signal.SIGTERM)
+        assert outer.wait(DEADLINE_S) == 128 + signal.SIGTERM
+        (host.data_dir / "lock").unlink()  # It has a process id of the container.
+
+
+@pytest.mark.slow
+def test_systemd_hears_run_itself_and_may_signal_all_processes(host: Host) -> None:
+    """The application still has its server after that."""
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.bind("")
+        manager.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+        manager.settimeout(DEADLINE_S)
+        host.variables |= {"NOTIFY_SOCKET": f"@{manager.getsockname()[1:].decode()}", "WATCHDOG_USEC": "4000000"}
+        with _listener(host) as run:
+
+            def hear(word: bytes) -> None:
+                text = b""
+                while word not in text:
+                    text, ((_, _, sender),), _, _ = manager.recvmsg(4096, 64)
+                    assert int.from_bytes(sender[:4], sys.byteorder) == run.pid
+
+            hear(b"READY=1")
+            hear(b"WATCHDOG=1")
+            for process in (*_children(run.pid), _pid(host, "listening"), host.server_pid, run.pid):
+                os.kill(process, signal.SIGTERM)
+            hear(b"STOPPING=1")
+            _logged(host, "heard SIGTERM")
+            run.send_signal(signal.SIGUSR2)
+            assert run.wait(DEADLINE_S) == 0
+    assert host.log.count("heard SIGTERM") == 1
+    assert "restarting" not in host.log
+
+
+class _Screen:
+    """An interactive shell at a terminal."""
+
+    def __init__(self, keys: int) -> None:
+        self._keys = keys
+        self.text = ""
+
+    def type(self, keys: str, until: str) -> None:
+        start = len(self.text)
+        os.write(self._keys, keys.encode())
+        while until not in self.text[start:]:
+            assert select([self._keys], [], [], DEADLINE_S)[0], self.text
+            self.text += os.read(self._keys, 4096).decode(errors="replace")
+
+
+@contextmanager
+def _shell(host: Host) -> Iterator[_Screen]:
+    keys, device = pty.openpty()
+    line = ["setsid", "--ctty", "bash", "--norc", "--noediting", "+o", "history", "-i"]
+    variables = environment(host.variables)
+    with subprocess.Popen(line, cwd=host.folder, env=variables, stdin=device, stdout=device, stderr=device):
+        os.close(device)
+        try:
+            yield _Screen(keys)
+        finally:
+            os.close(keys)  # The shell hangs up its jobs.
+
+
+@pytest.mark.slow
+def test_the_application_has_the_terminal_with_ctrl_c_once_and_ctrl_z(host: Host) -> None:
+    """Ctrl-C begins no grace, and the server goes on while the job is suspended."""
+    (host.folder / "chat.py").write_text(
+        "import os, signal\n"
+        "signal.signal(signal.SIGINT, lambda *_: os.write(1, b'interrupted'))\n"
+        "signal.signal(signal.SIGUSR1, lambda *_: os.write(1, b'caught up'))\n"
+        "signal.signal(signal.SIGCONT, lambda *_: os.write(1, b'continued'))\n"
+        "print('asking', flush=True)\n"
+        "while (line := input()) != 'bye': print(line.upper(), flush=True)\n"
+        "raise SystemExit(5)\n"
+    )
+    with _shell(host) as screen:
+        screen.type(f"{sys.executable} -m quorate run --grace 120 {sys.executable} chat.py\n", until="asking")
+        screen.type("hello\n", until="HELLO")
+        screen.type("\x03", until="interrupted")
+        screen.type("\x1a", until="Stopped")
+        with SyncClient(host.address, timeout_s=60) as client:
+            client.kv.put("while", "suspended")
+        screen.type("fg; echo code $?\n", until="continued")
+        # Signals are passed on in order, so a second SIGINT would come before this one.
+        os.kill(int(_stat(int(_stat(host.server_pid)[1]))[1]), signal.SIGUSR1)
+        screen.type("", until="caught up")
+        screen.type("bye\n", until="code 5")
+    assert screen.text.count("interrupted") == 1
+    assert "stopping within" not in screen.text

@@ -46,6 +46,7 @@ The commands of `quorate`. Each also describes itself with `--help`.
 | 6 | the store has reached its quota |
 | 70 | the server stopped on an error that it cannot recover from |
 | 122 | the lock is held by someone else |
+| 126, 127 | the application of `run` cannot be executed, or does not exist |
 | 130 | interrupted |
 
 ## Client options

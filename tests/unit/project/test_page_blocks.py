@@ -111,6 +111,11 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Django": [GUNICORN],
         "Settings": [COMMANDS + "test_three_hosts_with_the_variables_for_hosted"],
     },
+    "docs/run.md": {
+        "Running a server with your application": [
+            "recipes/test_run.py::test_gunicorn_scales_and_reloads_with_one_closed_server"
+        ],
+    },
     "docs/kubernetes.md": {
         "Setting it up": [
             KUBERNETES,

@@ -194,6 +194,25 @@ def test_a_server_that_hangs_is_killed_and_the_exit_code_says_so(host: Host) -> 
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(("has_target", "own", "code"), [(True, 0, 0), (False, 0, 74), (False, 3, 3)])
+def test_a_failed_final_backup_shows_after_a_clean_end(host: Host, has_target: bool, own: int, code: int) -> None:
+    """The application's own failure comes first."""
+    (target := host.folder / "backups").mkdir()
+    with _listener(host, "--backup-to", str(target), "--grace", "20", code=own) as run:
+        _pid(host, "listening")
+        run.send_signal(signal.SIGHUP)
+        _logged(host, "heard SIGHUP")
+        if not has_target:
+            target.rename(host.folder / "unmounted")
+        run.send_signal(signal.SIGUSR2)
+        assert run.wait(DEADLINE_S) == code
+    if has_target:
+        options = "--backup-to", str(target), "--data-dir", "empty"
+        read = "import quorate; print(quorate.hosted(timeout_s=60).start().kv.get('last').value)"
+        assert _typed(host, *RUN, *PATIENT, *options, sys.executable, "-c", read).stdout == "b'words'\n"
+
+
+@pytest.mark.long
 def test_a_server_that_leaves_ends_the_application(host: Host, tmp_path: Path) -> None:
     """A replica without a server would never be ready again."""
     other = Host(tmp_path / "other")

@@ -248,7 +248,8 @@ class Supervisor:
     def _handle_events(self, now: float) -> None:
         with suppress(BlockingIOError):
             self._echoes.update(dict.fromkeys(self._wakeup.recv(4096, socket.MSG_DONTWAIT), now))
-        self._hear_front(now)
+        if self._front.is_open:
+            self._hear_front(now)
         while self._held and self._held[0].due <= now:
             self._pass_on(self._held.pop(0))
         ended = _reap()
@@ -265,8 +266,6 @@ class Supervisor:
             self._start_server()
 
     def _hear_front(self, now: float) -> None:
-        if not self._front.is_open:
-            return
         for number, sender, is_from_terminal in self._front.receive():
             self._held.append(_Signal(number, sender, is_from_terminal, now + _ECHO_S))
         if not self._front.is_open:

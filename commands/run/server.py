@@ -32,6 +32,7 @@ from quorate.settings.trace_setup import exported_traces
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.open_files import raise_open_files
+from transport.telemetry.audit import ANONYMOUS, OK, Change
 from transport.telemetry.logs import logger
 from transport.util.text import escaped_lines
 
@@ -154,6 +155,7 @@ class _Server:
 
     async def _request_stop(self) -> None:
         await self._stop.wait()
+        Change("stop", ANONYMOUS, "signal", details={"name": "run"}).log(OK)
         node = self._node
         node.config = evolve(node.config, stop_timeout=max(self._until - time.monotonic() - _EXIT_S, _EXIT_S))
         node.request_stop()

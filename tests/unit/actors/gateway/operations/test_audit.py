@@ -72,7 +72,7 @@ def test_no_method_route_or_offline_command_changes_anything_unaudited():
     leaves = [one for one in _commands(click.Context(root, info_name="q")) if not isinstance(one.command, click.Group)]
     offline = {one.command_path.split()[1] for one in leaves if not _is_remote(one.command)}
     audited = {"recover", "move", "tokens"}
-    assert offline - audited <= {"start", "install-service", "cluster", "keys", "check", "completion", "version"}
+    assert offline - audited <= {"start", "run", "install-service", "cluster", "keys", "check", "completion", "version"}
 
 
 def test_no_level_and_no_flood_hides_a_change(caplog):

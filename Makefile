@@ -70,7 +70,7 @@ clean:          ## Remove the virtual environment and what the tools left
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 ##@ Suites that CI runs too
-.PHONY: slow recipes etcd kubernetes replicas operating package workflow
+.PHONY: slow recipes etcd kubernetes buckets replicas operating package workflow
 
 slow: $(READY) ## The stories that take too long for make test (8 minutes)
 	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
@@ -87,6 +87,9 @@ kubernetes: $(READY) ## Kubernetes' control plane on Quorate through kills, rest
 	@$(RUN) -m bench.needs etcdctl
 	@$(RUN) -m tests.kubernetes.needs
 	@QUORATE_KUBERNETES_SIZE=$(SIZE) $(RUN) -m pytest tests/kubernetes -m kubernetes --quiet --capture=no
+
+buckets: $(READY) $(WEED) ## Backups to a real S3 server, SeaweedFS (micromamba)
+	@$(RUN) -m pytest tests/buckets -m buckets
 
 replicas: SIZE = full
 replicas: $(READY) $(WEED) ## Identical replicas of the example come and go under bookings; SIZE=short, STAGES="zone zero" (root; micromamba; Debian: iproute2)

@@ -428,6 +428,7 @@ SECTIONS: Final = {
         ),
         Limit("parts of a dotted key in such a file", _count, "transport.util.text KEY_PARTS_MAX", "refused"),
         Limit("`--stop-timeout`, and `--grace` of `run`", _time, "actors.config STOP_TIMEOUT_MAX_S", "refused"),
+        Limit("`--backup-every`", _time, "actors.config BACKUP_EVERY_MAX_S", "refused"),
         Limit("tokens in one file", _count, "actors.gateway.admission.tokens TOKENS_MAX", "refused"),
         Limit(
             "prefixes in a client's key file, plus 2 bytes each",

@@ -17,6 +17,7 @@ from typing import NamedTuple
 import pytest
 
 from quorate import SyncClient
+from quorate.hosting.manager import process_name
 from tests.support.hosting import HOLD, STOPPED, Host
 from tests.support.waiting import wait_until
 
@@ -53,7 +54,7 @@ async def app(scope, receive, send):
     await send({"type": "http.response.body", "body": json.dumps([os.getpid(), revision]).encode()})
 """
 BUSY_MASTER = """
-import os, threading
+import os, threading, time
 from quorate import Replicated, SyncClient, command, query
 from wsgi import app, client
 
@@ -68,9 +69,20 @@ class Site(Replicated, name="site"):
     def count(self) -> int:
         return self.visits
 
+def is_zeromq(task):
+    # Its threads never take the GIL.  A new one has its parent's name until it has run.
+    deadline = time.monotonic() + 30
+    try:
+        while not open(f"/proc/self/task/{task}/comm").read().startswith("ZMQ"):
+            if task == str(os.getpid()) or time.monotonic() > deadline:
+                return False
+            time.sleep(0.01)
+    except OSError:  # It has ended, but it was there.
+        return False
+    return True
+
 def report():
-    names = [open(f"/proc/self/task/{task}/comm").read() for task in os.listdir("/proc/self/task")]
-    print("threads:", sum(not name.startswith("ZMQ") for name in names))
+    print("threads:", sum(not is_zeromq(task) for task in os.listdir("/proc/self/task")))
 
 report()
 Site.on(client).visit()
@@ -88,19 +100,24 @@ UWSGI = "serve.py --binary-path {python} --http-socket {} --processes 2 --die-on
 
 
 class WebServer(NamedTuple):
-    """line: its arguments.  reloads: whether SIGHUP replaces its workers.  waits: whether it ends after the server."""
+    """A web server and its ways.
+
+    line: its arguments.  reloads: whether SIGHUP replaces its workers.  waits: whether it ends after the server.
+    drains: whether a stopping worker finishes each request that it has accepted before it ends the lifespan.
+    """
 
     line: str
     reloads: bool = True
     waits: bool = False
     workers: int = 2
+    drains: bool = True
 
 
 WEB_SERVERS = {
     "uwsgi": WebServer(f"{UWSGI} wsgi:app --master --threads 2"),
     "uwsgi-lazy": WebServer(f"{UWSGI} wsgi:app --master --lazy-apps"),
     "granian": WebServer("-m granian --interface asgi --workers 2 --port {port} asgi:app"),
-    "hypercorn": WebServer("-m hypercorn --workers 2 --bind {} asgi:app"),
+    "hypercorn": WebServer("-m hypercorn --workers 2 --bind {} asgi:app", drains=False),
     "waitress": WebServer("-m waitress --listen {} wsgi:app", reloads=False, workers=1),
     "uvicorn-worker": WebServer("-m gunicorn -k uvicorn_worker.UvicornWorker -t 120 -b {} asgi:app", waits=True),
 }
@@ -110,7 +127,7 @@ VARIANTS = {
     "uwsgi-no-master": WebServer(f"{UWSGI} wsgi:app", reloads=False),
     "uwsgi-no-master-threads": WebServer(f"{UWSGI} wsgi:app --threads 2", reloads=False),
     "granian-wsgi": WebServer("-m granian --interface wsgi --workers 2 --port {port} wsgi:app"),
-    "hypercorn-wsgi": WebServer("-m hypercorn --workers 2 --bind {} wsgi:app"),
+    "hypercorn-wsgi": WebServer("-m hypercorn --workers 2 --bind {} wsgi:app", drains=False),
     "uvicorn": WebServer("-m uvicorn --timeout-worker-healthcheck 60 --port {port} asgi:app", waits=True),
 }
 
@@ -177,6 +194,8 @@ def test_workers_write_over_a_reload_and_sigterm_hands_over(host: Host, peer: Sy
         if web.reloads:
             before = host.server_pid
             main.send_signal(signal.SIGHUP)
+            if not web.drains:
+                wait_until("the old workers end", lambda: not any(process_name(str(pid)) for pid in workers))
             writing_workers(host, web.workers, besides=workers)
             assert host.server_pid == before
         wait_until(

@@ -4,14 +4,20 @@ import asyncio
 import re
 
 import pytest
+from grpclib import GRPCError
+from grpclib.client import Channel, StreamStreamMethod
+from grpclib.health.v1.health_grpc import HealthStub
+from grpclib.health.v1.health_pb2 import HealthCheckRequest
 
 from actors.config import ConfigError, NodeConfig
+from actors.etcd.grpc.schema import messages_of
 from actors.etcd.methods import METHODS
 from actors.http.openapi import PATHS
 from quorate import Node
 from quorate.settings.server_options import SERVER, closed_by_default, config_of
 from tests.ports import free_ports
 from tests.support import certificates
+from tests.support.doors import Grpc, Secured
 from tests.support.page_link import fetch, page_link
 from tests.support.pages import commands
 from tests.support.terminal import Terminal
@@ -54,6 +60,38 @@ def test_only_the_probes_answer_and_they_tell_no_details(cluster):
     assert "quorate" not in fetch(etcd, "/version")[1]
     for path in ("/health", "/ready"):
         assert server.name not in wait_until(path, lambda path=path: _if_ok(fetch(server.http, path)))
+
+
+async def test_grpc_serves_only_its_health_check_and_a_login_without_a_token(tmp_path):
+    """Every method is tried, on a connection of its own and on one that a token has used."""
+    server = Secured(tmp_path)
+    async with server.stack:
+        await server.start(closed=True)
+        door = await server.connect(Grpc, "ann")
+        await door.put("seat", b"ann")
+        assert await door.get("seat") == b"ann"
+
+        async def ask(channel, route, request, answered):
+            async with StreamStreamMethod(channel, route, type(request), answered).open() as call:
+                await call.send_message(request, end=True)
+                return await call.recv_message()
+
+        async with Channel("127.0.0.1", server.port + 2) as fresh:
+            for channel in (fresh, door.channel):
+                outcomes = {}
+                for method in (one for one in METHODS if one.handler and not one.name.startswith("Quorate/")):
+                    asked, answered = messages_of(method.route)
+                    request = asked(key=b"seat") if "key" in asked.DESCRIPTOR.fields_by_name else asked()
+                    try:
+                        await ask(channel, method.route, request, answered)
+                        outcomes[method.name] = "served"
+                    except GRPCError as error:
+                        outcomes[method.name] = error.message
+                others = {name: text for name, text in outcomes.items() if "user name is empty" not in text}
+                assert others.keys() == {"Auth/AuthStatus", "Auth/Authenticate"}, others
+                assert others["Auth/AuthStatus"] == "served"
+            health = await HealthStub(fresh).Check(HealthCheckRequest())
+            assert health.status == health.SERVING
 
 
 def _if_ok(answer):

@@ -19,7 +19,10 @@ import pytest
 from quorate import ConfigError, NodeConfig, SyncClient, hosted
 from tests.support.command import environment
 from tests.support.hosting import Host
+from tests.support.page_link import fetch
 from tests.support.waiting import DEADLINE_S, wait_until
+from transport.key_text import KEY_TEXT, one_line
+from transport.keys import generate
 
 pytestmark = pytest.mark.cluster
 
@@ -43,6 +46,8 @@ with hosted(timeout_s=60) as client:
 sys.exit(int(sys.argv[1]))
 """
 """Writes to the store at each signal, and ends on SIGUSR2 with the exit code of its argument."""
+
+READ = "import quorate; print(quorate.hosted(timeout_s=60).start().kv.get('last').value)"
 
 FAMILY = "setsid sleep 600 & echo child $!; trap '' TERM; echo parent $$; exec sleep 600"
 """Ignores SIGTERM, and has a child in another session."""
@@ -208,8 +213,7 @@ def test_a_failed_final_backup_shows_after_a_clean_end(host: Host, has_target: b
         assert run.wait(DEADLINE_S) == code
     if has_target:
         options = "--backup-to", str(target), "--data-dir", "empty"
-        read = "import quorate; print(quorate.hosted(timeout_s=60).start().kv.get('last').value)"
-        assert _typed(host, *RUN, *PATIENT, *options, sys.executable, "-c", read).stdout == "b'words'\n"
+        assert _typed(host, *RUN, *PATIENT, *options, sys.executable, "-c", READ).stdout == "b'words'\n"
 
 
 @pytest.mark.long
@@ -299,6 +303,106 @@ def test_systemd_hears_run_itself_and_may_signal_all_processes(host: Host) -> No
             assert run.wait(DEADLINE_S) == 0
     assert host.log.count("heard SIGTERM") == 1
     assert "restarting" not in host.log
+
+
+@pytest.mark.slow
+def test_a_key_as_text_closes_the_server_and_serves_the_application_and_commands(host: Host) -> None:
+    """The image names a key file that the platform does not have."""
+    http = f"127.0.0.1:{host.port}"
+    host.variables |= {KEY_TEXT: one_line(generate()), "QUORATE_KEY": "missing.key", "QUORATE_HTTP": http}
+    with _listener(host) as run:
+        _pid(host, "listening")
+        run.send_signal(signal.SIGHUP)
+        _logged(host, "heard SIGHUP")
+        assert fetch(http, "/v1/kv")[0] == 401
+        assert _typed(host, "-m", "quorate", "kv", "get", "last", "--address", host.address).stdout == "SIGHUP"
+        assert _typed(host, "-c", READ).stdout == "b'SIGHUP'\n"
+        run.send_signal(signal.SIGUSR2)
+        assert run.wait(DEADLINE_S) == 0
+    assert host.log.count("serving as") == 1
+
+
+@pytest.mark.long
+def test_the_application_goes_on_with_its_client_after_a_recovery(host: Host, tmp_path: Path) -> None:
+    """Its next call may hear of the recovery.  The server is not restarted."""
+    program = (
+        "import os, quorate, signal\n"
+        "signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})\n"
+        "client = quorate.hosted(timeout_s=60).start()\n"
+        "client.kv.put('last', 'before')\n"
+        "print('parent', os.getpid(), flush=True)\n"
+        "signal.sigwait({signal.SIGHUP})\n"
+        "try: client.kv.get('last')\n"
+        "except quorate.ClusterReplaced: pass\n"
+        "assert client.kv.cas('last', 'before', 'after')"
+    )
+    lost = Host(tmp_path / "lost")
+    line = "--peer", lost.address, sys.executable, "-c", program
+    recover = "-m", "quorate", "recover", "--address", host.address
+    with _listener(lost) as other, host.running(*RUN, *PATIENT, *line) as run:
+        _pid(host, "parent")
+        with SyncClient(host.address, timeout_s=60) as client:
+            wait_until("both vote", lambda: len(client.status()["voters"]) == 2)
+        os.killpg(other.pid, signal.SIGSTOP)
+        os.kill(lost.server_pid, signal.SIGKILL)
+        os.killpg(other.pid, signal.SIGKILL)
+        wait_until("it would recover", lambda: "confirm with --yes" in _typed(host, *recover).stderr)
+        assert _typed(host, *recover, "--yes").returncode == 0
+        assert _typed(host, "-c", READ).stdout == "b'before'\n"
+        run.send_signal(signal.SIGHUP)
+        assert run.wait(DEADLINE_S) == 0
+    assert "restarting" not in host.log
+
+
+@pytest.mark.slow
+def test_the_sockets_of_a_socket_unit_are_the_applications_alone(host: Host) -> None:
+    """The first program does what systemd does."""
+    activate = (
+        "import os, socket, sys\n"
+        f"os.dup2(socket.create_server(('127.0.0.1', {host.port})).detach(), 3); os.set_inheritable(3, True)\n"
+        "os.environ.update(LISTEN_FDS='1', LISTEN_PID=str(os.getpid()))\n"
+        "os.execv(sys.executable, [sys.executable, *sys.argv[1:]])"
+    )
+    serve = (
+        "import os, socket\n"
+        "assert (os.environ['LISTEN_FDS'], os.environ['LISTEN_PID']) == ('1', str(os.getpid()))\n"
+        "print('parent', os.getpid(), flush=True)\n"
+        "socket.socket(fileno=3).accept()[0].sendall(b'served')"
+    )
+    with host.running("-c", activate, *RUN, *PATIENT, sys.executable, "-c", serve) as run:
+        listener = os.readlink(f"/proc/{_pid(host, 'parent')}/fd/3")
+        assert listener not in map(_target, Path(f"/proc/{host.server_pid}/fd").iterdir())
+        with socket.create_connection(("127.0.0.1", host.port), DEADLINE_S) as connection:
+            assert connection.recv(6) == b"served"
+        assert run.wait(DEADLINE_S) == 0
+
+
+def _target(link: Path) -> str:
+    with suppress(OSError):
+        return os.readlink(link)
+    return ""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("under", [(), (*RUN, *PATIENT, sys.executable)], ids=["hosted", "run"])
+def test_a_relative_folder_of_backups_outlasts_a_change_of_directory(host: Host, under: tuple[str, ...]) -> None:
+    """The server is restarted after the change, and its final backup serves an empty disk."""
+    (host.folder / "backups").mkdir()
+    (elsewhere := host.folder / "elsewhere").mkdir()
+    host.variables["QUORATE_BACKUP_TO"] = "backups"
+    program = (
+        "import os, quorate, signal\n"
+        "client = quorate.hosted(timeout_s=60).start()\n"
+        "client.kv.put('last', 'but one')\n"
+        "os.chdir('elsewhere')\n"
+        "os.kill(int(open('../quorate-data/lock').read()), signal.SIGKILL)\n"
+        "client.kv.put('last', 'words')"
+    )
+    with host.running(*under, "-c", program) as main:
+        assert main.wait() == 0
+    assert not list(elsewhere.iterdir())
+    host.variables["QUORATE_DATA_DIR"] = "empty"
+    assert _typed(host, *under, "-c", READ).stdout == "b'words'\n"
 
 
 class _Screen:

@@ -10,11 +10,14 @@ import asyncio
 from collections.abc import Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
-from weakref import ref
+from typing import Any, Protocol, Self, TypeVar
+from weakref import WeakSet, ref
 
 from quorate.client import Client
 from quorate.sync_client import SyncClient
+from transport.client.blocking import CLOSED, ClientThread
+from transport.client.errors import Unreachable
+from transport.util.forks import notice_fork
 
 T = TypeVar("T")
 
@@ -79,3 +82,36 @@ def hosted_sync_client(server: OwnServer, address: str, *, key: Path | None, tim
     client = SyncClient(address, key=key, timeout_s=timeout_s)
     client._make = partial(HostedClient, server, address, key=client._key, timeout_s=timeout_s)
     return client
+
+
+class SharingClient(SyncClient):
+    """A client on the loop and the connections of another.  Closing it leaves those to the rest that share them.
+
+    sharers: all that are open.  The last one closes `shared`.
+    """
+
+    def __init__(self, shared: SyncClient, sharers: WeakSet[SharingClient]) -> None:
+        vars(self).update(vars(shared), _current=None)
+        self._shared = shared
+        self._sharers = sharers
+        self.__enter__()
+
+    def __enter__(self) -> Self:
+        notice_fork()
+        with self._shared._opening:
+            self._sharers.add(self)
+            self._shared.__enter__()
+        return super().__enter__()
+
+    def close(self) -> None:
+        """Refuse further calls.  Calls that still wait raise Unreachable only if no other client is open."""
+        super().close()
+        with self._shared._opening:
+            self._sharers.discard(self)
+            if not self._sharers:
+                self._shared.close()
+
+    def _thread(self) -> ClientThread[Client]:
+        if not self.is_open:
+            raise Unreachable(CLOSED)
+        return self._shared._thread()

@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack, ExitStack
 from os import PathLike
 from pathlib import Path
 from typing import Any, NamedTuple
+from weakref import WeakSet
 
 from attrs import asdict, evolve
 
@@ -19,7 +20,7 @@ from quorate.client import Client
 from quorate.hosting.advice import as_variables
 from quorate.hosting.guest import Guest, find_run, local_address
 from quorate.hosting.worker import Worker
-from quorate.internals import HostedClient, async_client, hosted_sync_client
+from quorate.internals import HostedClient, SharingClient, async_client, hosted_sync_client
 from quorate.settings.environment import PREFIX
 from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
@@ -61,18 +62,18 @@ class Hosted:
     def start(self) -> SyncClient:
         """Keep the server until this process ends; returns a client.  Use it where no `with` fits, as in Flask.
 
-        Each further `start()` with the same settings returns the same client, and opens it if it was closed.
+        Each further `start()` with the same settings shares the first one's connections.  Each client is closed alone.
         """
         variables = {name: value for name, value in os.environ.items() if name.startswith(PREFIX)}
         settings = (self._config, self._timeout_s, variables, os.path.realpath("/proc/self/cwd"))
         started = next((one for one in _started if one.settings == settings), None)
         if started is None:
             # Two threads that come first at once get a client each.  A lock would block other greenlets.
-            started = _Started(settings, self, self.__enter__())
+            started = _Started(settings, self, self.__enter__(), WeakSet())
             _started.append(started)
             atexit.register(self._end_with_process)
         self._worker = self._worker or started.hosted._worker
-        return started.client.__enter__()
+        return SharingClient(started.client, started.sharers)
 
     def is_ready(self) -> bool:
         """Whether this host's server is in a cluster with a quorum, and has caught up.  It never waits."""
@@ -138,6 +139,7 @@ class _Started(NamedTuple):
     settings: object
     hosted: Hosted
     client: SyncClient
+    sharers: WeakSet[SharingClient]
 
 
 _started: list[_Started] = []

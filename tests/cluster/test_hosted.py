@@ -103,7 +103,7 @@ def test_an_error_names_the_owner_of_a_file_in_the_way(config: NodeConfig, monke
 
 
 def test_further_starts_use_nothing_up(host: Host) -> None:
-    """Streamlit runs its script again at each click.  The client is opened again if the script has closed it."""
+    """Streamlit runs its script again at each click.  A client that is closed leaves the others open."""
     program = """if True:
         import os, quorate
         def click():
@@ -117,12 +117,22 @@ def test_further_starts_use_nothing_up(host: Host) -> None:
             client.kv.get("clicked")
         before, clicks = used(), [click() for _ in range(20)]
         assert used() == before and clicks[-1][0].is_ready()
-        client.close()
+        for _ in range(2):
+            client.close()
+        clicks[0][1].kv.get("clicked")
+        try:
+            client.kv.get("clicked")
+        except quorate.Unreachable:
+            print("it is closed")
+        for _, other in clicks:
+            other.close()
+        assert used()[0] < before[0]
         click()
     """
     with host.running("-c", program) as main:
         assert main.wait() == 0
         assert STOPPED in host.log
+        assert "it is closed" in host.log
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ import click
 from attrs import evolve
 
 from actors.config import NodeConfig
+from actors.exposure import warn_if_left_open
 from actors.server.node import EXIT_OK, Node, StoppedEarlyError, on_recovery, why_it_gave_up
 from actors.server.process import reload_when_asked
 from actors.server.systemd import Systemd
@@ -138,6 +139,7 @@ class _Server:
             "serving as %s at %s, with HTTP %s, as process %d, from %s",
             *(identity.name, identity.address, config.http_address or "off", os.getpid(), config.data_dir),
         )
+        warn_if_left_open(config)
         self._folder.remove(ERROR)
         self._locks.take(Flag.SERVING)
         self._channel.send("serving")

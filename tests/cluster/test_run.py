@@ -165,6 +165,14 @@ def test_a_dead_server_is_restarted_and_processes_beside_run_use_it(
         assert run.wait(DEADLINE_S) == 0
 
 
+def test_a_server_without_a_key_warns_that_it_is_open(host: Host) -> None:
+    """A secret that the platform has left empty must not open the store without a word."""
+    host.variables["QUORATE_KEY_TEXT"] = ""
+    http = f"127.0.0.1:{host.port}"
+
+    assert f"can read and write the store at {http}" in _typed(host, *RUN, *PATIENT, "--http", http, "true").stderr
+
+
 @pytest.mark.slow
 def test_an_application_that_overstays_is_killed_with_its_children(host: Host) -> None:
     """The server has its share of the grace all the same."""

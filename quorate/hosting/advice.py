@@ -15,6 +15,7 @@ from attrs import asdict
 from actors.config import NodeConfig
 from actors.http.port import HttpError
 from quorate.settings.server_options import SERVER
+from storage.disk.data_dir import LOCK_FILE
 from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from storage.errors import StorageError
 from transport.address import parse_address
@@ -63,7 +64,7 @@ def _port_holder(addresses: list[str | None]) -> str:
                 if socket not in files:
                     continue
                 for file in map(Path, files):
-                    if file.name == RAFT_DB:
+                    if file.name == RAFT_DB and str(file.with_name(LOCK_FILE)) in files:
                         return (
                             f"Port {port} is held by the Quorate of {file.parent} (process {process.name}): to share "
                             "that one, set QUORATE_DATA_DIR to its folder"

@@ -279,7 +279,7 @@ def test_exit_codes(play: Play, failure: BaseException, exit_code: int) -> None:
         (("start", "--http", "localhost:7946"), "port 7946 is for --bind and for HTTP"),
         (("start", "--monitor-port", "7945"), "port 7946 is for --bind and for the console"),
         (("start", "--monitor-port", "7947"), "port 7947 is for HTTP and for the console"),
-        (("start", "--bind", "0.0.0.0:7946"), "--advertise"),
+        (("start", "--bind", "0.0.0.0:7946"), "give --key FILE"),
         (("start", "--fault-hooks", "--bind", "10.0.0.1:7946"), "fault hooks"),
         (("start", "--bind", "127.0.0.1:65535"), "--http"),
         (("start", "--name", "a\udcff"), r"\xff"),

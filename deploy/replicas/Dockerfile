@@ -2,7 +2,7 @@
 #
 #   docker build --file deploy/replicas/Dockerfile --tag bookings .
 #
-# For your own application, copy the last three lines, and add quorate-ha[s3] to its requirements.
+# For your own application, copy the last three lines, and install Quorate with the extra s3.
 ARG BASE=debian:bookworm-slim
 
 FROM ${BASE} AS python

@@ -70,7 +70,7 @@ def parse_location(text: str) -> Path | Bucket:
         )
     bucket = _parse_bucket(rest)
     if find_spec("obstore") is None:
-        raise LocationError("a bucket needs the extra s3: pip install 'quorate-ha[s3]'")
+        raise LocationError("a bucket needs the extra s3: run pip install '.[s3]' in Quorate's checkout")
     return bucket
 
 

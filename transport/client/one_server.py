@@ -203,7 +203,8 @@ class OneServerClient:
             return found
         if found.is_refused:
             raise Unreachable(
-                f"no server at {self._address} (connection refused): start one, or give the address of another server"
+                f"no server at {self._address} (connection refused): start one, or give the address of another server "
+                "(--address, QUORATE_ADDRESS)"
             )
         raise Unreachable(f"cannot reach {self._address}: {found.why}")
 

@@ -34,6 +34,7 @@ HOSTED = "recipes/test_hosted.py::"
 RECIPES = "recipes/test_recipes.py::"
 INSTALL = "package/test_installers.py::test_the_install_line_of_a_page_brings_the_modules_it_needs"
 README = "cluster/test_readme.py::test_three_servers_a_killed_leader_and_the_store"
+DOCKERFILE = "unit/project/test_replica_recipes.py::test_the_page_shows_the_last_lines_of_the_dockerfile"
 KUBERNETES = TOOLS + "test_a_server_for_kubernetes_is_backed_up_and_restored"
 EVENTS = COMMANDS + "test_handlers_get_an_event_and_answer_a_query"
 LOCKS = COMMANDS + "test_commands_under_a_lock_and_keys_with_a_lease"
@@ -51,6 +52,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             f"{COMMANDS}test_the_demo package/test_installers.py::test_an_installer_gives_the_command",
             "cluster/test_readme.py::test_the_replicated_class",
         ],
+        "One command line for every replica": [DOCKERFILE],
         "Three servers": [*[README] * 3, "cluster/test_readme.py::test_the_line_for_three_machines"],
         "The store and etcd's API": [README] * 2,
     },
@@ -172,9 +174,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/reference-http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
     "docs/replicas.md": {
         # make replicas runs the Dockerfile's lines.
-        "Deploying an application": [
-            "unit/project/test_replica_recipes.py::test_the_page_shows_the_last_lines_of_the_dockerfile"
-        ],
+        "Deploying an application": [DOCKERFILE],
     },
     "docs/replicated.md": {
         "Replicated classes": [REPLICATED],

@@ -5,13 +5,16 @@ from __future__ import annotations
 import re
 import shlex
 
+import pytest
+
 from tests.replicas.recipe import COMMAND, RECIPES, VARIABLES
 from tests.support.pages import blocks
 
 
-def test_the_page_shows_the_last_lines_of_the_dockerfile() -> None:
+@pytest.mark.parametrize("page", ["README.md", "docs/replicas.md"])
+def test_the_page_shows_the_last_lines_of_the_dockerfile(page: str) -> None:
     """They have all of its settings for Quorate."""
-    (shown,) = (block.text for block in blocks("docs/replicas.md") if block.language == "dockerfile")
+    (shown,) = (block.text for block in blocks(page) if block.language == "dockerfile")
 
     assert (RECIPES / "Dockerfile").read_text("utf-8").strip().endswith(shown.strip())
     assert set(re.findall(r"QUORATE_\w+", shown)) == {name for name in VARIABLES if name.startswith("QUORATE_")}

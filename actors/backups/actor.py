@@ -140,7 +140,7 @@ class BackupsActor(Actor):
         """Have the target hold every write that was acknowledged before this call. Raises BackupError.
 
         A final backup breaks off a scheduled one, is written even if nothing has changed, and leaves the pruning to
-        the next. Only the caller limits its time.
+        the next. Only the caller limits its time. A copy in doubt is saved too, but that is no final backup.
         """
         if final:
             self._end_schedule()
@@ -150,6 +150,8 @@ class BackupsActor(Actor):
                 await self._ask_mark(Record(latest.name))
                 if not final:
                     await self._prune(below=latest.number)
+                elif latest.is_in_doubt:
+                    raise BackupError(f"{latest.name} is of a copy in doubt, so founders will not restore it")
         except BackupError:
             raise
         except (QuorateError, AskError) as error:
@@ -159,7 +161,9 @@ class BackupsActor(Actor):
             _log.exception("a backup has failed unexpectedly")
             raise BackupError(f"this server cannot make a backup: {type(error).__name__}; see its log") from None
         finally:
-            if final and self._leader.ready and self._schedule is None and not self.context.has_ended:
+            if final and self._leader.ready and not self.context.has_ended:
+                # A new schedule backs up as soon as the seal is lifted, so that the latest is not called final.
+                self._end_schedule()
                 self._begin_schedule()
         self._note_error("")
 
@@ -169,7 +173,8 @@ class BackupsActor(Actor):
         # The number is taken before the store is read, so that a higher one has a later state.
         permit, backups = await self._ask_mark(Hold()), await self._list()
         number = max(permit.number, next_number(backups))
-        began_at, position = time.time(), await self._copy.catch_up()
+        began_at, position = time.time(), await self._copy.catch_up(final=final)
+        final = final and not position.doubt
         latest = backups[-1] if backups and not final else None
         if not (latest and self._saved and self._saved[0] == position and await self._holds(latest, *self._saved)):
             async with self._copy.spooled(position, final=final) as spool:

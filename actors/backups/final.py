@@ -3,7 +3,8 @@
 A stopping voter that finds the quorum ending asks for the final backup (actors/reconciler/stop_plan.py), and stays
 until it is stored.  The leader then takes these steps.  The next leader takes them again if it has to.
 
-1. It seals the cluster.  The seal is in Raft's configuration, and no leader appends a command behind it.
+1. It seals the cluster.  The seal is in Raft's configuration, and no leader appends a command behind it, or
+   confirms a read.
 2. It makes a backup once the seal is applied.  So that backup has every write that was ever acknowledged.
 3. It releases the mark, and notes in the seal that the state is saved.
 
@@ -200,17 +201,14 @@ class FinalActor(Actor):
         if not (await call_roll(self.context.ref, view, ASK_TIMEOUT_S)).quorum_stays:
             return False
         # Without a state the restore comes next, which waits for the mark itself.
-        if has_state := await self._has_state():
+        if await self._has_state():
             permit: Permit = await self.context.ref("mark").ask(Hold(), timeout_s=mark_messages.ASK_TIMEOUT_S)
             if permit.why_not:
-                self._warn("the cluster stays sealed, and takes no writes", permit.why_not)
+                self._warn("the cluster stays sealed, and answers only stale reads", permit.why_not)
                 return False
         await self._set("")
         self._said = ""
         _log.info("a quorum stays: the seal is lifted, and the cluster takes writes")
-        # The latest backup must not pass for final any longer.
-        if has_state:
-            self._warn("the latest backup still calls itself final", await self._back_up(final=False))
         return True
 
     async def _level(self) -> int:

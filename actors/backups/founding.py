@@ -131,8 +131,11 @@ def _summary(checked: BackupReader, shown: str, *, has_ended: bool) -> str:
     content = f"the state of {head.app}" if head.app else counted(checked.keys, "key")
     made = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(head.made_at))
     worth = "it was not final, so any later writes are lost"
-    if head.final:
-        worth = "it was final, " + ("so no write is lost" if has_ended else "but a cluster may have served since")
+    if head.final and has_ended:
+        # Servers that lift their seal without the target leave no trace in the mark.
+        worth = "it was final, so no write is lost, unless its servers ran again without this target"
+    elif head.final:
+        worth = "it was final, but a cluster may have served since"
     return f"restored {content}, {amount(checked.bytes)}, from {shown}, made {_age(head.made_at)} ({made}); {worth}"
 
 

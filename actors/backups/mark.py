@@ -180,6 +180,12 @@ def recorded(mark: Mark, backup: Backup) -> Mark:
     return replace(mark, latest=backup.name, latest_number=backup.number)
 
 
+def released(mark: Mark, backups: Sequence[Backup]) -> Mark:
+    """The mark of a sealed cluster, free for founders.  It vouches only for that cluster's own final backup."""
+    ended = bool(backups) and backups[-1].is_final and backups[-1].is_of(mark.cluster_id)
+    return replace(mark, released=True, ended=ended)
+
+
 def check_latest(found: Mark | None, backups: Sequence[Backup], place: str) -> None:
     """Raise MarkRefusedError unless founders may restore the last of these backups, or begin empty without any."""
     if (

@@ -28,6 +28,7 @@ from actors.backups.mark import (
     needs_listing,
     numbered,
     recorded,
+    released,
 )
 from actors.backups.mark_messages import Hold, News, NewsRequest, Permit, Record, Release
 from actors.gossip.messages import FoundingAnswer, MayFound
@@ -128,7 +129,7 @@ class MarkActor(Actor):
     @handles(Release)
     async def on_release(self, msg: Release, sender: Sender) -> Permit:
         """Release the mark."""
-        return await self._permit(lambda mark, _: replace(mark, released=True, ended=True))
+        return await self._permit(released)
 
     @handles(NewsRequest)
     def on_news_request(self, msg: NewsRequest, sender: Sender) -> News:
@@ -187,7 +188,7 @@ class MarkActor(Actor):
             await self._renew(me, is_sealed=bool(raft.get("sealed")))
         if not me.is_empty:
             self._restore_trouble = ""
-        elif self._held and (self._restoring is None or self._restoring.done()):
+        elif self._held and not raft["sealed"] and (self._restoring is None or self._restoring.done()):
             self._restoring = self.context.spawn(self._restore(), name="restore")
         self._publish(raft)
 

@@ -33,7 +33,7 @@ from storage.backup.target import in_thread
 from storage.kv.keys import key_bytes
 from storage.kv.protocol import Page, decode_result, list_keys
 from storage.kv.records import is_lock, key_value
-from transport.protocol import LINEARIZABLE
+from transport.protocol import LINEARIZABLE, STALE
 from transport.version import __version__
 
 ASK_TIMEOUT_S: Final = 10.0
@@ -105,10 +105,15 @@ class OwnCopy:
         status = await self._status()
         return bool(status.get("restoring") or status.get("sealed"))
 
-    async def catch_up(self) -> Position:
-        """Wait until the copy has every write that was acknowledged before this call. It takes a quorum."""
+    async def catch_up(self, *, final: bool) -> Position:
+        """Wait until the copy has every write that was acknowledged before this call.
+
+        That takes a quorum, or for a final backup the applied seal: no write stands behind it.
+        """
+        if final:
+            await self._await_seal()
         queries = [list_keys(limit=1)] if self._identity.app == STORE else []
-        answers, index, _ = await self._requests.send(READ, [queries, LINEARIZABLE], ASK_TIMEOUT_S)
+        answers, index, _ = await self._requests.send(READ, [queries, STALE if final else LINEARIZABLE], ASK_TIMEOUT_S)
         deadline = time.monotonic() + ASK_TIMEOUT_S
         while (status := await self._status())["applied_index"] < index:
             if time.monotonic() > deadline:
@@ -149,6 +154,13 @@ class OwnCopy:
                 in_thread(partial(_close, file))  # freeing a large file takes time, and a thread may still be in it
         except OSError as error:
             raise BackupError(f"cannot hold a backup in {self._folder.absolute()}: {error.strerror or error}") from None
+
+    async def _await_seal(self) -> None:
+        while (status := await self._status())["sealed"] and status["established"]:
+            if status["applied_index"] >= status["configuration_index"]:
+                return
+            await asyncio.sleep(0.02)
+        raise BackupError("this server does not lead a sealed cluster")
 
     async def _status(self) -> Any:
         return (await self._raft.ask(RaftStatusRequest(), timeout_s=ASK_TIMEOUT_S)).value

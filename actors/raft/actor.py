@@ -728,7 +728,7 @@ class RaftActor(Actor):
     def _age_ms(self) -> int:
         self._sleeps.look()
         fresh_at = self._core.leader.fresh_at()
-        if fresh_at == -inf:
+        if fresh_at == -inf or self._core.state.configuration.seal:  # a successor may have served for any time
             return AGE_UNKNOWN_MS
         return max(0, int((self.context.now() - fresh_at + self._sleeps.since(fresh_at)) * 1000))
 

@@ -79,10 +79,10 @@ def plan_recovery(loaded: RaftLoaded, own_id: str, survivors: Mapping[str, str],
         raise RecoveryError(
             f"this is the directory of {own.name}: name it among the servers, or run this in another one's"
         )
-    new = replace(configuration, servers=_chosen(configuration, survivors), seal="")
+    new = replace(configuration, servers=_chosen(configuration, survivors))
     new = replace(new, recovered=new.level >= EPOCHS_FROM_LEVEL)
-    # One survivor's log may hold a dispute that another's lacks.
-    agreed = replace(new, dispute=None).encode()
+    # One survivor's log may hold a dispute, a seal or the end of the founders' restore that another's lacks.
+    agreed = replace(new, dispute=None, seal="", restoring=False).encode()
     last_term = loaded.entries[-1][2] if loaded.entries else loaded.anchor_term
     return Recovery(
         cluster_id=blake2b(loaded.cluster_id.encode() + agreed, digest_size=_ID_BYTES).hexdigest(),

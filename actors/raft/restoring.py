@@ -45,9 +45,9 @@ class Restoring:
         return configuration.restoring
 
     def is_led_in(self, term: int) -> bool:
-        """Whether this server leads in that term, and the restore has not been ended."""
-        state = self._core.state
-        return state.engine.is_leader and state.engine.term == term and state.configuration.restoring
+        """Whether this server leads in that term, and the restore is neither ended nor put off by a seal."""
+        engine, configuration = self._core.state.engine, self._core.state.configuration
+        return engine.is_leader and engine.term == term and configuration.restoring and not configuration.seal
 
     def proposal_of(self, msg: FoundingStep, sender: Sender) -> Proposal:
         """The step as a proposal, whose answer goes to its sender."""

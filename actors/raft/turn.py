@@ -42,7 +42,7 @@ def answer_local(read: Read, core: RaftCore, applier: Applier) -> list[Query]:
 def _attest(query: Query, core: RaftCore, applier: Applier) -> None:
     """Answer with this server's term. A leader adds its voters and what its state is at the present commit index."""
     state = core.state
-    if core.leader.is_established:
+    if core.leader.is_established and not state.configuration.seal:
         attestation = Attestation(state.self_id, state.engine.term, sorted(state.configuration.voters))
         applier.read_at(state.engine.commit, query, encode_attestation(attestation))
     else:

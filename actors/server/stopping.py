@@ -156,7 +156,7 @@ class Stopping:
         """Stay for the final backup if the quorum ends with this server, and log if there is none."""
         await self._try("the final backup", self._await_final_backup(), until)
         if self._verdict == "saved":
-            _log.info("the quorum has ended, and the final backup is stored")
+            _log.info("the quorum has ended, and the target has every write that this cluster has taken")
             if self._config.leave_on_stop:
                 # A new server may have come in just before the seal.  With the votes it can lift it.
                 await self._try("giving up its place", self._resign(), until)

@@ -238,6 +238,7 @@ def _what_it_may_lack(stale: Staleness) -> str:
     server = escaped(stale.server)
     if stale.age_s is None:
         lacks = f"any write that {server} has missed, as it has not caught up with a leader since its start"
+        lacks += ", or its cluster is sealed"
     else:
         lacks = f"writes of the last {stale.age_s:.1f} s before it was made"
     if stale.unapplied:

@@ -3,6 +3,7 @@
 import asyncio
 import fcntl
 import shutil
+import signal
 import threading
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from storage.backup.catalog import name_of
 from storage.backup.file_format import BackupWriter, Head
 from storage.backup.folder_target import _LOCK, FolderTarget
 from storage.kv.protocol import get, put
+from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM, run
 from tests.support.doors import DOORS, Secured
@@ -265,6 +267,46 @@ def test_a_target_in_trouble_is_not_empty_and_the_way_out_works(cluster, target,
     mend()
     wait_ready(server)
     assert server.get("seat") == b"ann"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("spoil", [missing_folder, damaged_backup])
+def test_ctrl_c_ends_a_founder_that_has_not_restored_and_its_next_start_does(cluster, target, spoil):
+    """It has founded no cluster, or one that serves nobody.  It neither writes a backup nor speaks of a final one."""
+    leave_behind(target, 1, [("seat", b"ann")])
+    why, mend = spoil(target)
+    (server,) = founders(cluster, target, 1)
+    wait_alarm(server, why)
+    server.signal(signal.SIGINT)
+    assert server.wait_exit() == 0
+    assert "final backup is stored" not in server.log_text()
+    mend()
+    assert len([*target.glob("*.backup")]) == 1
+    server.start()
+    wait_ready(server)
+    assert server.get("seat") == b"ann"
+
+
+@pytest.mark.long
+def test_after_a_key_rotation_only_founders_with_the_new_key_restore(cluster, target, tmp_path):
+    """The owner keeps its mark through the rotation."""
+    old, new = generate(tmp_path / "old.key"), generate(tmp_path / "new.key")
+    cluster.key = old
+    (owner,) = founders(cluster, target, 1)
+    wait_ready(owner)
+    assert run("keys", "rotate", str(new), "--address", owner.address, "--key", str(old)).code == 0
+    wait_until("the mark names both keys", lambda: len(mark_at(target).keys) == 2)
+    owner.key = new
+    assert run("keys", "rotate", "--finish", "--address", owner.address, "--key", str(new)).code == 0
+    owner.put("seat", "ann")
+    assert owner.stop() == 0
+
+    (outdated,) = founders(cluster, target, 1, first=1)
+    wait_alarm(outdated, "are of a cluster with key")
+    cluster.key = new
+    (heir,) = founders(cluster, target, 1, first=2)
+    heir.wait_log("it was final, so no write is lost")
+    assert heir.get("seat") == b"ann"
 
 
 @pytest.mark.long

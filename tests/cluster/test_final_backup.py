@@ -11,9 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from storage.kv.protocol import get as get_key
 from storage.kv.protocol import put
 from tests.cluster.harness import equals, get
+from tests.support.bad_memory import BAD_MEMORY, FRAGILE
 from tests.support.cluster import Cluster
+from tests.support.command import run
 from tests.support.server import Server
 from tests.support.waiting import pass_time, wait_until
 from transport.client.errors import NoLeader
@@ -176,27 +179,93 @@ def test_the_last_server_makes_a_final_backup_when_it_is_told_to_leave(cluster: 
     assert latest(cluster).endswith("-final.backup")
 
 
-@LONG
-def test_old_disks_take_no_write_once_another_cluster_has_had_the_target(cluster: Cluster) -> None:
+@pytest.mark.parametrize("is_recovered", [pytest.param(False, marks=pytest.mark.slow), pytest.param(True, marks=LONG)])
+def test_old_disks_serve_nobody_once_another_cluster_has_had_the_target(cluster: Cluster, is_recovered: bool) -> None:
     """That holds after the other has released the mark, too.  Without --backup-to they are a cluster of their own."""
     (old,) = form(cluster, 1)
+    old.put("seat", "free")
     assert old.stop() == 0
     new = successor(cluster)
     new.put("seat", "ann")
     assert new.stop() == 0
     final = latest(cluster)
 
+    if is_recovered:
+        assert run("recover", "--data-dir", str(old.data_dir), "--yes").code == 0
     old.start()
     old.wait_log("stays sealed.*belongs to cluster")
     assert not old.ask("health")["ready"]
     with pytest.raises(NoLeader, match="sealed"), old.client(1.0) as client:
         client.propose(put("seat", b"bob"))
+    with pytest.raises(NoLeader, match="sealed"), old.client(1.0) as client:
+        client.read(get_key("seat"))
+    stale = old.get_stale("seat")
+    assert (stale.answer, stale.age_s) == (b"free", None)
+    assert old.cli("backup", str(cluster.folder / "rescued.backup"), "--consistency", "stale").code == 0
     old.stop()
     assert latest(cluster) == final
 
     old.options = ()
     start(old)
     old.put("seat", "bob")
+
+
+@LONG
+def test_no_server_confirms_a_read_while_the_target_cannot_say_who_has_served_since(cluster: Cluster) -> None:
+    """Nor does a follower.  All do once the target is back."""
+    servers = form(cluster, 2)
+    servers[0].put("seat", "free")
+    assert stop_together(*servers) == [0, 0]
+    away = target_of(cluster).rename(cluster.folder / "away")
+    for server in servers:
+        server.start()
+    wait_until("the leader has tried the target", lambda: any("stays sealed" in one.log_text() for one in servers))
+    for server in servers:
+        with pytest.raises(NoLeader, match="sealed"), server.client(1.0) as client:
+            client.read(get_key("seat"))
+    away.rename(cluster.folder / "backups")
+    wait_until("all are ready", lambda: all(server.ask("health")["ready"] for server in servers))
+    assert [server.get("seat") for server in servers] == [b"free"] * 2
+
+
+@LONG
+def test_a_survivor_of_a_sealed_cluster_takes_the_mark_before_any_write(cluster: Cluster) -> None:
+    """Else founders would say of the final backup that no write is lost."""
+    servers = form(cluster, 2)
+    survivor = cluster.leader()
+    assert stop_together(*servers) == [0, 0]
+    assert run("recover", "--data-dir", str(survivor.data_dir), "--yes").code == 0
+    away = target_of(cluster).rename(cluster.folder / "away")
+    survivor.start()
+    survivor.wait_log("stays sealed.*no folder")
+    away.rename(cluster.folder / "backups")
+    wait_until("it is ready", lambda: survivor.ask("health")["ready"])
+    survivor.put("seat", "ann")
+    wait_until("the latest backup is not final", lambda: "final" not in latest(cluster))
+
+
+@LONG
+def test_a_backup_of_a_copy_in_doubt_is_stored_but_is_not_final(cluster: Cluster) -> None:
+    """Founders will not restore it, so the exit code says that the disks are needed."""
+    cluster.may_differ = True
+    options = "--backup-to", str(target_of(cluster)), "--stop-timeout", "6"
+    bad, good = cluster.add(*options), cluster.add(*options)
+    bad.program = BAD_MEMORY
+    start(bad, good)
+    for server in bad, good:
+        server.wait_status("it is compared", lambda said: said["compared_index"] and not said["starting"])
+    bad.put("k", FRAGILE)
+    for server in bad, good:
+        server.wait_status("its copy is in doubt", lambda said: bool(said["doubt"]))
+
+    assert stop_together(bad, good) == [74, 74]
+    assert "without a final backup" in good.log_text()
+    assert [path.name for path in target_of(cluster).glob("*-doubt.backup")] == [latest(cluster)]
+    assert "final" not in latest(cluster)
+    new = cluster.add()
+    new.options = options
+    new.start()
+    new.wait_log("is of a copy in doubt")
 
 
 @LONG

@@ -39,8 +39,8 @@ _ADVICE_BESIDE_ANOTHER: Final = (
 )
 
 SEALED: Final = (
-    "the cluster takes no writes, since its last quorum began to stop and sealed it for a final backup; it takes them "
-    "again when a majority of its voters runs and it holds the mark at the backup target (docs/backups.md)"
+    "the cluster answers only stale reads, since its last quorum began to stop and sealed it for a final backup; it "
+    "serves again when a majority of its voters runs and it holds the mark at the backup target (docs/backups.md)"
 )
 
 

@@ -10,6 +10,7 @@ actor answers it from the state machine once that index is applied. Rules:
 3. A leader that steps down fails its reads; they have changed nothing, so they may be tried again.
 4. A follower answers from what it has compared with this term's leader's log. Of what it had committed before, after a
    restart, it does not know yet that the leader has it too (state.py); a read that needs no more fails.
+5. A sealed cluster gives no index: another cluster may have restored its final backup, and taken writes since.
 """
 
 from math import inf
@@ -150,6 +151,10 @@ class Reads:
         if done is None or not self._state.is_quorum(self._leader.acked(done.number)):
             return
         self._round = None
+        if self._state.configuration.seal:
+            self.failed.extend(done.reads.tokens)
+            self._refuse(done.reads.asked)
+            return
         if done.reads.tokens:
             self.ready.append((done.index, done.reads.tokens))
         for peer, request in done.reads.asked:

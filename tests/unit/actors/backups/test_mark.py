@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from actors.backups.mark import (
     Claimant,
+    Mark,
     MarkRefusedError,
     MustWaitError,
     Watch,
@@ -19,12 +20,17 @@ from actors.backups.mark import (
     needs_listing,
     numbered,
     recorded,
+    released,
 )
 from storage.backup.catalog import backups_in, name_of, surplus
 from storage.backup.file_format import Head
 from storage.backup.target import Entry
 
 STALE_S = 30.0
+MARK_0_4_0 = (
+    b'{"cluster_id":"a","term":3,"servers":["s1"],"keys":["k"],"app":"App","renewals":4,"number":5,'
+    b'"latest":"x.backup","latest_number":2,"restoring":true,"released":true,"ended":true}\n5ccb2f77\n'
+)
 OLD = Claimant("aaaaaaaa", 3, ("s1", "s2", "s3"), ("key1",), "KeyValueStore")
 FOUNDERS = Claimant("bbbbbbbb", 0, (), ("key1",), "KeyValueStore", is_empty=True)
 
@@ -138,11 +144,22 @@ def test_a_restore_counts_only_if_its_backup_is_still_the_latest():
 
 def test_a_final_backup_lacks_nothing_until_a_cluster_serves_again():
     """Founders that fail before they serve change nothing."""
-    released = replace(HELD, released=True, ended=True)
-    claimed = take(FOUNDERS, released)
+    ended = released(HELD, [*BOTH, backup(3, final=True)])
+    claimed = take(FOUNDERS, ended)
     assert take(evolve(FOUNDERS, cluster_id="cccccccc"), claimed).ended
     assert not take(evolve(FOUNDERS, restored=SECOND.name), claimed).ended
-    assert not take(OLD, released).ended
+    assert not take(OLD, ended).ended
+
+
+@pytest.mark.parametrize("backups", [[], BOTH, [*BOTH, backup(3, "cccccccc", final=True)]])
+def test_a_release_vouches_only_for_the_clusters_own_final_backup(backups):
+    """Writes may have followed that of the cluster before."""
+    assert released(HELD, backups) == replace(HELD, released=True)
+
+
+def test_a_mark_of_release_0_4_0_is_read():
+    """These bytes stay as they are."""
+    assert decode(MARK_0_4_0, "there") == Mark("a", 3, ("s1",), ("k",), "App", 4, 5, "x.backup", 2, True, True, True)
 
 
 def test_any_damage_to_the_mark_is_noticed():

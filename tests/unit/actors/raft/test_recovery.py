@@ -85,6 +85,17 @@ def test_a_survivor_that_has_missed_a_dispute_comes_to_the_same_cluster() -> Non
     assert configuration(one).dispute == disputed.dispute
 
 
+def test_survivors_on_both_sides_of_a_seal_or_a_restore_come_to_the_same_cluster() -> None:
+    """Both stay: only a leader that holds the mark may end them."""
+    behind = loaded(1)
+    for held in replace(OLD, seal="saved"), replace(OLD, restoring=True):
+        ahead = replace(behind, entries=[*behind.entries, (encode_configuration(held.encode()), 4, 1)])
+        one = plan_recovery(ahead, "id0", {"s0": "", "s1": ""})
+
+        assert one.cluster_id == plan_recovery(behind, "id1", {"s0": "", "s1": ""}).cluster_id
+        assert (configuration(one).seal, configuration(one).restoring) == (held.seal, held.restoring)
+
+
 @pytest.mark.parametrize(
     ("ahead", "behind"),
     [

@@ -27,6 +27,19 @@ def test_bytes_and_back() -> None:
     assert Configuration.decode(b"") == Configuration()
 
 
+@pytest.mark.parametrize(
+    ("stored", "meant"),
+    [
+        (b"\x82\xa5level\x04\xa9restoring\xc3", Configuration((), 4, restoring=True)),
+        (b"\x82\xa5level\x04\xa4seal\xa6closed", Configuration((), 4, seal="closed")),
+        (b"\x82\xa5level\x04\xa4seal\xa5saved", Configuration((), 4, seal="saved")),
+    ],
+)
+def test_a_restore_and_a_seal_of_level_4_are_read(stored: bytes, meant: Configuration) -> None:
+    """These bytes stay as they are.  A field that is passed over would open an empty or superseded store."""
+    assert Configuration.decode(stored) == meant
+
+
 def test_changes() -> None:
     """One server at a time: comes as standby, gets its vote, loses it, moves, goes."""
     one = configuration(["s0"])

@@ -45,6 +45,10 @@ def _time(number: float) -> str:
     return f"{number:,g} s"
 
 
+def _days(seconds: float) -> str:
+    return f"{seconds / 86_400:,g} days"
+
+
 class Limit(NamedTuple):
     """A row.  of: the module of a constant and its name, or a class of limits and its field."""
 
@@ -428,7 +432,7 @@ SECTIONS: Final = {
         ),
         Limit("parts of a dotted key in such a file", _count, "transport.util.text KEY_PARTS_MAX", "refused"),
         Limit("`--stop-timeout`, and `--grace` of `run`", _time, "actors.config STOP_TIMEOUT_MAX_S", "refused"),
-        Limit("`--backup-every`", _time, "actors.config BACKUP_EVERY_MAX_S", "refused"),
+        Limit("`--backup-every`", _days, "actors.config BACKUP_EVERY_MAX_S", "refused"),
         Limit("tokens in one file", _count, "actors.gateway.admission.tokens TOKENS_MAX", "refused"),
         Limit(
             "prefixes in a client's key file, plus 2 bytes each",

@@ -51,13 +51,19 @@ def test_the_environment_wins_over_the_program(tmp_path: Path, monkeypatch: pyte
 
 async def test_every_worker_hears_why_the_server_cannot_start(host: Host, config: NodeConfig) -> None:
     """Only one of them has started it."""
-    with socket.create_server(("127.0.0.1", host.port + 1)):
+    # Another process holds the port: this one may run the server of a fixture.
+    with socket.create_server(("127.0.0.1", host.port + 1)) as port:
+        holder = await asyncio.create_subprocess_exec("sleep", "600", pass_fds=[port.fileno()])
+    try:
         errors = await asyncio.gather(*(hosted(config).__aenter__() for _ in range(3)), return_exceptions=True)
+    finally:
+        holder.kill()
+        await holder.wait()
     for error in errors:
         assert isinstance(error, QuorateError)
         assert host.address in str(error)
         assert "in use" in str(error)
-        assert f"held by process {os.getpid()}" in str(error)
+        assert f"held by process {holder.pid}" in str(error)
 
 
 @pytest.mark.slow

@@ -148,7 +148,7 @@ class Batch:
         self._link, self._cache, self._snapshot, self._calls = link, cache, cache.snapshot, calls
         self._is_fresh = self._has_reservation = self._must_refresh = False
         self._losses = 0
-        self._fetch_error: ClientError | None = None
+        self._fetch_error: BaseException | None = None
 
     async def settle(self) -> None:
         """End every call. Raises a ClientError, for the calls that are left, if the cluster does not answer."""
@@ -291,12 +291,12 @@ class Batch:
         return holds
 
     def _fetch_now(self) -> None:
-        """Fetch from inside a method. The method must not be able to handle the errors of that."""
+        """Fetch from inside a method. What ends that, also a signal's exception, goes past the method to its caller."""
         if self._fetch_error or self._calls[0].is_over:
             raise Restart
         try:
             run_at_once(self._fetch())
-        except ClientError as error:
+        except BaseException as error:
             self._fetch_error = error
             raise Restart from None
 

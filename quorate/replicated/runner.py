@@ -154,7 +154,7 @@ class Runner:
             with lanes.lock:
                 if lane is not None and lane.driver is call:
                     lane.hand_over()
-        if call.is_long:
+        while call.is_long:
             call = Call(method, guard, timeout_of(client), lambda: None)
             Batch(link, Cache(scope), [call]).settle_long()
         return _outcome(call)
@@ -173,7 +173,7 @@ class Runner:
             lane.driver.add_done_callback(lane.driver_ended)
         try:
             await over
-            if call.is_long:
+            while call.is_long:
                 call = Call(method, guard, timeout_of(client), lambda: None)
                 await asyncio.to_thread(Batch(_link_for_thread(client, loop), Cache(scope), [call]).settle_long)
         finally:

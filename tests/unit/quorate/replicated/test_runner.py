@@ -174,6 +174,35 @@ async def test_a_long_method_is_not_restarted_for_each_read(*, scans: bool) -> N
     assert threads[-1] != threading.get_ident()
 
 
+@pytest.mark.parametrize("caught", [Exception, BaseException])
+async def test_a_long_method_cannot_swallow_a_time_limit_that_ends_a_fetch(caught: type[BaseException]) -> None:
+    """Its caller gets that exception, never a result without a commit."""
+
+    class TimeLimitError(Exception):
+        pass
+
+    def ring() -> None:
+        client.before_read = lambda: None
+        raise TimeLimitError
+
+    def total(tx: Transaction) -> int:
+        seen = 0
+        with suppress(caught):
+            for _ in tx.scan(*TABLE):
+                seen += 1
+                if seen == 1_000:
+                    client.before_read = ring
+        tx.put("total", b"%d" % seen)
+        return seen
+
+    client = Direct()
+    client.set(*(f"t/{number}" for number in range(3_000)))
+
+    with pytest.raises(TimeLimitError):
+        await client.run(total)
+    assert await client.run(lambda tx: tx.get("total")) is None
+
+
 async def test_rows_under_random_keys_need_no_fetch() -> None:
     """They are taken to be new, and the commit finds out if one is not."""
 

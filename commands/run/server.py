@@ -26,7 +26,7 @@ from actors.server.systemd import Systemd
 from commands.common.printing import say_lines
 from commands.run.supervisor import CHANNEL, HEARD, Channel
 from commands.start import LoggedCommand, reload_settings
-from quorate.hosting.folder import ERROR, RECOVERED, Flag, Folder
+from quorate.hosting.folder import ERROR, Flag, Folder
 from quorate.settings.log_setup import configure_logs
 from quorate.settings.server_options import SERVER, closed_by_default, config_of, environment_warnings
 from quorate.settings.trace_setup import exported_traces
@@ -89,9 +89,9 @@ class _RelayedSystemd(Systemd):
 class _Server:
     def __init__(self, config: NodeConfig, channel: Channel) -> None:
         self._node = Node(config)
-        on_recovery(self._node, self._note_recovery)
         self._channel = channel
         self._folder = Folder(config.data_dir)
+        on_recovery(self._node, self._folder.note_recovery)
         self._locks = self._folder.open_locks()
         self._stop = asyncio.Event()
 
@@ -172,7 +172,3 @@ class _Server:
         signal.setitimer(signal.ITIMER_REAL, max(self._until - time.monotonic(), 0) + 1)
         with suppress(RuntimeError):  # The loop has ended.
             loop.call_soon_threadsafe(self._stop.set)
-
-    def _note_recovery(self, old: str, new: str) -> None:
-        """Tell the application's clients, which would take the new cluster for a stranger."""
-        self._folder.write(RECOVERED, f"{self._folder.read(RECOVERED)}{old}\n{new}\n")

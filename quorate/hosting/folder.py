@@ -111,6 +111,15 @@ class Folder:
         with suppress(OSError):
             (self.path / note).unlink()
 
+    def note_recovery(self, old: str, new: str) -> None:
+        """Tell the program's clients of a recovery: they would take the new cluster for a stranger."""
+        self.write(RECOVERED, f"{self.read(RECOVERED)}{old}\n{new}\n")
+
+    def recovered_as(self, cluster_id: str) -> str:
+        """The cluster that the server has moved to from this one by a recovery; "" if it has not."""
+        ids = self.read(RECOVERED).split()
+        return ids[-1] if cluster_id in ids and cluster_id != ids[-1] else ""
+
     def expects_workers(self) -> bool:
         """Whether a manager runs that may start another worker.  The notes of ended managers are removed."""
         for note in self.path.glob(f"{MANAGER}*"):

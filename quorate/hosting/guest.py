@@ -18,7 +18,7 @@ from typing import Final
 from attrs import evolve, fields
 
 from actors.config import ConfigError, NodeConfig
-from quorate.hosting.folder import ERROR, RECOVERED, RUN, Flag, Folder
+from quorate.hosting.folder import ERROR, RUN, Flag, Folder
 from quorate.settings.environment import environment
 from quorate.settings.server_options import DEFAULTS, read_settings
 from storage.disk.data_dir import make_folder
@@ -169,5 +169,4 @@ class Guest:
 
     def recovered_as(self, cluster_id: str) -> str:
         """The cluster that the server has moved to from this one by a recovery; "" if it has not."""
-        ids = self._folder.read(RECOVERED).split()
-        return ids[-1] if cluster_id in ids and cluster_id != ids[-1] else ""
+        return self._folder.recovered_as(cluster_id)

@@ -17,7 +17,7 @@ from actors.config import NodeConfig
 from actors.exposure import warn_if_left_open
 from actors.server.node import Node, on_recovery, why_it_gave_up
 from quorate.hosting.advice import advise, as_variables
-from quorate.hosting.folder import ERROR, NEW, RECOVERED, Flag, Folder, Locks
+from quorate.hosting.folder import ERROR, NEW, Flag, Folder, Locks
 from quorate.settings.log_setup import configure_logs
 from quorate.settings.trace_setup import exported_traces
 from storage.disk.raft_db import FILE_NAME as RAFT_DB
@@ -68,8 +68,8 @@ def main(descriptor: int, settings: str) -> None:
 class _Server:
     def __init__(self, config: NodeConfig, locks: Locks) -> None:
         self._node = Node(config)
-        on_recovery(self._node, self._note_recovery)
         self._folder = Folder(config.data_dir)
+        on_recovery(self._node, self._folder.note_recovery)
         self._is_new = not os.path.exists(config.data_dir / RAFT_DB) or bool(self._folder.read(NEW))
         if self._is_new:
             self._folder.write(NEW, "yes")  # This start may make the files, and then fail.
@@ -115,10 +115,6 @@ class _Server:
                 self._locks.take(Flag.READY)
                 return
         self._locks.free(Flag.READY)
-
-    def _note_recovery(self, old: str, new: str) -> None:
-        """Tell the workers' clients, which would take the new cluster for a stranger."""
-        self._folder.write(RECOVERED, f"{self._folder.read(RECOVERED)}{old}\n{new}\n")
 
     def _on_stop_signal(self) -> None:
         _log.info("got a signal: stopping after the last worker, or in %g s", DRAIN_S)

@@ -19,7 +19,7 @@ from attrs import asdict, evolve
 
 from actors.config import ConfigError, NodeConfig
 from quorate.hosting.advice import advise
-from quorate.hosting.folder import ERROR, MANAGER, RECOVERED, SETTINGS, Flag, Folder, Locks
+from quorate.hosting.folder import ERROR, MANAGER, SETTINGS, Flag, Folder, Locks
 from quorate.hosting.manager import find_manager
 from quorate.hosting.sigterm import call_at_sigterm, forget_at_sigterm
 from storage.disk.data_dir import make_folder
@@ -131,8 +131,7 @@ class Worker:
 
     def recovered_as(self, cluster_id: str) -> str:
         """The cluster that the server has moved to from this one by a recovery; "" if it has not."""
-        ids = self._folder.read(RECOVERED).split()
-        return ids[-1] if cluster_id in ids and cluster_id != ids[-1] else ""
+        return self._folder.recovered_as(cluster_id)
 
     def forked(self) -> None:
         """In a child: watch the server too, since the parent may end first."""

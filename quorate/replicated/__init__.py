@@ -25,8 +25,12 @@ Reading, and work for one replica:
 Transactions on keys and bytes:
 
     transaction.py      the reads and writes of one run
+    call.py             one call, from its caller to its outcome
     runner.py           gathers a client's calls into batches
     batch.py            runs and commits one batch
+    fetcher.py          where and when a batch fetches rows
+    contention.py       reservations, waits and losses
+    links.py            the way to the cluster, from a task or a thread
     snapshot.py         cached rows of one revision
     store_source.py     transactions on a store in this process
 """

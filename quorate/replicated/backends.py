@@ -17,9 +17,10 @@ from quorate.client import Client
 from quorate.errors import Compacted
 from quorate.internals import async_client
 from quorate.key_value import result_of
+from quorate.replicated.call import Outcome
 from quorate.replicated.client_loop import submit
 from quorate.replicated.fence import current_guard
-from quorate.replicated.runner import Outcome, runner_of
+from quorate.replicated.runner import runner_of
 from quorate.replicated.stale import read_stale, read_stale_async
 from quorate.replicated.store_source import StoreSource
 from quorate.replicated.transaction import Transaction

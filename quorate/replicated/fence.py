@@ -10,8 +10,8 @@ from typing import Final
 
 from quorate.errors import LeaseLost
 from quorate.lock import Lock
+from quorate.replicated.call import Guard
 from quorate.replicated.client_loop import wait_for
-from quorate.replicated.runner import Guard
 from transport.util.text import shortened
 
 

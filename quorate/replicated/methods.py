@@ -11,6 +11,7 @@ from functools import lru_cache, partial, update_wrapper
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from quorate.replicated.backends import Backend
+from quorate.replicated.call import Invocation
 from quorate.replicated.containers import Container
 from quorate.replicated.nested_query import NestedQuery
 from quorate.replicated.query_watch import QueryWatch
@@ -168,7 +169,8 @@ class BoundMethod(Generic[P, R]):
                 f"{self._method.label} would start a transaction inside another; "
                 "a method can call only methods of `self`, and without .aio"
             )
-        return partial(self._method.run, self._object, args, kwargs)
+        method = self._method
+        return Invocation(partial(method.run, self._object, args, kwargs), method.label, method.is_query)
 
 
 class BoundQuery(BoundMethod[P, R]):

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final, Generic, TypeVar
 
 from quorate.replicated.backends import LAST_WRITE, Backend, LoopBody
+from quorate.replicated.call import Outcome
 from quorate.replicated.fence import wait_while_held
-from quorate.replicated.runner import Outcome
 from quorate.replicated.transaction import Transaction
 from quorate.replicated.values import copy_data
 from quorate.watch import is_transient

@@ -12,16 +12,17 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine
-from concurrent.futures import CancelledError
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from quorate.client import Client
 from quorate.internals import connection_of, timeout_of
-from quorate.replicated.batch import Batch, Cache, Call, Link, is_in_method
-from quorate.replicated.batch import Guard as Guard
+from quorate.replicated.batch import Batch
+from quorate.replicated.call import Call, Guard, Outcome, is_in_method
+from quorate.replicated.fetcher import Cache
+from quorate.replicated.links import BlockingLink, Link, LoopLink, link_for_thread
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Transaction
 from quorate.sync_client import SyncClient, run_at_once
@@ -33,14 +34,6 @@ BATCH_CALLS_MAX: Final = 256
 CACHED_INSTANCES_MAX: Final = 128
 
 _INTERRUPTED: Final = "the thread or task that was committing this call was interrupted"
-
-
-class Outcome(NamedTuple, Generic[T]):
-    """A method's result, the revision at which it holds, and the run that made it."""
-
-    value: T
-    revision: int
-    transaction: Transaction
 
 
 class _Lane:
@@ -139,7 +132,7 @@ class Runner:
         signal = threading.Lock()
         signal.acquire()
         call = Call(method, guard, timeout_of(client), lambda: _release(signal))
-        link, lane = _BlockingLink(client.read, client.propose), None
+        link, lane = BlockingLink(client.read, client.propose), None
         try:
             with lanes.lock:
                 lane = lanes.join(scope, None, call)
@@ -169,13 +162,13 @@ class Runner:
         with self._lanes.lock:
             lane = self._lanes.join(scope, loop, call)
         if lane.driver is None:
-            lane.driver = loop.create_task(lane.drive(_LoopLink(client)), name="quorate calls")
+            lane.driver = loop.create_task(lane.drive(LoopLink(client)), name="quorate calls")
             lane.driver.add_done_callback(lane.driver_ended)
         try:
             await over
             while call.is_long:
                 call = Call(method, guard, timeout_of(client), lambda: None)
-                await asyncio.to_thread(Batch(_link_for_thread(client, loop), Cache(scope), [call]).settle_long)
+                await asyncio.to_thread(Batch(link_for_thread(client, loop), Cache(scope), [call]).settle_long)
         finally:
             call.is_over = True
         return _outcome(call)
@@ -193,52 +186,3 @@ def _outcome(call: Call) -> Outcome[Any]:
         raise call.error
     finally:
         call.error = None  # else the traceback and the call would keep each other
-
-
-class _LoopLink:
-    """A link that never blocks the running loop."""
-
-    def __init__(self, client: Client | SyncClient) -> None:
-        self._client = client
-
-    async def read(self, query: bytes) -> bytes:
-        if isinstance(self._client, SyncClient):
-            return await asyncio.to_thread(self._client.read, query)
-        return await self._client.read(query)
-
-    async def propose(self, command: bytes) -> bytes:
-        if isinstance(self._client, SyncClient):
-            return await asyncio.to_thread(self._client.propose, command)
-        return await self._client.propose(command)
-
-    async def sleep(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
-
-
-class _BlockingLink:
-    """A link whose coroutines block their thread, and so end in one step."""
-
-    def __init__(self, read: Callable[[bytes], bytes], propose: Callable[[bytes], bytes]) -> None:
-        self._read, self._propose = read, propose
-
-    async def read(self, query: bytes) -> bytes:
-        return self._read(query)
-
-    async def propose(self, command: bytes) -> bytes:
-        return self._propose(command)
-
-    async def sleep(self, seconds: float) -> None:
-        time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this
-
-
-def _link_for_thread(client: Client | SyncClient, loop: asyncio.AbstractEventLoop) -> Link:
-    if isinstance(client, SyncClient):
-        return _BlockingLink(client.read, client.propose)
-
-    def wait(request: Coroutine[Any, Any, bytes]) -> bytes:
-        try:
-            return asyncio.run_coroutine_threadsafe(request, loop).result(2 * timeout_of(client) + 1)
-        except (TimeoutError, RuntimeError, CancelledError):
-            raise OutcomeUnknown("the event loop of this call has stopped: it may have been applied or not") from None
-
-    return _BlockingLink(lambda query: wait(client.read(query)), lambda command: wait(client.propose(command)))

@@ -17,7 +17,8 @@ import pytest
 
 from actors.gateway.admission.permissions import keys_in
 from quorate import Client, LeaseLost, NoLeader, OutcomeUnknown, Refused, SyncClient, TooLarge
-from quorate.replicated.runner import Guard, runner_of
+from quorate.replicated.call import Guard
+from quorate.replicated.runner import runner_of
 from quorate.replicated.transaction import Transaction
 from quorate.testing import Servers
 from storage.kv import protocol as kv

@@ -12,7 +12,9 @@ import pytest
 from msgspec.structs import replace
 
 from quorate import Client, NoLeader, OutcomeUnknown
-from quorate.replicated import batch, runner
+from quorate.replicated import batch, contention, links
+from quorate.replicated import call as calls
+from quorate.replicated.fetcher import Fetcher
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending
 from storage.kv import commits
@@ -59,8 +61,9 @@ class FlakyClient(Client):
 @pytest.fixture(autouse=True)
 def without_real_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The order of tasks follows from the seed alone."""
-    monkeypatch.setattr(runner._LoopLink, "sleep", lambda *_: pause(3))
-    monkeypatch.setattr(batch, "monotonic", lambda: 1e12)
+    monkeypatch.setattr(links.LoopLink, "sleep", lambda *_: pause(3))
+    for module in (batch, calls, contention):
+        monkeypatch.setattr(module, "monotonic", lambda: 1e12)
 
 
 async def run_and_check(*seeds: int) -> None:
@@ -122,29 +125,29 @@ async def test_weakened_validation_is_found(kind: str, monkeypatch: pytest.Monke
 
 async def test_a_torn_read_is_found_in_a_run_that_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each call first runs on old and new rows mixed. That run is dropped, so all results are right."""
-    run, old = batch.Call.run, dict[Any, Any]()
+    run, old = calls.Call.run, dict[Any, Any]()
 
-    def run_twice(call: batch.Call, snapshot: Snapshot, pending: Pending) -> bool:
+    def run_twice(call: calls.Call, snapshot: Snapshot, pending: Pending) -> bool:
         old.update(snapshot._known)
         mixed = Snapshot()
         mixed._known = old
         run(call, mixed, Pending())
         return run(call, snapshot, pending)
 
-    monkeypatch.setattr(batch.Call, "run", run_twice)
+    monkeypatch.setattr(calls.Call, "run", run_twice)
     with pytest.raises(AnomalyError, match="torn read"):
         await run_and_check(0)
 
 
 async def test_an_answer_from_an_old_revision_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients read at the revision of their cache until a commit loses."""
-    fetch = batch.Batch._fetch
+    fetch = Fetcher.fetch
 
-    async def fetch_old(self: batch.Batch) -> bool:
-        self._is_fresh |= self._snapshot.revision > 0 and not self._has_reservation
-        return await fetch(self)
+    async def fetch_old(self: Fetcher, waiting: list[calls.Call]) -> bool:
+        self.is_fresh |= self._snapshot.revision > 0 and not any(call.losses for call in waiting)
+        return await fetch(self, waiting)
 
-    monkeypatch.setattr(batch.Batch, "_fetch", fetch_old)
+    monkeypatch.setattr(Fetcher, "fetch", fetch_old)
     with pytest.raises(AnomalyError, match="fits no state"):
         await run_and_check(*range(100))
 

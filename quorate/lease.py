@@ -7,7 +7,6 @@ machine sleeps, and counts from before it sent the renewal: so it gives the leas
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
@@ -93,16 +92,21 @@ class Lease:
 
     async def _end(self, error: BaseException | None) -> None:
         assert self._keeper is not None, "it was entered"
+        is_overdue = not self.is_held
         # First of all: `is_held` must be false while this waits.
         self._ends = 0.0
         self._keeper.cancel()
         if not self._lost:
-            with suppress(ClientError):
-                # If that fails, the lease ends by itself.
+            try:
                 await self._kv.revoke(self.id)
+            except ClientError as failure:
+                # The lease ends by itself.  After a pause, only the revoke could have shown that it had lasted.
+                if is_overdue and not isinstance(error, asyncio.CancelledError):
+                    self._lost = f"was not renewed in time: {failure}"
             # `await self._keeper` could not tell its cancellation from one of this task.
             await asyncio.wait([self._keeper])
-            return
+            if not self._lost:
+                return
         body = self._body if isinstance(error, asyncio.CancelledError) else None
         if body is not None and body.uncancel() > self._cancelled_before:
             return  # it was cancelled from outside as well, and CancelledError has to go on

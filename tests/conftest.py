@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import os
 import secrets
@@ -41,6 +42,12 @@ def _fail_a_skip_in_ci(report: pytest.TestReport | pytest.CollectReport) -> None
         path, line, reason = report.longrepr
         report.outcome = "failed"
         report.longrepr = f"{path}:{line}: {reason}; no test may skip in CI, so let .ci/run install what it needs"
+
+
+def pytest_collection_finish() -> None:
+    """A full collection of garbage would walk all modules and tests, and pause a test's clients for a second."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)

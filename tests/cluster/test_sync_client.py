@@ -113,7 +113,7 @@ def test_threads_hold_a_lock_one_at_a_time(client: SyncClient) -> None:
 
 def test_a_lock_that_is_lost(client: SyncClient) -> None:
     """The thread cannot be stopped as a task is: the lock says so at once, and the end of the `with` raises it."""
-    lock = client.lock("lost", ttl_s=1)
+    lock = client.lock("lost", ttl_s=3)
     lock.__enter__()
     client.kv.revoke(int(lock.key.rpartition("/")[2], 16))
     wait_until("the loss is noticed", lambda: not lock.is_held)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import cast
 
 import pytest
@@ -303,6 +303,24 @@ async def test_a_machine_that_slept_holds_nothing_until_it_has_asked(
             await asyncio.wait_for(hold(), DEADLINE_S)
     else:
         await asyncio.wait_for(hold(), DEADLINE_S)
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+async def test_a_body_that_ends_right_after_a_pause_learns_whether_its_lease_had_lasted(has_ended: bool) -> None:
+    """No renewal has run yet that could have noticed the loss."""
+    loop = asyncio.get_running_loop()
+    slept_s = 0.0
+
+    class Strict(Leases):
+        async def revoke(self, lease: int) -> None:
+            if has_ended:
+                raise NotFound("no such lease")
+
+    lease = Lease(cast(KeyValue, Strict(DAY_S)), DAY_S, clock=lambda: loop.time() + slept_s)
+    with pytest.raises(LeaseLost, match="lease 1 was not renewed in time") if has_ended else nullcontext():
+        async with lease:
+            slept_s = 2 * DAY_S
+            assert not lease.is_held
 
 
 async def test_a_renewal_is_not_waited_for_longer_because_the_machine_slept(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -87,7 +87,7 @@ from storage.levels import LEVEL
 from storage.quota import Quota, with_quota, without_additions
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine
-from transport.protocol import AGE_UNKNOWN_MS
+from transport.protocol import AGE_UNKNOWN_MS, LOCAL
 from transport.telemetry.logs import logger
 from transport.wire import Json
 
@@ -318,9 +318,13 @@ class RaftActor(Actor):
 
     def _answer_local(self, read: Read) -> list[Query]:
         if not self._restoring.is_over and self._restoring.refuses_clients():
-            self._applier.refuse([key for key, _, _ in read.batch], "no_leader", NOT_RESTORED.encode())
+            for key, _, consistency in read.batch:
+                # The gateway keeps a read that finds no leader, and a local one must not wait.
+                self._applier.refuse([key], "diverged" if consistency == LOCAL else "no_leader", NOT_RESTORED.encode())
             return []
-        return answer_local(read, self._core, self._applier)
+        self._core.state.now = self.context.now()
+        differs = self._identity.id in self._comparison.differences
+        return answer_local(read, self._core, self._applier, differs=differs)
 
     @handles(FoundingStep)
     def _on_founding_step(self, msg: FoundingStep, sender: Sender) -> Json | None:

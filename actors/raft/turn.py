@@ -15,21 +15,34 @@ from actors.raft.core.entries import encode_commands, time_of
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
 from actors.raft.core.messages import Read, SnapshotChunk
 from storage.disk.raft_messages import RaftWrite
-from transport.protocol import ATTESTED, LINEARIZABLE, Attestation, encode_attestation
+from transport.protocol import ATTESTED, LINEARIZABLE, LOCAL, Attestation, encode_attestation
 
 NEWS_S: Final = 2.0
 """How long after a read or watch a server counts as having readers.  Open watches ask more often than this."""
+NOT_LOCAL: Final = b"this server's copy is behind or in doubt, and serves no local read: ask the leader"
 
 
-def answer_local(read: Read, core: RaftCore, applier: Applier) -> list[Query]:
-    """Answer the queries that this server answers alone; returns the linearizable ones, which need an index."""
+def answer_local(read: Read, core: RaftCore, applier: Applier, *, differs: bool = False) -> list[Query]:
+    """Answer the queries that this server answers alone; returns the linearizable ones, which need an index.
+
+    differs: whether a comparison has found this server's state unlike the others'.
+    """
     core.state.news_wanted_until = core.state.now + NEWS_S
     linearizable: list[Query] = []
     for key, query, consistency in read.batch:
         if core.state.quarantine.why and consistency != ATTESTED:
             applier.refuse([key], "diverged", core.state.quarantine.why.encode())
         elif consistency == LINEARIZABLE:
-            linearizable.append((key, query))
+            if (differs or core.state.dispute) and not core.state.engine.is_leader:
+                applier.refuse([key], "no_leader")  # the gateway asks the leader's copy, as clients do
+            else:
+                linearizable.append((key, query))
+        elif consistency == LOCAL:
+            if differs or not core.reads.may_be_local:
+                applier.refuse([key], "diverged", NOT_LOCAL)
+            else:
+                core.follower.want_commits(core.state.now + NEWS_S)
+                applier.read_at(core.state.engine.commit, (key, query))
         elif consistency == ATTESTED:
             _attest((key, query), core, applier)
         elif core.state.divergence.why:

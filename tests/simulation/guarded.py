@@ -29,7 +29,7 @@ from tests.simulation.persistence import ChunkRead, SimPersistence
 from tests.simulation.process import Process
 from tests.simulation.reconciling import Reconciling
 from tests.simulation.server import FrozenState, SimServer, filled
-from transport.protocol import LINEARIZABLE, Request, encode_payload
+from transport.protocol import LINEARIZABLE, LOCAL, STALE, Request, encode_payload
 
 if TYPE_CHECKING:
     from tests.simulation.simulation import Simulation
@@ -420,10 +420,16 @@ class GuardedProcess(Process):
         if isinstance(message, Propose):
             self.server.proposing.waiting.extend(message.batch)
         else:
-            linearizable = answer_local(message, self.server.core, self.server.applier)
+            linearizable = answer_local(self._with_local_reads(message), self.server.core, self.server.applier)
             if linearizable:
                 self.server.read(self.simulation.clock.now, linearizable)
         self.wake()
+
+    def _with_local_reads(self, read: Read) -> Read:
+        """Make local reads of some stale ones, so that leaders tell this server of their commits for a while."""
+        if not self.server.core.reads.may_be_local:
+            return read
+        return Read([(key, query, LOCAL if how == STALE and key % 4 == 0 else how) for key, query, how in read.batch])
 
     def glance(self, sender: Sender) -> None:
         """Somebody reads here."""

@@ -283,13 +283,14 @@ class Client:
 
     def _begin(self, call: Call) -> None:
         """Send a call, or queue it.  The client has to be open."""
-        # If others are about to leave, this one joins them.
-        if self._pump_due or not self._calls.is_lone:
+        if call.op != LINEARIZABLE or not self._calls.is_read_lone or not self._asks_quorum(call):
+            # If others are about to leave, this one joins them.
+            has_company = self._pump_due or not self._calls.is_lone
             self._calls.add(call)
-            self._pump_soon()
-        elif call.op != LINEARIZABLE or not self._asks_quorum(call):
-            self._calls.add(call)
-            self._pump()
+            if has_company:
+                self._pump_soon()
+            else:
+                self._pump()
         if not self._tick_due:
             self._tick_soon()
 

@@ -391,8 +391,12 @@ class Calls:
     _bytes_under_way: dict[str, int] = field(factory=lambda: dict.fromkeys(_BATCHED, 0), init=False)
     """By kind, so that reads go past large writes."""
     _last_id: int = field(default=0, init=False)
-    _last_size: int = field(default=0, init=False)
-    """How many calls the latest request had."""
+    _attested: int = field(default=0, init=False)
+    """How many requests for an attestation are under way."""
+    _last_size: int = field(default=1, init=False)
+    """How many calls the latest request of commands or queries had."""
+    _last_reads: int = field(default=1, init=False)
+    """How many calls the latest request of linearizable reads had."""
     _refusals: int = field(default=0, init=False)
     _is_over_rate: bool = field(default=False, init=False)
     _paused_until: float = field(default=0.0, init=False)
@@ -413,11 +417,17 @@ class Calls:
 
     @property
     def is_lone(self) -> bool:
-        """Whether calls come one at a time: none is under way or waits, and the latest request had one.
+        """Whether commands and queries come one at a time: none is under way or waits, and the latest came alone.
 
-        The next one then need not wait for others to share its request.
+        The next one then need not wait for others to share its request. Watches and other questions share none.
         """
-        return not self._sent and self._last_size == 1 and not self.has_queued
+        return not (self._under_way or self._attested) and self._last_size == 1 and not self.has_queued
+
+    @property
+    def is_read_lone(self) -> bool:
+        """Whether linearizable reads come one at a time, whatever else the client does."""
+        has_reads = self._attested or self._bytes_under_way[LINEARIZABLE] or self._queues[LINEARIZABLE]
+        return not has_reads and self._last_reads == 1
 
     @property
     def wants_session(self) -> bool:
@@ -505,10 +515,15 @@ class Calls:
             return False
         self._sent[request.id] = _Sent(address, calls, len(payload), now, now + travel_s, ends, leads)
         self._sizes[address] = size
-        self._last_size = len(calls)
-        if calls[0].op in _BATCHED:
+        kind = calls[0].op
+        if kind in _BATCHED:
+            self._last_size = len(calls)
             self._under_way += len(calls)
-            self._bytes_under_way[calls[0].op] += len(payload)
+            self._bytes_under_way[kind] += len(payload)
+            if kind == LINEARIZABLE:
+                self._last_reads = len(calls)
+        elif kind == ATTESTED:
+            self._attested += 1
         return True
 
     def _room(self, queue: deque[Call]) -> int:
@@ -592,6 +607,8 @@ class Calls:
             if sent.calls[0].op in _BATCHED:
                 self._under_way -= len(sent.calls)
                 self._bytes_under_way[sent.calls[0].op] -= sent.size
+            elif sent.calls[0].op == ATTESTED:
+                self._attested -= 1
             self._sizes[sent.address] -= sent.size
         return sent
 

@@ -49,6 +49,7 @@ from transport.limits import PAYLOAD_BYTES_MAX
 from transport.protocol import (
     ATTESTED,
     LINEARIZABLE,
+    LOCAL,
     NONCE_BYTES,
     NOT_NOW,
     OVER_RATE,
@@ -363,8 +364,8 @@ def _parse_restore(payload: bytes) -> _Parsed:
 
 def _parse_read(payload: bytes) -> _Parsed:
     asked, consistency = _decode_query(payload)
-    if consistency not in (LINEARIZABLE, STALE, ATTESTED):
-        raise ValueError(f"the consistency is {LINEARIZABLE}, {STALE} or {ATTESTED}, not {consistency!r}")
+    if consistency not in (LINEARIZABLE, STALE, ATTESTED, LOCAL):
+        raise ValueError(f"the consistency is {LINEARIZABLE}, {STALE}, {ATTESTED} or {LOCAL}, not {consistency!r}")
     if isinstance(asked, bytes):
         return Kind.QUERY, [RAW + asked], [asked], consistency
     if consistency == ATTESTED:

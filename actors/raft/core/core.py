@@ -152,7 +152,7 @@ class RaftCore:
         self.election = Election(self.state)
         self.sender = SnapshotSender(self.state, self.leader)
         self.receiver = SnapshotReceiver(self.state, loaded.arriving)
-        self.reads = Reads(self.state, self.leader)
+        self.reads = Reads(self.state, self.leader, self.follower)
         self.handover = Transfer(self.state, self.leader)
         self.stuck_disk = StuckDisk(self.state, self.leader)
         self.stalled_peers = StalledPeers(self.state, self.leader, self.sender)

@@ -8,7 +8,8 @@ what is new or in conflict goes into the journal. Rules:
 2. Only another entry at the same index truncates, and never at or below the commit index: a leader whose log differs
    there breaks Raft, and gets no answer, since any answer would make it ask again at once. By Raft entries of one
    index and term are the same; where servers have forgotten a term and led it again they are not: bytes are compared.
-3. The commit index follows the leader's, but only as far as this term's leader's entries have been compared.
+3. The commit index follows the leader's, but only as far as this term's leader's entries have been compared. News of
+   a commit may overtake its entries, and is kept for them.
 4. A mismatch is answered with the index before the first entry of the conflicting term, not below the commit index,
    and with the last one at which the logs can be equal: what lies behind it is not what the leader takes to be here.
 5. Nothing more is taken of a leader that would replace what is committed here (state.py).
@@ -30,6 +31,22 @@ class Follower:
     def __init__(self, state: RaftState) -> None:
         self._state = state
         self._foreign_level = 0
+        self._heard_commit = 0, 0
+        """The latest term in which a leader has said what is committed, and the highest index that it has named."""
+
+    def hear_commit(self, index: int) -> None:
+        """This term's leader says that everything up to ``index`` is committed (rule 3)."""
+        state = self._state
+        self._heard_commit = max(self._heard_commit, (state.engine.term, index))
+        state.engine.learn_commit(min(self._heard_commit[1], state.verified_index))
+
+    def want_commits(self, until: float) -> None:
+        """Have the leader send entries and commits at once (leader.py, rule 10). Answers to heartbeats renew this."""
+        state = self._state
+        is_new = state.commits_wanted_until <= state.now
+        state.commits_wanted_until = until
+        if is_new and state.leader is not None and not state.engine.is_leader:
+            self._answer_round(state.leader, 0)
 
     def on_foreign_level(self, leader: str, level: int) -> None:
         """Report once that this server does not know the level of the leader's log."""
@@ -61,7 +78,7 @@ class Follower:
         state.verified_index = max(state.verified_index, end)
         if state.divergence.why and state.verified_index >= state.engine.commit:
             state.divergence.end()
-        state.engine.learn_commit(min(append.commit, state.verified_index))
+        self.hear_commit(append.commit)
         state.outbox.promise(leader, AppendReply(state.engine.term, append.sequence, True, end))
 
     def on_heartbeat(self, leader: str, heartbeat: Heartbeat) -> None:
@@ -69,12 +86,16 @@ class Follower:
         state = self._state
         if leader in state.divergence.leaders:
             return
-        state.engine.learn_commit(min(heartbeat.commit, state.verified_index))
+        self.hear_commit(heartbeat.commit)
         state.freshness.heard(state.now, heartbeat.commit)
         if heartbeat.wants_reply:
-            wants_news = state.now < state.news_wanted_until
-            reply = HeartbeatReply(heartbeat.term, heartbeat.round, state.verified_index, state.known_level, wants_news)
-            state.outbox.send(leader, reply)
+            self._answer_round(leader, heartbeat.round)
+
+    def _answer_round(self, leader: str, round_: int) -> None:
+        state = self._state
+        wants = state.now < state.news_wanted_until, state.now < state.commits_wanted_until
+        reply = HeartbeatReply(state.engine.term, round_, state.verified_index, state.known_level, *wants)
+        state.outbox.send(leader, reply)
 
     def takes_snapshot(self, leader: str, chunk: SnapshotChunk) -> bool:
         """Whether a leader's snapshot follows from the entries that are committed here, as far as can be told."""

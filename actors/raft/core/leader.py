@@ -43,7 +43,7 @@ class Spread:
        the first answer of many comes sooner than that of a chosen one.
     3. A chosen peer that does not answer is overtaken when the others get the entry, and is not chosen again.
     4. Nobody waits for what a leadership begins with, or for a change of the configuration; nor does a peer that has
-       asked for an index to read at, or is to lead.
+       asked for an index to read at, serves local reads, or is to lead.
     5. Where no client of theirs watches or reads, the other peers wait until no entry has come for ``spread_s``, but
        at most ``UNWATCHED`` times as long. So they lack something for no longer after the last entry of many, and an
        election has as many candidates.
@@ -176,6 +176,8 @@ class Leader:
        sent the rest again.
     9. Above level 1, entries and snapshots travel in messages that only servers take that know the cluster's level:
        others would make something else of them (storage/levels.py).
+    10. A peer that serves local reads is told of a commit before the client is, by an append or else a heartbeat. The
+        client's next command would otherwise read there what its last one has replaced, and lose.
     """
 
     is_established = False
@@ -187,6 +189,8 @@ class Leader:
         """Whether some peer may have to be sent something."""
         self.spread = Spread(state)
         self.progress: dict[str, Progress] = {}
+        self._told_commits: dict[str, int] = {}
+        """The peers that serve local reads, each with the commit index that it was sent last."""
         self.round = 0
         self.heartbeat_at = 0.0
         self._beat_wants_reply = True
@@ -195,6 +199,7 @@ class Leader:
     def begin(self) -> None:
         """A candidacy begins: forget what an earlier term knew of the peers."""
         self.progress = {peer: Progress(self._state.now) for peer in self._state.peers}
+        self._told_commits = {}
         self.round = 0
         self.heartbeat_at = self._state.now
 
@@ -212,11 +217,14 @@ class Leader:
         self.is_established = True
         state.freshness.committed(state.now, before, state.engine.commit)
         self.spread.observe()
+        if self._told_commits:
+            self.is_replication_due = True
 
     def reconfigured(self) -> None:
         """Peers came or went."""
         peers = self._state.peers
         self.progress = {peer: self.progress.get(peer) or Progress(self._state.now) for peer in peers}
+        self._told_commits = {peer: told for peer, told in self._told_commits.items() if peer in peers}
         self.is_replication_due = True
 
     def tick(self) -> None:
@@ -248,6 +256,16 @@ class Leader:
             lacks_entries = next_index[peer] <= last and not progress.has_snapshot_pending
             if lacks_entries and peer not in waiting and peer not in held_back:
                 self._replicate(peer, progress)
+        if self._told_commits:
+            self._tell_commit()
+
+    def _tell_commit(self) -> None:
+        """Tell the peers that serve local reads of a commit that no append has told them of (rule 10)."""
+        state, commit = self._state, self._state.engine.commit
+        for peer, told in self._told_commits.items():
+            if told < commit:
+                self._told_commits[peer] = commit
+                state.outbox.send(peer, Heartbeat(state.engine.term, self.round, commit, wants_reply=False))
 
     def hurry(self, peer: str) -> None:
         """Stop delaying entries, because a peer needs them all soon."""
@@ -277,7 +295,7 @@ class Leader:
             return
         spread_s = state.timing.spread_s
         if not spread.waiting:
-            first, last = self._bare_majority(_helped_at), state.journal.last_index
+            first, last = [*self._bare_majority(_helped_at), *self._told_commits], state.journal.last_index
             waiting = [peer for peer in progress if peer not in first and state.engine.next_index[peer] <= last]
             is_watched = any(progress[peer].wants_news for peer in waiting)
             spread.wait(waiting, state.now + (spread_s if is_watched else UNWATCHED * spread_s) if waiting else inf)
@@ -313,6 +331,8 @@ class Leader:
     def _send(self, peer: str, prev: int, prev_term: int, entries: list[Entry]) -> None:
         state = self._state
         commit = min(state.engine.commit, state.journal.durable_index)
+        if peer in self._told_commits:
+            self._told_commits[peer] = commit
         sequence = self.progress[peer].sent(entries)
         crc = 0 if state.engine.match_index[peer] else state.journal.checksum_at(prev)
         fields = state.engine.term, sequence, prev, prev_term, commit, entries, crc
@@ -391,6 +411,12 @@ class Leader:
             progress.last_ack = self._state.now
             progress.acked_round = max(progress.acked_round, reply.round)
             progress.wants_news = reply.wants_news
+            if not reply.wants_commits:
+                self._told_commits.pop(peer, None)
+            elif peer not in self._told_commits:
+                self._told_commits[peer] = 0
+                self.is_replication_due = True
+                self.hurry(peer)
             progress.must_compare = reply.verified < self._state.engine.match_index[peer]
             if reply.level != progress.level:
                 self._note_level(peer, progress, reply.level)

@@ -114,6 +114,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
     acknowledged, and then the leader sends an append for it to compare.
     level: the highest that it knows (storage/levels.py); the first release knows only level 1, and does not say.
     wants_news: whether clients there watch, or have read lately; earlier releases do not say.
+    wants_commits: whether clients there have made local reads lately; releases before 0.4.0 serve none.
     """
 
     term: int
@@ -121,6 +122,7 @@ class HeartbeatReply(Struct, frozen=True, array_like=True):
     verified: int
     level: int = 1
     wants_news: bool = True
+    wants_commits: bool = False
 
 
 # --- between servers: reads and snapshots ---------------------------------------------------------------------------

@@ -11,12 +11,17 @@ actor answers it from the state machine once that index is applied. Rules:
 4. A follower answers from what it has compared with this term's leader's log. Of what it had committed before, after a
    restart, it does not know yet that the leader has it too (state.py); a read that needs no more fails.
 5. A sealed cluster gives no index: another cluster may have restored its final backup, and taken writes since.
+6. A follower's request names its term at a moment after its reads arrived, as an answer to a heartbeat would. So where
+   that follower and the leader are a majority of the voters, the request needs no round.
+7. A local read gets no index: a commit validates it, by revisions. That cannot tell a wrong value from the right one,
+   so only a copy that nothing speaks against serves such reads. A copy that is far behind would only lose commits.
 """
 
 from math import inf
 
 from attrs import define, field
 
+from actors.raft.core.follower import Follower
 from actors.raft.core.leader import Leader
 from actors.raft.core.messages import ReadIndex, ReadIndexReply
 from actors.raft.core.state import RaftState
@@ -58,9 +63,10 @@ class _Remote:
 class Reads:
     """Reads on their way to an index. ``ready``: (index, tokens); ``failed``: tokens to try again elsewhere."""
 
-    def __init__(self, state: RaftState, leader: Leader) -> None:
+    def __init__(self, state: RaftState, leader: Leader, follower: Follower) -> None:
         self._state = state
         self._leader = leader
+        self._follower = follower
         self._new = _Waiting()
         self._round: _Round | None = None
         self._remote: dict[int, _Remote] = {}
@@ -72,6 +78,21 @@ class Reads:
         """When ``tick`` has something to do, at the earliest."""
         self.ready: list[tuple[int, list[int]]] = []
         self.failed: list[int] = []
+
+    @property
+    def may_be_local(self) -> bool:
+        """Whether this server's state may answer a local read now (rule 7)."""
+        state, freshness = self._state, self._state.freshness
+        configuration = state.configuration
+        if state.why_no_reads or state.dispute or configuration.seal:
+            return False
+        # A recovery's epoch begins with the configuration that follows it.
+        if configuration.recovered or freshness.applied_index < state.configurations.latest_index:
+            return False
+        if self._leader.is_established:
+            return freshness.fresh_at > -inf
+        is_compared = state.verified_index >= state.engine.commit
+        return is_compared and state.now - freshness.fresh_at < state.timing.election_max_s
 
     def request(self, token: int) -> None:
         """A client of this server wants to read."""
@@ -85,13 +106,19 @@ class Reads:
         """A follower asks for an index."""
         state = self._state
         is_member = state.configuration.get(peer) is not None
-        if state.engine.is_leader and request.term == state.engine.term and is_member:
-            if len(self._new.asked) < WAITING_MAX:
-                self._new.asked.append((peer, request.request))
-                self.are_waiting = True
-                self._leader.hurry(peer)
-        else:
+        if not (state.engine.is_leader and request.term == state.engine.term and is_member):
             self._refuse([(peer, request.request)])
+            return
+        self._leader.hurry(peer)
+        if self._needs_no_round(peer):
+            state.outbox.send(peer, ReadIndexReply(state.engine.term, request.request, state.engine.commit))
+        elif len(self._new.asked) < WAITING_MAX:
+            self._new.asked.append((peer, request.request))
+            self.are_waiting = True
+
+    def _needs_no_round(self, peer: str) -> bool:
+        """Whether a peer's request in this leader's term confirms its reads (rule 6)."""
+        return self._leader.is_established and self._state.is_quorum([peer]) and not self._state.configuration.seal
 
     def on_reply(self, reply: ReadIndexReply) -> None:
         """The leader answered a request of ours."""
@@ -105,7 +132,8 @@ class Reads:
         if state.verified_index < state.engine.commit and reply.index <= state.engine.commit:
             self.failed.extend(remote.tokens)
             return
-        state.engine.learn_commit(min(reply.index, state.verified_index))
+        if reply.term == state.engine.term:
+            self._follower.hear_commit(reply.index)
         self.ready.append((reply.index, remote.tokens))
 
     def flush(self) -> None:

@@ -206,6 +206,8 @@ class RaftState:
     """Until then the leader's process is taken for dead, because its port refused a connection."""
     news_wanted_until: float = -inf
     """Clients of this server watch, or have read lately (actors/raft/turn.py)."""
+    commits_wanted_until: float = -inf
+    """Clients of this server have made local reads lately."""
     verified_index: int = 0
     """As follower: up to here our log is known to equal the log of this term's leader; 0 in a new term."""
     divergence: Divergence = field(factory=Divergence)

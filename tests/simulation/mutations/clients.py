@@ -18,6 +18,7 @@ from transport.client import quorum_reads as client_attested
 from transport.protocol import Attestation, encode_attestation
 
 MUTATIONS = Table()
+_READS = "actors/raft/core/test_follower_reads.py"
 
 
 @MUTATIONS.row(18, story="actors/raft/core/test_guard_clients.py::test_row_18_failing_command_is_an_answer")
@@ -123,6 +124,34 @@ def a_minority_confirms_a_read() -> Patch:
             original(self)
 
     return patch.object(Reads, "_finish_round", finish)
+
+
+@MUTATIONS.row(20, story=f"{_READS}::test_a_request_needs_a_round_unless_its_sender_makes_a_majority")
+def any_followers_request_confirms_a_read() -> Patch:
+    """a standby, or one follower of five voters, gets an index without a round (few runs leave it a deposed leader)"""
+    return patch.object(
+        Reads, "_needs_no_round", lambda self, peer: self._leader.is_established and not self._state.configuration.seal
+    )
+
+
+@MUTATIONS.row(20, scenario="deposing")
+def a_new_leader_gives_an_index_at_once() -> Patch:
+    """a follower gets an index before an entry of the leader's term is committed"""
+    return patch.object(Reads, "_needs_no_round", lambda self, peer: self._state.is_quorum([peer]))
+
+
+@MUTATIONS.row(20, story=f"{_READS}::test_a_sealed_cluster_serves_no_read_at_a_follower")
+def a_sealed_leader_gives_an_index() -> Patch:
+    """a follower gets an index in a sealed cluster (no simulated client reads from a cluster that has a successor)"""
+    return patch.object(
+        Reads, "_needs_no_round", lambda self, peer: self._leader.is_established and self._state.is_quorum([peer])
+    )
+
+
+@MUTATIONS.row(20, story=f"{_READS}::test_a_copy_in_doubt_serves_no_local_read")
+def any_copy_serves_local_reads() -> Patch:
+    """a copy in doubt answers local reads (simulated clients commit nothing that they have read there)"""
+    return patch.object(Reads, "may_be_local", PropertyMock(return_value=True))
 
 
 @MUTATIONS.row(20, seed=3)

@@ -7,8 +7,15 @@ import pytest
 from tests.unit.transport.client.harness import A, B, Bench, Promise
 from transport.client.errors import Unreachable
 from transport.client.quorum_reads import PATIENCE_S, PAUSE_S, QuorumReads
-from transport.client.requests import Call
-from transport.protocol import LINEARIZABLE, Attestation, decode_attestation, encode_attestation, is_confirmed
+from transport.client.requests import COMMANDS, WATCH, Call
+from transport.protocol import (
+    LINEARIZABLE,
+    STALE,
+    Attestation,
+    decode_attestation,
+    encode_attestation,
+    is_confirmed,
+)
 from transport.wire import WireError
 
 C = "10.0.0.3:7946"
@@ -135,3 +142,32 @@ def test_a_cluster_of_one_confirms_itself() -> None:
     assert is_confirmed(Attestation("a", 1, ["a"]), [])
     assert not is_confirmed(Attestation("a", 1, ["a", "b"]), [Attestation("a", 1, ["a", "b"])])
     assert not is_confirmed(Attestation("a", 1, []), [])
+
+
+@pytest.mark.parametrize("op", [WATCH, "event.watch", "members", COMMANDS, STALE])
+def test_a_read_is_lone_beside_calls_that_could_not_share_its_request(op: str) -> None:
+    """Locks and stale copies wait in watches, and a lease is renewed by a command."""
+    bench = AttestedBench()
+    bench.call(op, b"other")
+    assert bench.calls.is_read_lone
+    bench.flush()
+
+    assert bench.calls.is_read_lone
+    assert bench.calls.is_lone == (op not in (COMMANDS, STALE))
+
+
+def test_reads_that_come_together_are_not_lone() -> None:
+    """They share a request, until one comes alone again."""
+    bench = AttestedBench()
+    bench.read(B)
+    assert not bench.calls.is_read_lone
+    bench.answer([LEADER, 5, 0], back=2)
+    bench.answer([encode_attestation(Attestation("b", 7, [])), 5, 0])
+
+    for count, is_lone in ((2, False), (1, True)):
+        for _ in range(count):
+            bench.call(LINEARIZABLE, b"query")
+        bench.flush()
+        assert not bench.calls.is_read_lone
+        bench.answer([[b"value"] * count, 6, 0])
+        assert bench.calls.is_read_lone == is_lone

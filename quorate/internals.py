@@ -17,6 +17,7 @@ from quorate.client import Client
 from quorate.sync_client import SyncClient
 from transport.client.blocking import CLOSED, ClientThread
 from transport.client.errors import Unreachable
+from transport.client.own_server import OWN
 from transport.util.forks import notice_fork
 
 T = TypeVar("T")
@@ -35,6 +36,25 @@ def timeout_of(client: Client | SyncClient) -> float:
 def connection_of(client: Client | SyncClient) -> object:
     """A value that stays equal until the client connects anew.  It keeps nothing alive."""
     return ref(async_client(client)._calls)
+
+
+def has_own_server(client: Client | SyncClient) -> bool:
+    """Whether the client is connected to a server on this host, in a cluster of several."""
+    return bool(async_client(client)._own_reads.address)
+
+
+async def read_own(client: Client, query: bytes, consistency: str, timeout_s: float | None = None) -> bytes | None:
+    """The answer of the server on this host to a query for the store; None if it gives none soon."""
+    answer: bytes | None = await client._ask(OWN, (query, consistency), timeout_s)[1]
+    return answer
+
+
+def read_own_blocking(
+    client: SyncClient, query: bytes, consistency: str, timeout_s: float | None = None
+) -> bytes | None:
+    """`read_own` for threads."""
+    answer: bytes | None = client._thread().ask(OWN, (query, consistency), timeout_s)
+    return answer
 
 
 def loop_of(client: Client) -> asyncio.AbstractEventLoop:

@@ -17,6 +17,7 @@ from typing import Final
 import zmq
 from attrs import define
 
+from transport.address import is_loopback
 from transport.util.forks import MARK_PROBES
 
 CALLER_SILENCE_MS: Final = 60_000
@@ -117,6 +118,21 @@ def _length_of(fd: int, queue: int) -> int:
         return int(struct.unpack("i", fcntl.ioctl(fd, queue, bytes(4)))[0])
     except (OSError, ValueError):
         return 0
+
+
+def stays_on_host(fd: int) -> bool:
+    """Whether both ends of a connection are on this host, by their addresses."""
+    try:
+        connection = net.socket(net.AF_INET, net.SOCK_STREAM, 0, fileno=fd)
+    except OSError:
+        return False
+    try:
+        here, there = connection.getsockname()[0], connection.getpeername()[0]
+    except (OSError, IndexError):  # the descriptor is closed, or another one's
+        return False
+    finally:
+        connection.detach()
+    return bool(here == there) or is_loopback(str(there).removeprefix("::ffff:"))
 
 
 def bytes_moved(fd: int) -> tuple[int, int]:

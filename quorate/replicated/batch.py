@@ -77,7 +77,7 @@ class Batch:
     async def _attempt(self) -> None:
         began = monotonic()
         self._fetch_error = None
-        self._fetcher.begin_attempt()
+        self._fetcher.begin_attempt(self._open_calls())
         if self._must_refresh:
             await self._fetcher.fetch(self._open_calls())
             self._snapshot.forget_runs()
@@ -91,7 +91,13 @@ class Batch:
             return
         # The writes of a call that was cancelled meanwhile may have been read by others, so all run again.
         if calls and not any(call.is_over for call in calls):
-            await self._commit(calls, monotonic() - began)
+            try:
+                await self._commit(calls, monotonic() - began)
+            except TooLarge:
+                if not self._fetcher.is_unconfirmed:  # the present state may need a smaller commit
+                    raise
+                for call in calls:
+                    call.is_sent = False
 
     async def _run_all(self) -> list[Call]:
         """Run the calls, and answer those that only read; returns those that are ready for a commit."""
@@ -183,6 +189,7 @@ class Batch:
         self._contention.note_commit(result, monotonic() - sent)
         if not isinstance(result, Retry):
             snapshot.committed((key for run in runs for key in run.read_keys), runs[0].pending, result.revision)
+            self._fetcher.committed(runs[0].pending, result.revision)
             for call in calls:
                 call.end(result.revision)
             return

@@ -1,19 +1,82 @@
-"""`Fetcher`: brings rows into a batch's snapshot, and knows whether that snapshot is fresh."""
+"""`Fetcher`: brings rows into a batch's snapshot, and knows whether that snapshot is fresh.
+
+With a server on the client's host, at most one fetch of an attempt leaves the host:
+
+- Commands read whatever state that server has. The snapshot is then *unconfirmed*: nothing that rests on it may reach
+  a caller before the commit has validated it, or a fresh fetch has found the cluster at the same revision.
+- Queries, and commands that have lost, begin with a fresh fetch, and read the rest there at its revision.
+
+The leader answers whatever the own server does not.
+"""
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections import deque
 from itertools import islice
 from typing import Final
 
+from quorate.key_value import result_of
 from quorate.replicated.call import Call
 from quorate.replicated.contention import Contender
 from quorate.replicated.links import Link, decoded
 from quorate.replicated.snapshot import Question, Snapshot, fetch_of
-from storage.kv.commit_protocol import Fetched
+from quorate.replicated.transaction import Pending
+from storage.kv.commit_protocol import Fetch, Fetched
 from storage.kv.protocol import encode
-from transport.protocol import ForStore
+from transport.client.errors import ClientError
+from transport.protocol import LINEARIZABLE, LOCAL, ForStore
 
 _HOT_QUESTIONS: Final = 32
+_COMMITS_NOTED: Final = 16
+_SKIPS_MAX: Final = 63
+
+
+class OwnServerNotes:
+    """What the calls of one instance have shown about reading at the own server. It affects only their speed."""
+
+    def __init__(self) -> None:
+        self._commits: deque[tuple[int, list[str], set[str]]] = deque(maxlen=_COMMITS_NOTED)
+        """The client's latest commits: the revision, the keys in order, and the prefixes that were appended to."""
+        self._fetches_again: dict[str, bool] = {}
+        """For each method that was called, whether it has ever needed a second fetch."""
+        self._penalty = self._skips = 0
+
+    def is_worth_trying(self) -> bool:
+        """Whether the next batch of commands should read an old state. After losses, ever more batches do not."""
+        self._skips -= 1
+        return self._skips < 0
+
+    def note_loss(self) -> None:
+        """A commit has lost on an old state."""
+        self._skips, self._penalty = self._penalty, min(2 * self._penalty + 1, _SKIPS_MAX)
+
+    def note_commit(self, pending: Pending, revision: int, *, was_unconfirmed: bool) -> None:
+        """A commit has won."""
+        self._commits.append((revision, sorted(pending.writes), {*pending.appended.values()}))
+        if was_unconfirmed:
+            self._penalty //= 2
+
+    def lacks_write(self, query: Fetch, revision: int) -> bool:
+        """Whether this client has changed what the query asks for after that revision."""
+        for written_at, keys, prefixes in self._commits:
+            if written_at > revision:
+                for start, end in [*((key, key + "\0") for key in query.keys), *query.named_spans]:
+                    if bisect_left(keys, start) < bisect_left(keys, end) or any(map(start.startswith, prefixes)):
+                        return True
+        return False
+
+    def may_fetch_again(self, calls: list[Call]) -> bool:
+        """Whether one of these calls is the first of its method, or of a method that needs several fetches."""
+        known = self._fetches_again
+        may = any(known.get(call.label, True) for call in calls)
+        for call in calls:
+            known.setdefault(call.label, False)
+        return may
+
+    def note_fetch_again(self, calls: list[Call]) -> None:
+        """These calls need a second fetch."""
+        self._fetches_again.update((call.label, True) for call in calls)
 
 
 class Cache:
@@ -22,6 +85,7 @@ class Cache:
     def __init__(self, scope: str) -> None:
         self.contender = Contender(scope)
         self.snapshot = Snapshot()
+        self.own = OwnServerNotes()
         self.is_trusted = True
         """False while others keep changing its rows: a fetch is then cheaper than a lost commit."""
         self.hot: list[Question] = []
@@ -43,29 +107,108 @@ class Fetcher:
         self._link, self._cache, self._snapshot = link, cache, cache.snapshot
         self.is_fresh = False
         """Whether the snapshot was fetched after all calls of the batch began."""
+        self.is_unconfirmed = False
+        """Whether the snapshot is what the own server had, however old that is."""
+        self._has_own_server = self._may_be_old = False
+        self._attempts = self._pinned_fetches = 0
 
-    def begin_attempt(self) -> None:
-        """Have the next fetch move to the present."""
-        self.is_fresh = False
+    def begin_attempt(self, calls: list[Call]) -> None:
+        """Have the next fetch move on. Only the first attempt of commands may read an old state."""
+        own = self._cache.own
+        if self.is_unconfirmed:
+            own.note_loss()
+        self._attempts += 1
+        self.is_fresh = self.is_unconfirmed = False
+        self._has_own_server = self._link.has_own_server()
+        self._may_be_old = (
+            self._has_own_server
+            and self._attempts == 1
+            and not any(call.is_query for call in calls)
+            and own.is_worth_trying()
+        )
 
     def is_settled(self, calls: list[Call]) -> bool:
         """Whether these calls, which lack no row, need no further fetch."""
         if self.is_fresh:
             return True
+        if self.is_unconfirmed:
+            # Those that write nothing go into the commit too: to confirm them first would cost the others a trip.
+            return any(call.transaction.writes for call in calls)
         is_blind = not (self._snapshot.used or self._snapshot.guessed)
-        return (is_blind or self._cache.is_trusted) and all(call.transaction.writes for call in calls)
+        is_trusted = self._cache.is_trusted and not self._may_be_old
+        return (is_blind or is_trusted) and all(call.transaction.writes for call in calls)
+
+    def committed(self, pending: Pending, revision: int) -> None:
+        """Note a commit that has won."""
+        if self._has_own_server:
+            self._cache.own.note_commit(pending, revision, was_unconfirmed=self.is_unconfirmed)
+        self.is_unconfirmed = False
 
     async def fetch(self, calls: list[Call]) -> bool:
-        """Fetch what these calls missed, and make the snapshot fresh; returns whether the runs so far still hold."""
-        snapshot = self._snapshot
+        """Fetch what these calls missed, or else make the snapshot fresh; returns whether the runs so far hold."""
         for call in calls:
             call.fetches += 1
-        if self.is_fresh:
-            query = fetch_of(snapshot.missed, snapshot.revision)
-        else:
-            query = fetch_of([*snapshot.missed, *snapshot.used, *snapshot.guessed, *self._cache.hot], None)
-        holds = snapshot.learn(query, decoded(await self._link.read(ForStore(encode(query))), Fetched))
-        if not self.is_fresh and (snapshot.used or snapshot.guessed):
+        if self.is_fresh or (self.is_unconfirmed and self._snapshot.missed):
+            return await self._fetch_more(calls)
+        if self._may_be_old and (holds := await self._fetch_unconfirmed(calls)) is not None:
+            return holds
+        return await self._fetch_fresh(calls)
+
+    def _first_query(self) -> Fetch:
+        snapshot = self._snapshot
+        return fetch_of([*snapshot.missed, *snapshot.used, *snapshot.guessed, *self._cache.hot], None)
+
+    async def _fetch_unconfirmed(self, calls: list[Call]) -> bool | None:
+        """Move to the own server's present; None if that is of no use."""
+        snapshot = self._snapshot
+        self._may_be_old = False
+        if not snapshot.missed and not any(call.transaction.writes for call in calls):
+            return None
+        query = self._first_query()
+        if (answer := await self._ask_own(query, LOCAL)) is None:
+            return None
+        if self._cache.own.lacks_write(query, answer.revision):
+            # The cache has that write, so it is the better guess if it lacks no row.
+            self.is_unconfirmed = not snapshot.missed
+            return self.is_unconfirmed or None
+        self.is_unconfirmed = True
+        return snapshot.learn(query, answer)
+
+    async def _fetch_fresh(self, calls: list[Call]) -> bool:
+        """Move to the cluster's present, in one trip between hosts."""
+        snapshot, query, answer = self._snapshot, self._first_query(), None
+        # The leader answers sooner. But the own server has to catch up for its answer, and can then serve the rest.
+        if self._has_own_server and (self.is_unconfirmed or self._cache.own.may_fetch_again(calls)):
+            answer = await self._ask_own(query, LINEARIZABLE)
+        answer = answer or await self._ask_leader(query)
+        # A run on an old state may have read more than this fetch can compare.
+        is_outdated = self.is_unconfirmed and answer.revision != snapshot.revision
+        holds = snapshot.learn(query, answer)
+        if snapshot.used or snapshot.guessed:
             self._cache.is_trusted = holds
-        self.is_fresh = True
-        return holds
+        self.is_fresh, self.is_unconfirmed, self._may_be_old = True, False, False
+        return holds and not is_outdated
+
+    async def _fetch_more(self, calls: list[Call]) -> bool:
+        """Fetch at the snapshot's revision, which names the same state on every server."""
+        snapshot, answer = self._snapshot, None
+        query = fetch_of(snapshot.missed, snapshot.revision)
+        if self._has_own_server:
+            self._cache.own.note_fetch_again(calls)
+            # A method that waits for this row cannot move to another revision.
+            if self.is_unconfirmed and not snapshot.on_miss and self._cache.own.lacks_write(query, snapshot.revision):
+                return await self._fetch_fresh(calls)
+            answer = await self._ask_own(query, LOCAL) or await self._ask_own(query, LINEARIZABLE)
+        return snapshot.learn(query, answer or await self._ask_leader(query))
+
+    async def _ask_own(self, query: Fetch, consistency: str) -> Fetched | None:
+        """None also for a revision that it has not reached, or has forgotten. Errors are for the leader to give."""
+        result = await self._link.read_own(encode(query), consistency)
+        try:
+            return None if result is None else result_of(result, Fetched)
+        except ClientError:
+            return None
+
+    async def _ask_leader(self, query: Fetch) -> Fetched:
+        answer: Fetched = decoded(await self._link.read(ForStore(encode(query))), Fetched)
+        return answer

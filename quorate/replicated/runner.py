@@ -22,7 +22,7 @@ from quorate.internals import connection_of, timeout_of
 from quorate.replicated.batch import Batch
 from quorate.replicated.call import Call, Guard, Outcome, is_in_method
 from quorate.replicated.fetcher import Cache
-from quorate.replicated.links import BlockingLink, Link, LoopLink, link_for_thread
+from quorate.replicated.links import Link, LoopLink, blocking_link, link_for_thread
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Transaction
 from quorate.sync_client import SyncClient, run_at_once
@@ -132,7 +132,7 @@ class Runner:
         signal = threading.Lock()
         signal.acquire()
         call = Call(method, guard, timeout_of(client), lambda: _release(signal))
-        link, lane = BlockingLink(client.read, client.propose), None
+        link, lane = blocking_link(client), None
         try:
             with lanes.lock:
                 lane = lanes.join(scope, None, call)

@@ -1,6 +1,7 @@
 """The clients of a cluster, which know commands as bytes.
 
 - client.py, requests.py, quorum_reads.py: for asyncio, through any server, trying again
+- own_server.py: reads at the server on the same host
 - blocking.py, entered_loop.py: the same for threads
 - one_server.py: for the command line, asking one server once
 - connection.py, dealer.py, frames.py, errors.py: what they are made of

@@ -35,6 +35,7 @@ from transport.client.errors import (
     Unreachable,
 )
 from transport.client.frames import of_cluster
+from transport.client.own_server import OWN, OwnReads
 from transport.client.quorum_reads import QuorumReads
 from transport.client.requests import (
     COMMANDS,
@@ -122,6 +123,7 @@ class Client:
         self._calls = Calls(self._limits, self._send, _pause_s)
         self._calls.grant = self._key.grant if self._key is not None else None
         self._quorum_reads = QuorumReads(self._calls)
+        self._own_reads = OwnReads(self._calls)
         self._links: dict[str, ClientLink] = {}
         self._leader = ""
         self._followers: list[str] = []
@@ -193,6 +195,7 @@ class Client:
         for task in tasks:
             task.cancel()
         self._calls.end(Unreachable("the client was closed"))
+        self._own_reads.end()
         for link in self._links.values():
             link.close()
         self._links.clear()
@@ -216,6 +219,7 @@ class Client:
             if hasattr(self, "_discovery"):
                 self._discovery.cancel()
             self._calls.end(Unreachable("this process was forked from the one whose client it was: connect anew"))
+            self._own_reads.end()
         self._reset()
 
     # --- calls --------------------------------------------------------------------------------------------------------
@@ -283,7 +287,9 @@ class Client:
 
     def _begin(self, call: Call) -> None:
         """Send a call, or queue it.  The client has to be open."""
-        if call.op != LINEARIZABLE or not self._calls.is_read_lone or not self._asks_quorum(call):
+        if call.op == OWN:
+            self._own_reads.begin(self._loop.time(), call)
+        elif call.op != LINEARIZABLE or not self._calls.is_read_lone or not self._asks_quorum(call):
             # If others are about to leave, this one joins them.
             has_company = self._pump_due or not self._calls.is_lone
             self._calls.add(call)
@@ -347,6 +353,9 @@ class Client:
         return link is not None and link.send(frame)
 
     def _on_answer(self, response: Response) -> None:
+        if response.id in self._own_reads.asked:
+            self._own_reads.answered(self._loop.time(), response)
+            return
         refused_by = self._calls.answered(self._loop.time(), response)
         if refused_by and refused_by == self._preferred:
             self._prefer_another_server()
@@ -360,6 +369,7 @@ class Client:
             self._calls.lost(link.address, "the connection broke")
             if not any(other.is_up for other in self._links.values()):
                 self._up.clear()
+        self._choose_own_server()
         self._look_around.set()
         self._pump_soon()
 
@@ -403,10 +413,11 @@ class Client:
             self._prefer_another_server()
         if any(map(self._is_stalled, self._links)):
             self._look_around.set()
+        self._own_reads.expire(now)
         self._check_key_soon()
         self._check_cluster(now)
         self._pump_soon()
-        if not self._calls.is_idle:
+        if not self._calls.is_idle or self._own_reads.asked:
             self._tick_soon()
 
     def _check_cluster(self, now: float) -> None:
@@ -429,6 +440,7 @@ class Client:
         self._calls.end(ClusterReplaced("the cluster was recovered, and may lack its latest writes: read again"))
         self._calls.origin, self._calls.session, self._calls.session_trouble = of_cluster(successor), None, None
         self._leader, self._followers, self._preferred = "", [], ""
+        self._own_reads.end()
         # On new connections, since refusals may still be under way on these.
         for address in [*self._links]:
             self._close_link(address)
@@ -469,6 +481,16 @@ class Client:
                 self._preferred = address
                 return link
         return None
+
+    def _choose_own_server(self) -> None:
+        """Find the server on this host. One that the program has named goes before the addresses that members give.
+
+        There is none before the cluster is known, since a server of another cluster must refuse the reads. A cluster
+        of one voter needs none.
+        """
+        links = [*self._links.values()] if self._followers and self._calls.origin is not CLIENT else []
+        named = [link for link in links if link.is_on_this_host and link.where in self._seeds]
+        self._own_reads.choose(named or links, self._leader)
 
     def _prefer_another_server(self) -> None:
         """Prefer another server: the current one has no leader, or is overloaded."""
@@ -537,6 +559,7 @@ class Client:
             self._prefer_another_server()
             self._calls.leave(self._loop.time(), stalled)
             self._pump_soon()
+        self._choose_own_server()
         return bool(leaders)
 
     def _resend_stalled(self) -> None:

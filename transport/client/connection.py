@@ -23,7 +23,7 @@ from transport.client.dealer import (
     read_news,
 )
 from transport.client.frames import decode_answer
-from transport.liveness import Progress
+from transport.liveness import Progress, stays_on_host
 from transport.protocol import OF_OTHER_CLUSTER, Code, Response
 from transport.wire import WireError
 
@@ -96,6 +96,7 @@ class ClientLink:
         """Whether a server wanted a key at that check."""
         self.other_cluster = ""
         """What the server has said on this connection, if it is of another cluster than the client."""
+        self.is_on_this_host = False
         self.where = address
         self._key = key
         self._loop = loop
@@ -206,6 +207,7 @@ class ClientLink:
             if event & OPENED:
                 self._opened_at = self._loop.time()
                 self._progress = Progress(fd, self._opened_at)
+                self.is_on_this_host = stays_on_host(fd)
                 continue
             is_lost = bool(event & DISCONNECTED)
             if is_lost and not self.is_up:

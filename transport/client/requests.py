@@ -493,6 +493,11 @@ class Calls:
             queue.clear()
             queue.extend(calls)
 
+    def next_id(self) -> int:
+        """A number for a request that is sent apart from these calls."""
+        self._last_id += 1
+        return self._last_id
+
     def send_to(self, now: float, address: str, calls: list[Call], *, leads: bool = False) -> bool:
         """Send calls that fit into one request to this very server; False when there is no connection to it."""
         self._last_id += 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from random import Random
 from typing import Any
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from quorate import Client, NoLeader, OutcomeUnknown
 from quorate.replicated import batch, contention, links
 from quorate.replicated import call as calls
-from quorate.replicated.fetcher import Fetcher
+from quorate.replicated.fetcher import Fetcher, OwnServerNotes
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending
 from storage.kv import commits
@@ -24,7 +24,11 @@ from storage.kv.protocol import Changed, encode
 from storage.kv.store import KeyValueStore
 from tests.serializability.callers import Caller
 from tests.serializability.checker import AnomalyError, Call, check
-from tests.serializability.venue import Venue
+from tests.serializability.venue import DeclinedError, Venue
+from transport.client.own_server import OWN
+from transport.protocol import LINEARIZABLE
+
+LAGS = 0, 3, 12, 3, 6
 
 
 async def pause(iterations: int) -> None:
@@ -33,12 +37,53 @@ async def pause(iterations: int) -> None:
         await asyncio.sleep(0)
 
 
-class FlakyClient(Client):
-    """Delays and loses requests and answers."""
+class LoggedStore(KeyValueStore):
+    """The leader's store, which keeps its commands for replicas."""
 
-    def __init__(self, store: KeyValueStore, rng: Random, loss: float) -> None:
+    def __init__(self) -> None:
+        super().__init__()
+        self.log: list[tuple[int, bytes]] = []
+        self.at_cluster_level(3)
+
+    def apply(self, command: bytes) -> bytes:
+        self.log.append((self.time_ms, command))
+        return super().apply(command)
+
+
+class Replica:
+    """The server on a client's host. It lags by up to `lag` commands, and is cut off or silent at times."""
+
+    def __init__(self, leader: LoggedStore, rng: Random, lag: int) -> None:
+        self.leader, self.rng, self.lag, self.store = leader, rng, lag, LoggedStore()
+        self.is_cut_off = False
+
+    async def read(self, query: bytes, consistency: str) -> bytes | None:
+        await pause(self.rng.randrange(2))
+        self.is_cut_off ^= self.rng.random() < (0.03 if self.is_cut_off else 0.01)
+        if self.rng.random() < 0.03 or (self.is_cut_off and consistency == LINEARIZABLE):
+            return None
+        if not self.is_cut_off:
+            lag = 0 if consistency == LINEARIZABLE else self.rng.randint(0, self.lag)
+            for time_ms, command in self.leader.log[len(self.store.log) : max(0, len(self.leader.log) - lag)]:
+                self.store.advance(time_ms)
+                self.store.apply(command)
+        answer = self.store.read(query)
+        await pause(self.rng.randrange(2))
+        return answer
+
+
+class FlakyClient(Client):
+    """Delays and loses requests and answers. lag: that of its own server; None if it has none."""
+
+    def __init__(self, store: LoggedStore, rng: Random, loss: float, lag: int | None = None) -> None:
         super().__init__()
         self.store, self.rng, self.loss = store, rng, loss
+        self.replica = Replica(store, rng, lag or 0)
+        self._own_reads.address = "" if lag is None else "this host"
+
+    def _ask(self, op: str, body: Any, timeout_s: float | None) -> Any:
+        assert op == OWN
+        return None, self.replica.read(*body)
 
     async def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
         return await self._exchange(self.store.read, query)
@@ -66,13 +111,15 @@ def without_real_time(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "monotonic", lambda: 1e12)
 
 
-async def run_and_check(*seeds: int) -> None:
+async def run_and_check(*seeds: int, lags: Sequence[int | None] = (None,) * 5) -> None:
     """Five clients call, alone and in batches, and some of their tasks are cancelled."""
     for seed in seeds:
         print("seed", seed)
-        rng, store, history = Random(seed), KeyValueStore(), list[Call]()
-        store.at_cluster_level(3)
-        venues = [venue for tasks in (1, 1, 1, 3, 6) for venue in [Venue.on(FlakyClient(store, rng, 0.02))] * tasks]
+        rng, store, history = Random(seed), LoggedStore(), list[Call]()
+        clients = [FlakyClient(store, rng, 0.02, lag) for lag in lags]
+        venues = [
+            venue for one, tasks in zip(clients, (1, 1, 1, 3, 6), strict=True) for venue in [Venue.on(one)] * tasks
+        ]
         async with asyncio.TaskGroup() as group:
             callers = [Caller(venue, f"{seed}/{number}", history.append) for number, venue in enumerate(venues)]
             for task in rng.sample([group.create_task(caller.run_async(15)) for caller in callers], 3):
@@ -88,12 +135,18 @@ async def test_calls_are_strictly_serializable(seed: int) -> None:
     await run_and_check(*range(seed, seed + 5))
 
 
+async def test_calls_are_strictly_serializable_beside_lagging_replicas(seed: int) -> None:
+    """Each client reads at a server that is behind, cut off or silent."""
+    await run_and_check(*range(seed, seed + 5), lags=LAGS)
+
+
 @pytest.mark.long
 @pytest.mark.chaos
 @pytest.mark.timeout(900)
 async def test_calls_are_strictly_serializable_with_many_seeds(seed: int) -> None:
     """The same holds in rarer orders."""
     await run_and_check(*range(seed, seed + 300))
+    await run_and_check(*range(seed, seed + 300), lags=LAGS)
 
 
 def recounted(keys: Keyspace, commit: Commit) -> Commit:
@@ -121,6 +174,46 @@ async def test_weakened_validation_is_found(kind: str, monkeypatch: pytest.Monke
     monkeypatch.setattr(commits, "_outdated", lambda keys, commit: outdated(keys, UNVALIDATED[kind](keys, commit)))
     with pytest.raises(AnomalyError):
         await run_and_check(*range(100))
+
+
+async def test_a_commit_that_trusts_a_replica_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What the own server has given counts as read at the leader's revision, so its age is not validated."""
+    is_settled = Fetcher.is_settled
+
+    def settle_at_present(self: Fetcher, done: list[calls.Call]) -> bool:
+        if (settled := is_settled(self, done)) and self.is_unconfirmed:
+            self._snapshot.revision = stores[-1].revision
+        return settled
+
+    stores, make = list[LoggedStore](), Replica.__init__
+    monkeypatch.setattr(Replica, "__init__", lambda it, store, *rest: (stores.append(store), make(it, store, *rest))[1])
+    monkeypatch.setattr(Fetcher, "is_settled", settle_at_present)
+    with pytest.raises(AnomalyError):
+        await run_and_check(*range(100), lags=LAGS)
+
+
+async def test_a_query_that_trusts_a_replica_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Queries take the own server's state for the present."""
+    read = Replica.read
+    monkeypatch.setattr(Replica, "read", lambda replica, query, _: read(replica, query, "any"))
+    monkeypatch.setattr(OwnServerNotes, "is_worth_trying", lambda _: False)
+    with pytest.raises(AnomalyError, match="fits no state"):
+        await run_and_check(*range(100), lags=LAGS)
+
+
+async def test_an_exception_that_trusts_a_replica_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A command that declines on the own server's state is not confirmed."""
+    is_settled = Fetcher.is_settled
+
+    def decline_at_once(self: Fetcher, done: list[calls.Call]) -> bool:
+        if self.is_unconfirmed and len(done) == 1 and isinstance(done[0].error, DeclinedError):
+            done[0].end()
+            return True
+        return is_settled(self, done)
+
+    monkeypatch.setattr(Fetcher, "is_settled", decline_at_once)
+    with pytest.raises(AnomalyError, match="fits no state"):
+        await run_and_check(*range(100), lags=LAGS)
 
 
 async def test_a_torn_read_is_found_in_a_run_that_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:

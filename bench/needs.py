@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
 import sys
 from collections.abc import Sequence
 from compileall import compile_dir, compile_file
 from importlib.util import find_spec
 from pathlib import Path
 
-PACKAGES = {"etcd": "etcd-server", "etcdctl": "etcd-client", "h2load": "nghttp2-client", "serf": "serf"}
+PACKAGES = {"cc": "gcc", "etcd": "etcd-server", "etcdctl": "etcd-client", "h2load": "nghttp2-client", "serf": "serf"}
 """Debian's package of each program."""
 
 COMPARE = ("etcd", "h2load")
@@ -28,6 +29,22 @@ def require(programs: Sequence[str]) -> None:
             f"the comparison needs {' and '.join(missing)}, which {'are' if len(missing) > 1 else 'is'} not installed; "
             f"on Debian or Ubuntu: apt-get install {packages}"
         )
+
+
+def postgres_programs() -> Path:
+    """The folder of PostgreSQL's server: on the PATH, or where Debian keeps it.  Ends this process if there is none."""
+    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+    if found is None:
+        sys.exit("this needs PostgreSQL, and initdb is not installed; on Debian or Ubuntu: apt-get install postgresql")
+    return Path(found).resolve().parent
+
+
+def postgres_version() -> str:
+    """The version of the server.  Ends this process unless both it and its client are there."""
+    command = [postgres_programs() / "postgres", "--version"]
+    if find_spec("psycopg") is None:
+        sys.exit("the comparison needs psycopg, which is not installed: pip install --editable '.[bench]'")
+    return subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()[2]
 
 
 def compile_modules() -> None:

@@ -17,6 +17,8 @@ from typing import TypeVar
 import msgspec
 
 from bench.harness.sample import Measured
+from bench.reports.calls import CallsResult
+from bench.reports.calls import table as calls_table
 from bench.reports.compare import ETCD, QUORATE, Result, median_row, tables
 from bench.reports.disks import DisksResult
 from bench.reports.disks import table as disks_table
@@ -51,6 +53,7 @@ GROWTH = "growth.csv"
 SCALE = "scale.json"
 BLOCKING = "blocking.json"
 REPLICATED = "replicated.json"
+CALLS = "calls.json"
 BACKUPS = "backups.json"
 
 
@@ -179,6 +182,7 @@ RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make bench-watchers": (ETCD_WATCHERS, lambda path: etcd_watchers_table(read(path, EtcdWatchersResult))),
     "make bench-disks": (DISKS, lambda path: disks_table(read(path, DisksResult))),
     "make bench-replicated": (REPLICATED, lambda path: replicated_table(read(path, ReplicatedResult))),
+    "make bench-calls": (CALLS, lambda path: calls_table(read(path, CallsResult))),
     "make failover": (FAILOVERS, lambda path: of_failovers(read(path, FailoverResult))),
     "make bench-serf": (MEMBERSHIP, lambda path: of_membership(read(path, SerfResult))),
     "make growth": (GROWTH, lambda path: growth_table(load(path))),

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import signal
 import subprocess
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 STOP_TIMEOUT_S = 10.0
+WAIT_TIMEOUT_S = 120.0
 _LAST_CHARACTERS = 600
 
 
@@ -49,6 +51,14 @@ class Fleet:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
+
+    def wait_until(self, is_reached: Callable[[], bool], what: str) -> None:
+        """Raises FleetError when a server ends first, or when it takes too long."""
+        end = time.monotonic() + WAIT_TIMEOUT_S
+        while self.pids and not is_reached():
+            if time.monotonic() > end:
+                raise FleetError(f"waited {WAIT_TIMEOUT_S:g} s in vain for {what}")
+            time.sleep(0.05)
 
     @property
     def pids(self) -> list[int]:

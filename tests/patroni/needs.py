@@ -10,15 +10,9 @@ import sys
 from functools import cache
 from pathlib import Path
 
+from bench.needs import postgres_programs as postgres_programs
+
 USER = "nobody"
-
-
-def postgres_programs() -> Path:
-    """The folder of the server's programs: on the PATH, or where Debian keeps them."""
-    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
-    if found is None:
-        sys.exit("Patroni needs PostgreSQL, and initdb is not installed; on Debian: apt-get install postgresql")
-    return Path(found).resolve().parent
 
 
 @cache

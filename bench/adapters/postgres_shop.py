@@ -1,0 +1,158 @@
+"""The shop on PostgreSQL: a primary that waits for one of two standbys, and one prepared statement for each call."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pwd
+import shutil
+import subprocess
+from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack, ExitStack, suppress
+from dataclasses import astuple
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import psycopg
+
+from bench.harness.fleet import Fleet
+from bench.harness.ports import HOST
+from bench.harness.slow_link import Network
+from bench.needs import postgres_programs
+from bench.workloads.shop import ITEMS, PAGE, STOCK, AsyncCaller, Caller, Calls, Item, new_item
+
+_USER: Final = "nobody"
+"""Runs the servers in place of root, whom PostgreSQL refuses."""
+_OPTIONS: Final[Mapping[str, Any]] = {"autocommit": True, "prepare_threshold": 0}
+_CONFLICTS: Final = psycopg.errors.SerializationFailure, psycopg.errors.DeadlockDetected
+_TABLES: Final = """
+    CREATE TABLE items (id int PRIMARY KEY, name text, price int, stock int);
+    CREATE TABLE seats (id text PRIMARY KEY, who text);
+    CREATE TABLE orders (id text PRIMARY KEY, total bigint)
+"""
+
+
+class Statement(NamedTuple):
+    """A method of the shop. answer: makes its result from the statement's rows."""
+
+    sql: str
+    answer: Callable[[list[Any]], object]
+
+
+STATEMENTS: Final = {
+    "book": Statement("INSERT INTO seats VALUES (%s, %s) ON CONFLICT DO NOTHING RETURNING 1", bool),
+    "transfer": Statement(
+        "WITH taken AS (UPDATE items SET stock = stock - 1 WHERE id = %s AND stock >= 1 RETURNING 1) "
+        "UPDATE items SET stock = stock + 1 WHERE id = %s AND EXISTS (SELECT FROM taken) RETURNING 1",
+        bool,
+    ),
+    "order": Statement(
+        "INSERT INTO orders SELECT %s, sum(price) FROM items WHERE id = ANY(%s::int[]) RETURNING total",
+        lambda rows: rows[0][0],
+    ),
+    "restock": Statement("UPDATE items SET stock = stock + 1 WHERE id = %s RETURNING 1", bool),
+    "item": Statement("SELECT name, price, stock FROM items WHERE id = %s", lambda rows: Item(*rows[0])),
+    "page": Statement(
+        f"SELECT name, price, stock FROM items WHERE id >= %s ORDER BY id LIMIT {PAGE}",
+        lambda rows: [Item(*row) for row in rows],
+    ),
+    "books": Statement(
+        "SELECT (SELECT count(*) FROM seats), (SELECT coalesce(sum(total), 0) FROM orders), "
+        f"(SELECT sum(price * (stock - {STOCK})) FROM items)",
+        lambda rows: dict(zip(("seats", "orders", "value"), map(int, rows[0]), strict=True)),
+    ),
+}
+
+
+class PostgresDoor(NamedTuple):
+    """The way to the primary from another host. A call that loses a conflict is made again."""
+
+    dsn: str
+
+    def connect(self, stack: ExitStack) -> Caller:
+        """A caller that blocks."""
+        cursor = stack.enter_context(psycopg.connect(self.dsn, **_OPTIONS)).cursor()
+
+        def call(method: str, *arguments: object) -> object:
+            sql, answer = STATEMENTS[method]
+            while True:
+                with suppress(*_CONFLICTS):
+                    return answer(cursor.execute(sql, arguments).fetchall())
+
+        return call
+
+    async def connect_tasks(self, stack: AsyncExitStack, load: Calls) -> list[AsyncCaller]:
+        """A connection for each task of a load."""
+        return await asyncio.gather(*(self._connect_task(stack) for _ in range(load.tasks)))
+
+    async def _connect_task(self, stack: AsyncExitStack) -> AsyncCaller:
+        connection = await psycopg.AsyncConnection.connect(self.dsn, **_OPTIONS)
+        cursor = (await stack.enter_async_context(connection)).cursor()
+
+        async def call(method: str, *arguments: object) -> object:
+            sql, answer = STATEMENTS[method]
+            while True:
+                with suppress(*_CONFLICTS):
+                    await cursor.execute(sql, arguments)
+                    return answer(await cursor.fetchall())
+
+        return call
+
+
+class PostgresShop:
+    """Three servers with the shop's items. They end with the stack."""
+
+    def __init__(self, stack: ExitStack, folder: Path, network: Network) -> None:
+        self.door = PostgresDoor(f"host={HOST} port={network.far_ports[0]} user=shop dbname=postgres sslmode=disable")
+        self._programs, self._prefix = postgres_programs(), _without_root(folder)
+        homes = [folder / str(port) for port in network.ports]
+        self._run(folder, self._programs / "initdb", "-D", homes[0], "-U", "shop", "-A", "trust", "--no-sync")
+        for home in homes[1:]:
+            self._run(folder, "cp", "-a", homes[0], home)
+            self._run(folder, "touch", home / "standby.signal")
+        self._fleet = Fleet(folder, [*map(self._command, homes, network.ports)])
+        stack.callback(self._fleet.stop)
+        self._fleet.start()
+        self.settle()
+        with psycopg.connect(self.door.dsn, autocommit=True) as database:
+            database.execute(_TABLES)
+            with database.cursor().copy("COPY items FROM STDIN") as rows:
+                for key in range(ITEMS):
+                    rows.write_row((key, *astuple(new_item(key))))
+            database.execute("ANALYZE items")
+
+    def settle(self) -> None:
+        """Return when both standbys count for a commit."""
+        self._fleet.wait_until(self._has_standbys, "two synchronous standbys")
+
+    def _has_standbys(self) -> bool:
+        with suppress(psycopg.OperationalError), psycopg.connect(self.door.dsn) as database:
+            return bool(database.execute("SELECT FROM pg_stat_replication WHERE sync_state = 'quorum'").rowcount == 2)
+        return False
+
+    def _command(self, home: Path, port: int) -> list[str]:
+        settings = {
+            "port": port,
+            "listen_addresses": HOST,
+            "unix_socket_directories": "",
+            "max_connections": 300,
+            "default_transaction_isolation": "serializable",
+            "synchronous_standby_names": "ANY 1 (*)",
+            "primary_conninfo": self.door.dsn,
+            "wal_retrieve_retry_interval": 200,
+            "log_min_messages": "fatal",  # Each lost conflict would be logged.
+            "random_page_cost": 1.1,
+        }
+        flags = [f"--{name}={value}" for name, value in settings.items()]
+        return [*self._prefix, str(self._programs / "postgres"), "-D", str(home), *flags]
+
+    def _run(self, folder: Path, *command: str | Path) -> None:
+        subprocess.run([*self._prefix, *command], check=True, stdout=subprocess.DEVNULL, cwd=folder)
+
+
+def _without_root(folder: Path) -> list[str]:
+    """What goes before a command that works in the folder, which is handed to its user."""
+    if os.geteuid() != 0:
+        return []
+    shutil.chown(folder, _USER)
+    return ["setpriv", f"--reuid={_USER}", f"--regid={pwd.getpwnam(_USER).pw_gid}", "--clear-groups"]

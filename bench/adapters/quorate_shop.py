@@ -1,0 +1,104 @@
+"""The shop on Quorate: three hosts. The first leads, and callers use `hosted()` on the last."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+from bench.harness.fleet import Fleet
+from bench.harness.ports import HOST
+from bench.harness.slow_link import Network
+from bench.workloads.shop import ITEMS, PATIENCE_S, WATCHED, AsyncCaller, Caller, Calls, Shop
+from quorate import NodeConfig, hosted
+
+_CLI: Final = Path(__file__).resolve().parents[2] / "cli.py"
+_FILL_STEP: Final = 1_000
+
+
+class QuorateDoor(NamedTuple):
+    """The way to the shop from a follower's host. settings: those of its `NodeConfig`."""
+
+    settings: dict[str, Any]
+
+    def connect(self, stack: ExitStack) -> Caller:
+        """A caller that blocks."""
+        shop = Shop.on(stack.enter_context(hosted(NodeConfig(**self.settings), timeout_s=PATIENCE_S)))
+        return lambda method, *arguments: getattr(shop, method)(*arguments)
+
+    async def connect_tasks(self, stack: AsyncExitStack, load: Calls) -> list[AsyncCaller]:
+        """One client for all tasks and watches of a load."""
+        shop = Shop.on(await stack.enter_async_context(hosted(NodeConfig(**self.settings), timeout_s=PATIENCE_S)))
+        if load.watches:
+            await stack.enter_async_context(_watching(shop, load.watches))
+        return [lambda method, *arguments: getattr(shop, method).aio(*arguments)] * load.tasks
+
+
+@asynccontextmanager
+async def _watching(shop: Shop, count: int) -> AsyncIterator[None]:
+    """Watches of two distant rows each. In the end, one of them must hear of a change."""
+    answers = [asyncio.Queue[int]() for _ in range(count)]
+
+    async def watch(index: int) -> None:
+        async for stock in shop.stock_of.watch(WATCHED[index], WATCHED[-1 - index]):
+            answers[index].put_nowait(stock)
+
+    async with asyncio.timeout(PATIENCE_S), asyncio.TaskGroup() as group:
+        tasks = [group.create_task(watch(index)) for index in range(count)]
+        stocks = [await each.get() for each in answers]
+        await asyncio.sleep(1)  # A loop begins to watch after its first answer.
+        yield
+        for source, target, stock in (0, WATCHED[0], stocks[0] + 1), (WATCHED[0], 0, stocks[0]):
+            await shop.transfer.aio(source, target)
+            while await answers[0].get() != stock:
+                pass
+        for task in tasks:
+            task.cancel()
+
+
+class QuorateShop:
+    """Three servers with the shop's items. They end with the stack."""
+
+    def __init__(self, stack: ExitStack, folder: Path, network: Network) -> None:
+        seeds = [f"{HOST}:{network.far_ports[0]}"]
+        hosts: list[dict[str, Any]] = [
+            {
+                "data_dir": folder / str(port),
+                "name": f"host-{index}",
+                "bind": f"{HOST}:{port}",
+                "advertise": f"{HOST}:{far_port}",
+                "peers": seeds if index else [],
+                "http": "off",
+                "profile": "lan",
+                "log_level": "error",
+            }
+            for index, (port, far_port) in enumerate(zip(network.ports, network.far_ports, strict=True))
+        ]
+        self.door = QuorateDoor(hosts[-1])
+        self._names = [host["name"] for host in hosts]
+        self._fleet = Fleet(folder, [_start_command(host) for host in hosts[:-1]])
+        stack.callback(self._fleet.stop)
+        self._fleet.start()
+        self._client = stack.enter_context(hosted(NodeConfig(**hosts[-1]), timeout_s=PATIENCE_S))
+        self.settle()
+        for start in range(0, ITEMS, _FILL_STEP):
+            Shop.on(self._client).fill(start, start + _FILL_STEP)
+
+    def settle(self) -> None:
+        """Return when all three vote and the first leads. Callers beside the leader would save a round trip."""
+        self._fleet.wait_until(self._first_leads, "three voters")
+
+    def _first_leads(self) -> bool:
+        roles = {member["name"]: member["role"] for member in self._client.call("members")}
+        found = [roles.get(name) for name in self._names]
+        if found[0] == "follower" and "leader" in found:
+            self._client.call("raft.transfer", {"name": self._names[0]})
+        return found == ["leader", "follower", "follower"]
+
+
+def _start_command(host: dict[str, Any]) -> list[str]:
+    flags = [f"--{name.replace('_', '-')}={value}" for name, value in host.items() if name != "peers"]
+    return [sys.executable, str(_CLI), "start", *flags, *(f"--peer={peer}" for peer in host["peers"])]

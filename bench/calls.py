@@ -1,0 +1,229 @@
+"""An application's calls on a replicated class, beside PostgreSQL, with and without a delay between hosts.
+
+    python -m bench.calls [--out docs/results] [ROW ...]
+
+Each system has three servers that sync before they acknowledge. PostgreSQL is SERIALIZABLE, waits for one of two
+standbys, and gets one prepared statement for each call. Callers are on another host than the leader or the primary;
+Quorate's use `hosted()`. A proxy delays all that passes between hosts. Without a delay there is no proxy.
+
+A row's load and its baseline alternate in short runs. Every answer is checked, and after each row the shop's books
+must show every call once. Round trips are how much longer a call takes at 20 ms between hosts, divided by the delay
+that was added; replication is included.
+
+A new row is a line in ROWS. A new kind of call also needs a method and a line in KINDS (workloads/shop.py), and its
+statement (adapters/postgres_shop.py).
+"""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing
+import signal
+import sys
+import tempfile
+from collections import Counter
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack
+from datetime import UTC, datetime
+from itertools import groupby
+from pathlib import Path
+from statistics import median
+from threading import BrokenBarrierError
+from typing import Final, NamedTuple
+
+from bench import pages
+from bench.adapters.quorate_shop import QuorateShop
+from bench.harness.machine import look
+from bench.harness.ports import Ports
+from bench.harness.sample import SampleError
+from bench.harness.slow_link import Network
+from bench.needs import postgres_version, require
+from bench.reports.calls import CallsResult, Comparison, Run, table
+from bench.side_by_side import ROOT, CheckoutSide, checkout_of
+from bench.workloads.loads import parse_load
+from bench.workloads.shop import Calls, carry_out
+
+QUORATE: Final = "Quorate"
+POSTGRES: Final = "PostgreSQL"
+RELEASE_0_2_0: Final = "a90897a"
+FAR_MS: Final = 20
+"""The delay at which round trips are taken. It dwarfs the time that a call computes."""
+
+
+class Puts(NamedTuple):
+    """`kv.put` at the leader, with the servers and the client of a folder or a commit."""
+
+    source: str
+    in_flight: int
+
+
+Load = Calls | Puts
+
+
+class Row(NamedTuple):
+    """A load and its baseline. longer, more_rounds: factors for a row that needs more than the others."""
+
+    title: str
+    load: Load
+    baseline_title: str
+    baseline: Load
+    delay_ms: float = 0
+    longer: int = 1
+    more_rounds: int = 1
+
+    @property
+    def has_round_trips(self) -> bool:
+        """Whether they can be taken: a lone caller waits for nothing else."""
+        return bool(self.delay_ms) and isinstance(self.load, Calls) and self.load == Calls(*self.load[:2])
+
+
+def _beside_postgres(title: str, kind: str, delay_ms: float = 0, processes: int = 1, tasks: int = 0) -> Row:
+    ours, theirs = (Calls(system, kind, processes, tasks) for system in (QUORATE, POSTGRES))
+    # Several processes run long enough to show a call that starves.
+    return Row(title, ours, POSTGRES, theirs, delay_ms, longer=4 if processes > 1 else 1)
+
+
+def _beside_0_2_0(title: str, in_flight: int) -> Row:
+    return Row(title, Puts(str(ROOT), in_flight), "Quorate 0.2.0", Puts(RELEASE_0_2_0, in_flight), more_rounds=3)
+
+
+ROWS: Final = {
+    "booking-2ms": _beside_postgres("a booking", "booking", 2),
+    "transfer-2ms": _beside_postgres("a transfer", "transfer", 2),
+    "order10-2ms": _beside_postgres("an order of 10 rows", "order of 10", 2),
+    "order50-2ms": _beside_postgres("an order of 50 rows", "order of 50", 2),
+    "page-2ms": _beside_postgres("a page of 100 rows", "page", 2),
+    "query-2ms": _beside_postgres("a query of one row", "query", 2),
+    "hot-2ms": _beside_postgres("8 processes change one row", "hot row", 2, processes=8),
+    "booking": _beside_postgres("a booking", "booking"),
+    "transfer": _beside_postgres("a transfer", "transfer"),
+    "order10": _beside_postgres("an order of 10 rows", "order of 10"),
+    "booking-64": _beside_postgres("64 bookings in flight", "booking", tasks=64),
+    "watches": Row(
+        "a command beside 1,000 watches of two other rows each",
+        Calls(QUORATE, "restock", tasks=1, watches=1_000),
+        "no watches",
+        Calls(QUORATE, "restock", tasks=1),
+    ),
+    "put": _beside_0_2_0("a lone `kv.put`", 1),
+    "put-512": _beside_0_2_0("512 `kv.put` in flight", 512),
+}
+
+
+class Site:
+    """One system's shop on three hosts, and what its books must say."""
+
+    def __init__(self, stack: ExitStack, system: str, ports: Ports, *, has_delay: bool) -> None:
+        folder = _folder(stack)
+        self.network = Network(stack, folder, ports, has_delay=has_delay)
+        if system == POSTGRES:
+            from bench.adapters.postgres_shop import PostgresShop  # Other rows do without psycopg.
+
+            self.shop: PostgresShop | QuorateShop = PostgresShop(stack, folder, self.network)
+        else:
+            self.shop = QuorateShop(stack, folder, self.network)
+        self.books = Counter[str]()
+        self._system = system
+
+    def check(self) -> None:
+        """Raises SampleError if a call was lost or took effect twice."""
+        self.network.delay(0)
+        with ExitStack() as stack:
+            found = Counter(self.shop.door.connect(stack)("books"))
+        if found != self.books:
+            raise SampleError(f"the books of {self._system} say {dict(found)}, and the calls {dict(self.books)}")
+
+
+class Testbed:
+    """The clusters and calling processes that some rows need. They end with the stack."""
+
+    def __init__(self, stack: ExitStack, rows: list[Row]) -> None:
+        loads, ports = [load for row in rows for load in (row.load, row.baseline)], Ports()
+        has_delay = any(row.delay_ms for row in rows)
+        self._sites: dict[str, Site] = {}
+        self._checkouts: dict[str, CheckoutSide] = {}
+        for load in loads:
+            if isinstance(load, Calls) and load.system not in self._sites:
+                self._sites[load.system] = Site(stack, load.system, ports, has_delay=has_delay)
+            elif isinstance(load, Puts) and load.source not in self._checkouts:
+                side = CheckoutSide(load.source, checkout_of(load.source, _folder(stack)), _folder(stack), ports)
+                self._checkouts[load.source] = side
+                stack.callback(side.stop)
+                side.start()
+                side.run_round(parse_load(f"put-{load.in_flight}"), 0.5)  # warms up
+        context = multiprocessing.get_context("spawn")
+        processes = max(load.processes if isinstance(load, Calls) else 1 for load in loads)
+        self._manager = stack.enter_context(context.Manager())
+        self._pool = stack.enter_context(ProcessPoolExecutor(processes, context))
+
+    def compare(self, row: Row, rounds: int, seconds: float) -> Comparison:
+        """Measure a row's load and its baseline alternately."""
+        runs: dict[Load, list[Run]] = {row.load: [], row.baseline: []}
+        for number in range(rounds * row.more_rounds):
+            for load in reversed(runs) if number % 2 else runs:
+                runs[load].append(self._run(load, row.delay_ms, seconds * row.longer))
+                print(f"round {number + 1}: {runs[load][-1].rate:9,.0f}/s  {load}", file=sys.stderr)
+        round_trips = []
+        for load in runs if row.has_round_trips else ():
+            added_s = self._run(load, FAR_MS, seconds).p50_s - median(run.p50_s for run in runs[load])
+            round_trips.append(1_000 * added_s / (FAR_MS - row.delay_ms))
+        for site in self._sites.values():
+            site.check()
+        return Comparison(row.title, row.delay_ms, row.baseline_title, runs[row.load], runs[row.baseline], round_trips)
+
+    def _run(self, load: Load, delay_ms: float, seconds: float) -> Run:
+        if isinstance(load, Puts):
+            return Run(self._checkouts[load.source].run_round(parse_load(f"put-{load.in_flight}"), seconds).rate)
+        site, start = self._sites[load.system], self._manager.Barrier(load.processes)
+        site.network.delay(delay_ms)
+        site.shop.settle()
+        futures = [self._pool.submit(carry_out, site.shop.door, load, seconds, start) for _ in range(load.processes)]
+        # A process that fails breaks the barrier of the others. Its own error comes first.
+        futures.sort(key=lambda future: isinstance(future.exception(), BrokenBarrierError))
+        tallies = [future.result() for future in futures]
+        for tally in tallies:
+            site.books.update(tally.books)
+        times_s = [time_s for tally in tallies for time_s in tally.times_s]
+        took_s = max(tally.ended for tally in tallies) - min(tally.began for tally in tallies)
+        return Run(len(times_s) / took_s, median(times_s), max(times_s))
+
+
+def _folder(stack: ExitStack) -> Path:
+    return Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-calls-")))
+
+
+def compare(rows: list[Row], rounds: int, seconds: float) -> CallsResult:
+    """Measure these rows. Only the clusters that neighbouring rows share run at a time."""
+    require(["cc"] if any(row.delay_ms for row in rows) else [])
+    postgres = postgres_version() if any(row.baseline_title == POSTGRES for row in rows) else ""
+    machine = look(Path(tempfile.gettempdir()))
+    result = CallsResult(machine, postgres, f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC", rounds, [])
+    for _, group in groupby(rows, lambda row: (type(row.load), bool(row.delay_ms))):
+        with ExitStack() as stack:
+            testbed = Testbed(stack, neighbours := list(group))
+            result.comparisons.extend(testbed.compare(row, rounds, seconds) for row in neighbours)
+    return result
+
+
+def main() -> None:
+    """Measure, print, and keep the table."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(ROWS)}; all by default")
+    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--seconds", type=float, default=0.5, help="of each run")
+    parser.add_argument("--out", type=Path, help="keep the result in this folder, and update the page beside it")
+    options = parser.parse_args()
+    if unknown := set(options.rows) - ROWS.keys():
+        parser.error(f"there is no row {min(unknown)!r}: choose from {', '.join(ROWS)}")
+    if options.rounds < 1 or options.seconds <= 0:
+        parser.error("--rounds and --seconds must be above 0")
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+    result = compare([ROWS[name] for name in options.rows or ROWS], options.rounds, options.seconds)
+    print(table(result))
+    if options.out:
+        pages.keep(result, options.out / pages.CALLS)
+        pages.write(options.out)
+
+
+if __name__ == "__main__":
+    main()

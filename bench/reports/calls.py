@@ -1,0 +1,74 @@
+"""The result of the benchmark of an application's calls, and its table."""
+
+from __future__ import annotations
+
+from statistics import median
+
+import msgspec
+
+from bench.harness.machine import Machine
+
+
+class Run(msgspec.Struct, frozen=True):
+    """One load in one round. rate: calls a second. The times are 0 where single calls are not timed."""
+
+    rate: float
+    p50_s: float = 0.0
+    slowest_s: float = 0.0
+
+
+class Comparison(msgspec.Struct, frozen=True):
+    """A load and its baseline, with one run of each for every round, and the round trips of each if they were taken."""
+
+    load: str
+    delay_ms: float
+    baseline: str
+    runs: list[Run]
+    baseline_runs: list[Run]
+    round_trips: list[float]
+
+
+class CallsResult(msgspec.Struct, frozen=True):
+    """All comparisons of one run of the benchmark."""
+
+    machine: Machine
+    postgres: str
+    began: str
+    rounds: int
+    comparisons: list[Comparison]
+
+
+def table(result: CallsResult) -> str:
+    """The conditions and the figures, as Markdown."""
+    machine = result.machine
+    postgres = f"PostgreSQL {result.postgres}, " if result.postgres else ""
+    conditions = (
+        f"Quorate {machine.quorate} ({machine.commit}), {postgres}Python {machine.python}; {result.began}. {machine}. "
+        f"Medians of at least {result.rounds} alternating rounds; ratios are of one round each: median (least to most)."
+    )
+    heads = "between hosts", "load", "calls", "compared with", "calls", "ratio", "round trips of each", "slowest calls"
+    lines = [conditions, "", _line(*heads), "|---" * len(heads) + "|"]
+    for row in result.comparisons:
+        ratios = [ours.rate / theirs.rate for ours, theirs in zip(row.runs, row.baseline_runs, strict=True)]
+        slowest_s = [max(run.slowest_s for run in runs) for runs in (row.runs, row.baseline_runs)]
+        lines.append(
+            _line(
+                f"{row.delay_ms:g} ms",
+                row.load,
+                _rate(row.runs),
+                row.baseline,
+                _rate(row.baseline_runs),
+                f"**{median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f})",
+                ", ".join(f"{trips:.1f}" for trips in row.round_trips),
+                ", ".join(f"{1_000 * seconds:,.0f} ms" for seconds in slowest_s if seconds),
+            )
+        )
+    return "\n".join(lines)
+
+
+def _rate(runs: list[Run]) -> str:
+    return f"{median(run.rate for run in runs):,.0f}/s"
+
+
+def _line(*cells: str) -> str:
+    return f"| {' | '.join(cells)} |"

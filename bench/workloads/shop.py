@@ -1,0 +1,257 @@
+"""A shop as a replicated class, the calls that it gets, and the processes that make and check them.
+
+bench/adapters/postgres_shop.py has the same shop in SQL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AsyncExitStack, ExitStack
+from dataclasses import dataclass
+from random import randrange, sample
+from threading import Barrier
+from time import monotonic
+from typing import Any, Final, NamedTuple, Protocol
+from uuid import uuid4
+
+from bench.harness.sample import SampleError
+from quorate import Replicated, Table, command, query
+
+ITEMS: Final = 10_000
+STOCK: Final = 1_000
+"""Of each item, at first."""
+PAGE: Final = 100
+WATCHED: Final = range(ITEMS // 2, ITEMS)
+"""The items that watches may read. A restock changes none of them."""
+WARM_UP_S: Final = 0.1
+PATIENCE_S: Final = 120.0
+
+
+@dataclass
+class Item:
+    """A row of about 100 bytes. Only its stock changes."""
+
+    name: str
+    price: int
+    stock: int
+
+
+def new_item(key: int) -> Item:
+    """An item as the shop begins with it."""
+    return Item(f"item {key:07} " + "x" * 50, price_of(key), STOCK)
+
+
+def price_of(key: int) -> int:
+    """No two items cost the same, so a price shows which row was read."""
+    return key + 1
+
+
+class Shop(Replicated, name="shop"):
+    """Plain code, which does nothing to be fast."""
+
+    items: Table[int, Item]
+    seats: Table[str, str]
+    orders: Table[str, int]
+
+    @command
+    def fill(self, start: int, stop: int) -> None:
+        """Add the items from start to stop."""
+        for key in range(start, stop):
+            self.items[key] = new_item(key)
+
+    @command
+    def book(self, seat: str, who: str) -> bool:
+        """Take a seat, if it is free."""
+        if seat in self.seats:
+            return False
+        self.seats[seat] = who
+        return True
+
+    @command
+    def transfer(self, source: int, target: int) -> bool:
+        """Move one piece of stock, if there is one."""
+        if self.items[source].stock < 1:
+            return False
+        self.items[source].stock -= 1
+        self.items[target].stock += 1
+        return True
+
+    @command
+    def order(self, name: str, keys: list[int]) -> int:
+        """Note what some items cost together."""
+        total = self.orders[name] = sum(self.items[key].price for key in keys)
+        return total
+
+    @command
+    def restock(self, key: int) -> bool:
+        """Add one piece of stock."""
+        self.items[key].stock += 1
+        return True
+
+    @query
+    def item(self, key: int) -> Item:
+        """One row."""
+        return self.items[key]
+
+    @query
+    def page(self, start: int) -> list[Item]:
+        """The rows from a key on."""
+        return [item for _, item in self.items.range(start, limit=PAGE)]
+
+    @query
+    def stock_of(self, one: int, other: int) -> int:
+        """The stock of two items together."""
+        return self.items[one].stock + self.items[other].stock
+
+    @query
+    def books(self) -> dict[str, int]:
+        """Sums that every command changes: seats, the orders' totals, and the value of the stock that was added."""
+        value = sum(item.price * (item.stock - STOCK) for item in self.items.values())
+        return {"seats": len(self.seats), "orders": sum(self.orders.values()), "value": value}
+
+
+class Call(NamedTuple):
+    """answer: what it must return, with prices for items. books: what it adds to the shop's books."""
+
+    method: str
+    arguments: tuple[Any, ...]
+    answer: object
+    books: Mapping[str, int] = {}
+
+
+def _transfer() -> Call:
+    source, target = sample(range(ITEMS), 2)
+    return Call("transfer", (source, target), True, {"value": price_of(target) - price_of(source)})
+
+
+def _order(size: int) -> Call:
+    keys = sample(range(ITEMS), size)
+    total = sum(map(price_of, keys))
+    return Call("order", (uuid4().hex, keys), total, {"orders": total})
+
+
+def _restock(key: int) -> Call:
+    return Call("restock", (key,), True, {"value": price_of(key)})
+
+
+def _item(key: int) -> Call:
+    return Call("item", (key,), price_of(key))
+
+
+def _page(start: int) -> Call:
+    return Call("page", (start,), [*range(price_of(start), price_of(start + PAGE))])
+
+
+KINDS: Final[Mapping[str, Callable[[], Call]]] = {
+    "booking": lambda: Call("book", (uuid4().hex, "ann"), True, {"seats": 1}),
+    "transfer": _transfer,
+    "order of 10": lambda: _order(10),
+    "order of 50": lambda: _order(50),
+    "page": lambda: _page(randrange(ITEMS - PAGE)),
+    "query": lambda: _item(randrange(ITEMS)),
+    "hot row": lambda: _restock(0),
+    "restock": lambda: _restock(randrange(WATCHED.start)),
+}
+"""What makes the next call of each kind."""
+
+
+class Calls(NamedTuple):
+    """A load on a shop. Each process calls from its thread, or from so many `tasks`, beside so many `watches`."""
+
+    system: str
+    kind: str
+    processes: int = 1
+    tasks: int = 0
+    watches: int = 0
+
+
+Caller = Callable[..., Any]
+"""Takes a method's name and its arguments."""
+AsyncCaller = Callable[..., Awaitable[Any]]
+
+
+class Door(Protocol):
+    """How a process reaches one system's shop. Connections end with the stack."""
+
+    def connect(self, stack: ExitStack) -> Caller:
+        """A caller that blocks."""
+
+    async def connect_tasks(self, stack: AsyncExitStack, load: Calls) -> list[AsyncCaller]:
+        """A caller for each task of a load."""
+
+
+class Tally:
+    """What one process has called. times_s leaves out the warm-up, and books does not."""
+
+    def __init__(self) -> None:
+        self.times_s: list[float] = []
+        self.books = Counter[str]()
+        self.began = self.ended = 0.0
+
+    def begin(self) -> None:
+        """End the warm-up."""
+        self.times_s.clear()
+        self.began = monotonic()
+
+    def note(self, call: Call, answer: object, began: float) -> None:
+        """Count a call that has just ended. Raises SampleError if its answer is wrong."""
+        self.ended = monotonic()
+        self.times_s.append(self.ended - began)
+        if isinstance(answer, list):
+            answer = [item.price for item in answer]
+        elif isinstance(answer, Item):
+            answer = answer.price
+        if answer != call.answer:
+            raise SampleError(f"{call.method}{call.arguments} returned {answer!r}, not {call.answer!r}")
+        self.books.update(call.books)
+
+
+def carry_out(door: Door, load: Calls, seconds: float, start: Barrier) -> Tally:
+    """One process's share of a load. It connects and warms up, and then starts with the others."""
+    try:
+        if load.tasks:
+            return asyncio.run(_from_tasks(door, load, seconds, start))
+        return _from_thread(door, load, seconds, start)
+    except BaseException:
+        start.abort()
+        raise
+
+
+def _from_thread(door: Door, load: Calls, seconds: float, start: Barrier) -> Tally:
+    tally, next_call = Tally(), KINDS[load.kind]
+
+    def call_until(end: float) -> None:
+        while True:
+            call, began = next_call(), monotonic()
+            tally.note(call, caller(call.method, *call.arguments), began)
+            if tally.ended >= end:
+                return
+
+    with ExitStack() as stack:
+        caller = door.connect(stack)
+        call_until(monotonic() + WARM_UP_S)
+        start.wait(PATIENCE_S)
+        tally.begin()
+        call_until(tally.began + seconds)
+    return tally
+
+
+async def _from_tasks(door: Door, load: Calls, seconds: float, start: Barrier) -> Tally:
+    tally, next_call = Tally(), KINDS[load.kind]
+
+    async def call_until(caller: AsyncCaller, end: float) -> None:
+        while True:
+            call, began = next_call(), monotonic()
+            tally.note(call, await caller(call.method, *call.arguments), began)
+            if tally.ended >= end:
+                return
+
+    async with AsyncExitStack() as stack:
+        callers = await door.connect_tasks(stack, load)
+        await asyncio.gather(*(call_until(caller, monotonic() + WARM_UP_S) for caller in callers))
+        await asyncio.to_thread(start.wait, PATIENCE_S)
+        tally.begin()
+        await asyncio.gather(*(call_until(caller, tally.began + seconds) for caller in callers))
+    return tally

@@ -194,7 +194,7 @@ SECTIONS: Final = {
         Limit("rows that a command reads", _count, "storage.kv.commit_protocol ROWS_READ_MAX", "refused"),
         Limit("rows that a command writes", _count, "storage.kv.commit_protocol ROWS_WRITTEN_MAX", "refused"),
         Limit("ranges and lengths that a command reads", _count, "storage.kv.commit_protocol RANGES_MAX", "refused"),
-        Limit("calls in one commit", _count, "quorate.replicated.runner BATCH_CALLS_MAX", "the others wait"),
+        Limit("calls in one commit", _count, "quorate.replicated.lanes BATCH_CALLS_MAX", "the others wait"),
         Limit(
             "instances whose rows a client caches",
             _count,

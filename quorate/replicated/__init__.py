@@ -26,7 +26,8 @@ Transactions on keys and bytes:
 
     transaction.py      the reads and writes of one run
     call.py             one call, from its caller to its outcome
-    runner.py           gathers a client's calls into batches
+    runner.py           takes a call from its caller to its outcome
+    lanes.py            gathers the calls of one instance into batches
     batch.py            runs and commits one batch
     fetcher.py          where and when a batch fetches rows
     contention.py       reservations, waits and losses

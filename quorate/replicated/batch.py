@@ -8,7 +8,6 @@ reaches its caller only if it rests on a fresh snapshot alone, or if the commit 
 from __future__ import annotations
 
 from contextlib import suppress
-from copy import copy
 from time import monotonic
 from typing import Final
 
@@ -22,7 +21,7 @@ from quorate.replicated.transaction import Pending, Restart, encode_commit
 from quorate.sync_client import run_at_once
 from storage.kv.commit_protocol import Commit, Retry
 from storage.kv.protocol import Changed, encode
-from transport.client.errors import BadRequest, ClientError, Refused, TooLarge
+from transport.client.errors import BadRequest, ClientError, NoLeader, OutcomeUnknown, Refused, TooLarge
 from transport.protocol import ForStore
 
 _FETCHES: Final = 16
@@ -39,15 +38,18 @@ class Batch:
         self._fetch_error: BaseException | None = None
 
     async def settle(self) -> None:
-        """End every call. Raises a ClientError, for the calls that are left, if the cluster does not answer."""
+        """End every call. It raises only what interrupts its thread or task, and the cache is then of no use."""
         try:
             try:
-                while self._open_calls():
+                while self._calls_in_time():
                     await self._attempt()
             finally:
                 self._cache.end_batch()
         except (BadRequest, Refused, StoreFull, TooLarge) as error:
             await self._split(error)
+        except ClientError as error:
+            self._fail(error)
+            return
         if self._contention.has_reservation:
             with suppress(ClientError):  # the reservation also ends by itself
                 await self._link.propose(ForStore(encode(Commit(ticket=self._contention.release()))))
@@ -63,11 +65,29 @@ class Batch:
     def _open_calls(self) -> list[Call]:
         return [call for call in self._calls if not call.is_over]
 
+    def _calls_in_time(self) -> list[Call]:
+        """End the calls that are late. One that was turned back ends a little early, while its outcome is certain."""
+        for call in self._calls:
+            if not call.is_over and call.time_left <= call.was_turned_back * call.timeout_s / 10:
+                call.end_as_late()
+        return self._open_calls()
+
+    def _fail(self, error: ClientError) -> None:
+        """End the calls with the error of a request. Only those in a commit can have an unknown outcome."""
+        unsent = error
+        if isinstance(error, OutcomeUnknown):
+            unsent = NoLeader("the cluster did not answer in time: try again; nothing was written")
+            unsent.__cause__ = error
+        for call in self._calls:
+            if call.is_sent or not call.is_over:
+                call.end(error=error if call.is_sent else unsent)
+
     async def _split(self, error: ClientError) -> None:
         """Find the calls that a refusal is about, by halves."""
         calls = self._open_calls()
-        for call in calls:
-            call.is_sent = False
+        for call in self._calls:
+            if call.ending is None:
+                call.is_sent = False
         if len(calls) == 1:
             calls[0].end(error=error)
         elif calls:
@@ -84,13 +104,12 @@ class Batch:
         self._snapshot.may_guess = self._contention.may_guess
         self._must_refresh = True
         try:
-            calls = await self._run_all()
+            calls = await self._run_all(self._next_calls())
         except Compacted as error:
             why = "the store changes too fast for so long a call: read fewer rows"
             self._contention.lose(self._open_calls(), Compacted(why, error.revision))
             return
-        # The writes of a call that was cancelled meanwhile may have been read by others, so all run again.
-        if calls and not any(call.is_over for call in calls):
+        if calls:
             try:
                 await self._commit(calls, monotonic() - began)
             except TooLarge:
@@ -99,9 +118,14 @@ class Batch:
                 for call in calls:
                     call.is_sent = False
 
-    async def _run_all(self) -> list[Call]:
+    def _next_calls(self) -> list[Call]:
+        """The calls of this attempt. Those that have lost only because of others go first, and without them."""
+        calls = self._open_calls()
+        return [call for call in calls if not call.contested] or calls
+
+    async def _run_all(self, calls: list[Call]) -> list[Call]:
         """Run the calls, and answer those that only read; returns those that are ready for a commit."""
-        waiting: dict[Call, Question | None] = dict.fromkeys(self._open_calls())
+        waiting: dict[Call, Question | None] = dict.fromkeys(calls)
         pending, done = Pending(), list[Call]()
         for fetches in range(_FETCHES + 1):
             waiting = self._run_each(waiting, pending, done)
@@ -111,7 +135,7 @@ class Batch:
                 break
             if not await self._fetcher.fetch(self._open_calls()):
                 self._snapshot.guessed.clear()
-                waiting, done, pending = dict.fromkeys(self._open_calls()), [], Pending()
+                waiting, done, pending = dict.fromkeys(calls), [], Pending()
         # Calls that depend on each other get on by one for each fetch. Those that are left go into the next commit.
         if not done:
             for call in waiting:
@@ -153,11 +177,11 @@ class Batch:
         if call.transaction.writes or not call.transaction.saw_pending:
             return True
         # A reader goes before the batch if it can. Otherwise a query of `len` would make all inserts conflict.
-        before = copy(call)
-        if not before.run(self._snapshot, Pending()):
+        after = call.transaction, call.value, call.error
+        if not call.run(self._snapshot, Pending()):
             return False
-        if not before.transaction.writes:
-            call.transaction, call.value, call.error = before.transaction, before.value, before.error
+        if call.transaction.writes:
+            call.transaction, call.value, call.error = after
         return True
 
     def _answer_readers(self, calls: list[Call]) -> list[Call]:
@@ -184,17 +208,22 @@ class Batch:
         command = encode_commit(runs, snapshot, snapshot.revision, self._contention.ticket(took_s))
         for call in calls:
             call.is_sent = True
+        if any(call.is_over for call in calls):
+            # Others may have read the writes of a call whose caller has left, so all run again.
+            for call in calls:
+                call.is_sent = False
+            return
         sent = monotonic()
         result = decoded(await self._link.propose(ForStore(command)), Changed | Retry)
         self._contention.note_commit(result, monotonic() - sent)
         if not isinstance(result, Retry):
-            snapshot.committed((key for run in runs for key in run.read_keys), runs[0].pending, result.revision)
-            self._fetcher.committed(runs[0].pending, result.revision)
             for call in calls:
                 call.end(result.revision)
+            snapshot.committed((key for run in runs for key in run.read_keys), runs[0].pending, result.revision)
+            self._fetcher.committed(runs[0].pending, result.revision)
             return
         for call in calls:
-            call.is_sent = False
+            call.is_sent, call.was_turned_back = False, True
         if not result.is_blocked:
             why = "other writers kept changing what this call read: read fewer rows, or try again; nothing was written"
             self._contention.lose(self._open_calls(), Conflict(why, snapshot.revision))

@@ -1,18 +1,30 @@
-"""`Call`: one call of a method, from its caller to its outcome."""
+"""`Call`: one call of a method, from its caller to its outcome.
+
+A call's caller and the driver of its batch may be two threads, and share no lock: an exception could leave one held.
+They agree through two flags. The caller sets `is_over` and then reads `is_sent`; the driver sets `is_sent` and then
+reads `is_over`. So a caller never leaves in the belief that nothing was written while its commit goes out.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
+from copy import copy
 from dataclasses import dataclass
+from enum import Enum, auto
 from time import monotonic
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from quorate.errors import LeaseLost
+from quorate.errors import Conflict, LeaseLost
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending, Restart, Transaction
+from transport.client.errors import ClientError, NoLeader, OutcomeUnknown
+from transport.util.interrupts import is_from_signal, is_thrown_in
 
 T = TypeVar("T")
+
+_GRACE_S: Final = 0.15
+"""A caller waits this much past its time, since the error of the request itself says more than its own would."""
 
 is_in_method: Final = ContextVar("is_in_method", default=False)
 
@@ -45,19 +57,48 @@ class Outcome(NamedTuple, Generic[T]):
     transaction: Transaction
 
 
+class Leave(Enum):
+    """How a call goes on that its batch has not answered."""
+
+    ALONE = auto()
+    """In a batch of its own."""
+    LONG = auto()
+    """Alone, and in a thread that can wait for each row."""
+
+
+class Clock:
+    """Measures waiting: it stands still while a method runs."""
+
+    stopped_at = 0.0
+    _stood_s = 0.0
+
+    def now(self) -> float:
+        """The time in seconds."""
+        return (self.stopped_at or monotonic()) - self._stood_s
+
+    def resume(self) -> None:
+        """Go on from the time at which it was stopped."""
+        if self.stopped_at:
+            self._stood_s += monotonic() - self.stopped_at
+            self.stopped_at = 0.0
+
+
 class Call:
-    """One call of a method, and what its latest run came to. wake: tells the caller that it is over."""
+    """One call of a method, and what its latest run came to."""
 
     transaction: Transaction
     value: Any = None
     error: BaseException | None = None
-    revision = 0
+    ending: Outcome[Any] | BaseException | Leave | None = None
+    """What its caller gets."""
+    wake: Callable[[], object] | None = None
+    """Tells a caller that waits of the ending."""
     is_over = False
-    """Whether no batch may run it any more: it is answered, long, or its caller has gone."""
-    is_long = False
-    """Whether its caller has to run it alone, in a thread that can wait for each row."""
+    """Whether no batch may run or send it any more: it has ended, or its caller is leaving."""
     is_sent = False
     """Whether it is in a commit that may have been applied."""
+    was_turned_back = False
+    """Whether a commit with it has lost, or has met a reservation."""
     label = "a transaction"
     is_query = False
     runs = fetches = losses = 0
@@ -66,22 +107,41 @@ class Call:
     """A key over which it lost, if that is known."""
 
     def __init__(
-        self, method: Callable[[Transaction], Any], guard: Guard | None, timeout_s: float, wake: Callable[[], object]
+        self, method: Callable[[Transaction], Any], guard: Guard | None, timeout_s: float, clock: Clock
     ) -> None:
-        self.method, self.guard, self.wake = method, guard, wake
+        self.method, self.guard, self.timeout_s = method, guard, timeout_s
         if isinstance(method, Invocation):
             self.label, self.is_query = method.label, method.is_query
-        self.deadline = monotonic() + timeout_s
+        self.began = monotonic()
+        self._clock, self._limit = clock, clock.now() + timeout_s
         self._context = copy_context()
         self._context.run(is_in_method.set, True)
 
+    @property
+    def time_left(self) -> float:
+        """How many more seconds it may wait."""
+        return self._limit - self._clock.now()
+
+    @property
+    def deadline(self) -> float:
+        """When its time is over, if it only waits from here on."""
+        return monotonic() + self.time_left
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether it has taken longer than its timeout, its runs included."""
+        return monotonic() > self.began + self.timeout_s
+
+    # --- for its batch ------------------------------------------------------------------------------------------------
+
     def run(self, snapshot: Snapshot, pending: Pending) -> bool:
-        """Run the method once; False if it has missed a row, even if it caught the Restart."""
+        """Run the method once; False if it has ended or missed a row, even if it caught the Restart."""
         misses = len(snapshot.missed)
         self.transaction = transaction = Transaction(snapshot, pending)
         self.error = None
         self.runs += 1
         try:
+            self._clock.stopped_at = monotonic()
             if self.guard:
                 transaction.get(self.guard.key)
                 if not 0 < self.guard.revision == snapshot.row(self.guard.key)[1]:
@@ -89,21 +149,75 @@ class Call:
             self.value = self._context.copy().run(self.method, transaction)
         except Restart:
             return False
-        except (KeyboardInterrupt, SystemExit):
-            raise
         except BaseException as error:
+            # A method's own exception may rest on an old row. It is validated, and dropped if the run is repeated.
+            if is_from_signal(error):
+                raise
+            if is_thrown_in(error):
+                self.end(error=error)
+                return False
             self.error = error
             transaction.writes.clear()
+        finally:
+            self._clock.resume()
         return len(snapshot.missed) == misses
 
-    def end(self, revision: int = 0, error: BaseException | None = None) -> None:
-        """Hand the latest run, or this error instead, to the caller."""
-        if not self.is_over:
-            self.revision, self.error = revision, error or self.error
-            self.is_over = True
+    def end(self, revision: int = 0, error: BaseException | Leave | None = None) -> None:
+        """Hand the latest run, or this error instead, to the caller. The first ending counts."""
+        if self.ending is None:
+            if error is None:
+                error = self.error
+            self.ending = Outcome(self.value, revision, self.transaction) if error is None else error
+        self.is_over = True
+        if self.wake:
             self.wake()
 
     def end_as_long(self) -> None:
         """Hand the call back to its caller, to be run alone."""
-        self.is_long = True
-        self.end()
+        self.end(error=Leave.LONG)
+
+    def end_as_late(self) -> None:
+        """End a call whose time is over."""
+        self.is_over = True
+        error: ClientError
+        what = f"{self.label} has waited for timeout_s={self.timeout_s:g}"
+        if self.is_sent:
+            error = OutcomeUnknown(f"{what}, and its commit has no answer: it may have been applied or not")
+        elif self.was_turned_back:
+            why = f"other writers kept changing or reserving {self.contested or 'its rows'}"
+            error = Conflict(f"{what}, and {why}: read fewer rows, or try again; nothing was written", 0)
+        else:
+            error = NoLeader(f"{what} on the cluster or on earlier calls: try again; nothing was written")
+        self.end(error=error)
+
+    # --- for its caller -----------------------------------------------------------------------------------------------
+
+    def review(self, *, may_leave: bool) -> None:
+        """End the call if its time is over. After half of it, leave a batch in which only other calls hold it up."""
+        left_s = self.time_left
+        if left_s < -_GRACE_S:
+            self.end_as_late()
+        elif (
+            may_leave and left_s < self.timeout_s / 2 and not (self.is_sent or self.contested or self._clock.stopped_at)
+        ):
+            self.is_over = True
+        if self.is_over and (self.ending is not None or not self.is_sent):
+            self.end(error=Leave.ALONE)
+
+    def again(self) -> Call:
+        """The call as it goes on alone. It is a copy, since its old batch may still be running this one."""
+        call = copy(self)
+        call.ending = call.wake = None
+        call.is_over = call.is_sent = False
+        call._clock, call._limit = Clock(), self.deadline
+        return call
+
+    def outcome(self) -> Outcome[Any]:
+        """Return or raise what the call has come to."""
+        if isinstance(self.ending, Outcome):
+            return self.ending
+        assert isinstance(self.ending, BaseException), "the call has ended"
+        try:
+            raise self.ending
+        finally:
+            self.ending = self.error = None  # else the traceback and the call would keep each other

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import secrets
-from time import monotonic
 from typing import Final
 
 from quorate.replicated.call import Call
@@ -73,5 +72,5 @@ class Contention:
         self._losses += 1
         for call in calls:
             call.losses += 1
-            if self._losses >= _LOSSES and call.deadline < monotonic():
+            if self._losses >= _LOSSES and call.is_overdue:
                 call.end(error=error)

@@ -4,51 +4,39 @@ from __future__ import annotations
 
 import asyncio
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Final
 
 from quorate.client import Client
-from quorate.internals import has_own_server, read_own, read_own_blocking, timeout_of
+from quorate.internals import async_client, has_own_server, read_own, read_own_blocking
 from quorate.key_value import result_of
+from quorate.replicated.call import Call
+from quorate.replicated.client_loop import submit
 from quorate.sync_client import SyncClient
+from transport.client.entered_loop import rest_loops
 from transport.client.errors import BadRequest, OutcomeUnknown, Refused
 from transport.frozen_texts import NOT_A_COMMAND
 
-T = TypeVar("T")
+_REQUEST_MIN_S: Final = 0.1
+"""A commit that had no time for its answer would only make the outcome unknown."""
+
+_Request = Callable[..., Any]
+"""A call of a client, which takes `timeout_s`."""
 
 
-class Link(Protocol):
-    """The way to the cluster."""
+class Link(ABC):
+    """The way to the cluster for these calls. A request may take as long as one of them still waits."""
 
-    async def read(self, query: bytes) -> bytes:
-        """The linearizable answer to a query."""
-
-    def has_own_server(self) -> bool:
-        """Whether there is a server on this host."""
-
-    async def read_own(self, query: bytes, consistency: str) -> bytes | None:
-        """The answer of that server; None if it gives none soon."""
-
-    async def propose(self, command: bytes) -> bytes:
-        """The result of a command."""
-
-    async def sleep(self, seconds: float) -> None:
-        """Let time pass."""
-
-
-class LoopLink:
-    """A link that never blocks the running loop."""
-
-    def __init__(self, client: Client | SyncClient) -> None:
-        self._client = client
+    def __init__(self, client: Any, calls: list[Call]) -> None:
+        self._client, self._calls = client, calls
 
     async def read(self, query: bytes) -> bytes:
         """The linearizable answer to a query."""
-        if isinstance(self._client, SyncClient):
-            return await asyncio.to_thread(self._client.read, query)
-        return await self._client.read(query)
+        answer: bytes = await self._send(self._client.read, query, self._timeout_s())
+        return answer
 
     def has_own_server(self) -> bool:
         """Whether there is a server on this host."""
@@ -56,76 +44,72 @@ class LoopLink:
 
     async def read_own(self, query: bytes, consistency: str) -> bytes | None:
         """The answer of that server; None if it gives none soon."""
-        if isinstance(self._client, SyncClient):
-            return await asyncio.to_thread(read_own_blocking, self._client, query, consistency)
-        return await read_own(self._client, query, consistency)
+        ask = read_own_blocking if isinstance(self._client, SyncClient) else read_own
+        request = partial(ask, self._client, consistency=consistency)
+        answer: bytes | None = await self._send(request, query, self._timeout_s())
+        return answer
 
     async def propose(self, command: bytes) -> bytes:
         """The result of a command."""
-        if isinstance(self._client, SyncClient):
-            return await asyncio.to_thread(self._client.propose, command)
-        return await self._client.propose(command)
+        result: bytes = await self._send(self._client.propose, command, self._timeout_s())
+        return result
 
     async def sleep(self, seconds: float) -> None:
-        """Let time pass."""
+        """Let time pass, but no more than the calls have."""
+        await self._sleep(min(seconds, self._timeout_s()))
+
+    def _timeout_s(self) -> float:
+        return max([_REQUEST_MIN_S, *[call.time_left for call in self._calls if not call.is_over]])
+
+    @abstractmethod
+    async def _send(self, request: _Request, body: bytes, timeout_s: float) -> Any: ...
+
+    @abstractmethod
+    async def _sleep(self, seconds: float) -> None: ...
+
+
+class LoopLink(Link):
+    """A link that never blocks the running loop, and needs no thread."""
+
+    def __init__(self, client: Client | SyncClient, calls: list[Call]) -> None:
+        super().__init__(async_client(client), calls)
+        self._is_on_own_loop = self._client is not client
+
+    async def _send(self, request: _Request, body: bytes, timeout_s: float) -> Any:
+        if not self._is_on_own_loop:
+            return await request(body, timeout_s=timeout_s)
+        try:
+            return await asyncio.wrap_future(submit(self._client, partial(request, body, timeout_s=timeout_s)))
+        finally:
+            rest_loops()
+
+    async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
 
-class BlockingLink:
-    """A link whose coroutines block their thread, and so end in one step."""
+class BlockingLink(Link):
+    """A link over a SyncClient. Its coroutines block their thread, and so end in one step."""
 
-    def __init__(
-        self,
-        client: Client | SyncClient,
-        read: Callable[[bytes], bytes],
-        propose: Callable[[bytes], bytes],
-        read_own: Callable[[bytes, str], bytes | None],
-    ) -> None:
-        self._client, self._read, self._propose, self._read_own = client, read, propose, read_own
+    async def _send(self, request: _Request, body: bytes, timeout_s: float) -> Any:
+        return request(body, timeout_s=timeout_s)
 
-    async def read(self, query: bytes) -> bytes:
-        """The linearizable answer to a query."""
-        return self._read(query)
-
-    def has_own_server(self) -> bool:
-        """Whether there is a server on this host."""
-        return has_own_server(self._client)
-
-    async def read_own(self, query: bytes, consistency: str) -> bytes | None:
-        """The answer of that server; None if it gives none soon."""
-        return self._read_own(query, consistency)
-
-    async def propose(self, command: bytes) -> bytes:
-        """The result of a command."""
-        return self._propose(command)
-
-    async def sleep(self, seconds: float) -> None:
-        """Let time pass."""
+    async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this
 
 
-def blocking_link(client: SyncClient) -> Link:
-    """A link that blocks the thread which uses it."""
-    return BlockingLink(client, client.read, client.propose, partial(read_own_blocking, client))
+class ThreadLink(BlockingLink):
+    """A link over a Client, for a thread other than that of its loop."""
 
+    def __init__(self, client: Client, calls: list[Call], loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(client, calls)
+        self._loop = loop
 
-def link_for_thread(client: Client | SyncClient, loop: asyncio.AbstractEventLoop) -> Link:
-    """A link that blocks a thread other than that of `loop`."""
-    if isinstance(client, SyncClient):
-        return blocking_link(client)
-
-    def wait(request: Coroutine[Any, Any, T]) -> T:
+    async def _send(self, request: _Request, body: bytes, timeout_s: float) -> Any:
+        work: Coroutine[Any, Any, Any] = request(body, timeout_s=timeout_s)
         try:
-            return asyncio.run_coroutine_threadsafe(request, loop).result(2 * timeout_of(client) + 1)
+            return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout_s + self._calls[0].timeout_s)
         except (TimeoutError, RuntimeError, CancelledError):
             raise OutcomeUnknown("the event loop of this call has stopped: it may have been applied or not") from None
-
-    return BlockingLink(
-        client,
-        lambda query: wait(client.read(query)),
-        lambda command: wait(client.propose(command)),
-        lambda query, consistency: wait(read_own(client, query, consistency)),
-    )
 
 
 def decoded(result: bytes, kind: Any) -> Any:

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from functools import lru_cache, partial, update_wrapper
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
-from quorate.replicated.backends import Backend
+from quorate.replicated.backends import Backend, ClusterBackend
 from quorate.replicated.call import Invocation
 from quorate.replicated.containers import Container
 from quorate.replicated.nested_query import NestedQuery
@@ -19,6 +19,7 @@ from quorate.replicated.rows import Rows
 from quorate.replicated.transaction import Transaction
 from quorate.replicated.values import SCALARS, copy_data
 from transport.protocol import Stale
+from transport.util.interrupts import has_interrupted
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -164,13 +165,17 @@ class BoundMethod(Generic[P, R]):
 
     def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[Transaction], R]:
         running = _running.get()
-        if running is not None and running._quorate_rows.is_open:
+        if running is not None and running._quorate_rows.is_open and not self._is_from_signal_handler():
             raise TypeError(
                 f"{self._method.label} would start a transaction inside another; "
                 "a method can call only methods of `self`, and without .aio"
             )
         method = self._method
         return Invocation(partial(method.run, self._object, args, kwargs), method.label, method.is_query)
+
+    def _is_from_signal_handler(self) -> bool:
+        """A store in memory runs one call at a time, so it cannot serve a handler in the midst of a method."""
+        return isinstance(self._backend, ClusterBackend) and has_interrupted(Method.run.__code__)
 
 
 class BoundQuery(BoundMethod[P, R]):

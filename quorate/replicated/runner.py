@@ -1,107 +1,51 @@
-"""`Runner`: gathers the calls of one client into batches, from tasks and from threads.
+"""`Runner`: takes a call from a thread or a task to its outcome.
 
-Each instance has a lane, in which one batch is under way while later calls wait for the next. On an event loop a task
-drives the lane. Among threads the first caller drives one batch, and then hands over to the next caller. So no method
-runs on a SyncClient's own thread, where it would hold up the renewal of leases.
+A call first goes through its instance's lane (lanes.py), where it shares a batch with others. If it is long, or others
+hold it up, it comes back unanswered and goes on alone. No method runs on a SyncClient's own thread, where it would hold
+up the renewal of leases.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-import threading
-import time
-from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, suppress
+from contextvars import copy_context
+from functools import lru_cache, partial
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from quorate.client import Client
 from quorate.internals import connection_of, timeout_of
 from quorate.replicated.batch import Batch
-from quorate.replicated.call import Call, Guard, Outcome, is_in_method
+from quorate.replicated.call import Call, Clock, Guard, Leave, Outcome, is_in_method
 from quorate.replicated.fetcher import Cache
-from quorate.replicated.links import Link, LoopLink, blocking_link, link_for_thread
-from quorate.replicated.snapshot import Snapshot
+from quorate.replicated.lanes import LoopLane, ThreadLane
+from quorate.replicated.links import BlockingLink, LoopLink, ThreadLink
 from quorate.replicated.transaction import Transaction
 from quorate.sync_client import SyncClient, run_at_once
-from transport.client.errors import ClientError, NoLeader, OutcomeUnknown, Unreachable
+from transport.util.greenlets import hub_of_caller
+from transport.util.interrupts import has_interrupted
 
 T = TypeVar("T")
 
-BATCH_CALLS_MAX: Final = 256
 CACHED_INSTANCES_MAX: Final = 128
-
-_INTERRUPTED: Final = "the thread or task that was committing this call was interrupted"
-
-
-class _Lane:
-    """The calls of one instance that wait for a batch."""
-
-    def __init__(self, scope: str) -> None:
-        self.cache = Cache(scope)
-        self.waiting: deque[Call] = deque()
-        self.driver: Call | asyncio.Task[None] | None = None
-
-    async def run_batch(self, link: Link) -> None:
-        calls: list[Call] = []
-        try:
-            while self.waiting and len(calls) < BATCH_CALLS_MAX:
-                calls.append(self.waiting.popleft())
-            await Batch(link, self.cache, calls).settle()
-        except ClientError as error:
-            unsent = error
-            if isinstance(error, OutcomeUnknown):
-                unsent = NoLeader("the cluster did not answer in time: try again; nothing was written")
-                unsent.__cause__ = error
-            now = time.monotonic()
-            for call in calls + [call for call in self.waiting.copy() if call.deadline <= now]:
-                call.end(error=error if call.is_sent else unsent)
-        except BaseException:
-            self.cache.snapshot = Snapshot()  # it may be half updated
-            for call in calls:
-                if call.is_sent:
-                    call.end(error=OutcomeUnknown(f"{_INTERRUPTED}: it may have been applied or not"))
-            self.waiting.extendleft(call for call in reversed(calls) if not call.is_over)
-            raise
-
-    async def drive(self, link: Link) -> None:
-        while self.waiting:
-            await self.run_batch(link)
-            await asyncio.sleep(0)  # lets the callers that were just answered join the next batch
-        self.driver = None
-
-    def driver_ended(self, task: asyncio.Task[None]) -> None:
-        if self.driver is task:
-            self.driver = None
-            error = Unreachable(f"{_INTERRUPTED}; nothing was written") if task.cancelled() else task.exception()
-            while self.waiting:
-                self.waiting.popleft().end(error=error)
-
-    def hand_over(self) -> None:
-        while self.waiting and self.waiting[0].is_over:
-            self.waiting.popleft()
-        self.driver = self.waiting[0] if self.waiting else None
-        if self.driver:
-            self.driver.wake()
 
 
 class _Lanes:
     """The lanes of one client, for one connection to its cluster in one process."""
 
-    def __init__(self, connection: object) -> None:
+    def __init__(self, connection: object, timeout_s: float) -> None:
         self.connection = connection
-        self.lock = threading.Lock()
-        self._lanes: dict[tuple[str, object], _Lane] = {}
+        # A lane that is dropped finishes its calls all the same.
+        self.lane: Callable[..., Any] = lru_cache(2 * CACHED_INSTANCES_MAX)(partial(_new_lane, timeout_s))
 
-    def join(self, scope: str, loop: object, call: Call) -> _Lane:
-        lane = self._lanes.pop((scope, loop), None) or _Lane(scope)
-        while len(self._lanes) >= CACHED_INSTANCES_MAX:
-            del self._lanes[next(iter(self._lanes))]  # a busy lane finishes its calls all the same
-        self._lanes[scope, loop] = lane
-        lane.waiting.append(call)
-        return lane
+
+def _new_lane(timeout_s: float, kind: type[ThreadLane | LoopLane], scope: str, home: Any, _is_query: bool) -> Any:
+    """Queries have a lane of their own: they need a fetch that commands can do without, and wait for no commit."""
+    return kind(scope, timeout_s, home)
 
 
 _lanes: WeakKeyDictionary[Client | SyncClient, _Lanes] = WeakKeyDictionary()
@@ -109,12 +53,12 @@ _lanes: WeakKeyDictionary[Client | SyncClient, _Lanes] = WeakKeyDictionary()
 
 def runner_of(client: Client | SyncClient) -> Runner:
     """The runner for the next call. After a fork, or with a new connection, it begins with empty caches."""
-    if is_in_method.get():
+    if is_in_method.get() and not has_interrupted(Call.run.__code__):
         raise RuntimeError("a method cannot begin another transaction: call methods through `self`, or afterwards")
     connection = os.getpid(), connection_of(client)
     lanes = _lanes.get(client)
     if lanes is None or lanes.connection != connection:
-        lanes = _lanes[client] = _Lanes(connection)
+        lanes = _lanes[client] = _Lanes(connection, timeout_of(client))
     return Runner(client, lanes)
 
 
@@ -125,64 +69,50 @@ class Runner:
         self._client, self._lanes = client, lanes
 
     def run(self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None) -> Outcome[T]:
-        """Call a method from a thread."""
-        client, lanes = self._client, self._lanes
+        """Call a method from a thread. A call that is interrupted after its commit was sent may still take effect."""
+        client = self._client
         if not isinstance(client, SyncClient):
             raise TypeError("a Client does not block: write `await method.aio(...)`, or use a SyncClient")
-        signal = threading.Lock()
-        signal.acquire()
-        call = Call(method, guard, timeout_of(client), lambda: _release(signal))
-        link, lane = blocking_link(client), None
+        call = Call(method, guard, timeout_of(client), Clock())
+        lane: ThreadLane = self._lanes.lane(ThreadLane, scope, hub_of_caller(), call.is_query)
         try:
-            with lanes.lock:
-                lane = lanes.join(scope, None, call)
-                lane.driver = lane.driver or call
-            while not call.is_over:
-                if lane.driver is call:
-                    run_at_once(lane.run_batch(link))
-                else:
-                    signal.acquire()
+            lane.settle(client, call)
+            while isinstance(way := call.ending, Leave):
+                calls = [call := call.again()]
+                batch = Batch(BlockingLink(client, calls), Cache(scope), calls)
+                batch.settle_long() if way is Leave.LONG else run_at_once(batch.settle())
         finally:
             call.is_over = True
-            with lanes.lock:
-                if lane is not None and lane.driver is call:
-                    lane.hand_over()
-        while call.is_long:
-            call = Call(method, guard, timeout_of(client), lambda: None)
-            Batch(link, Cache(scope), [call]).settle_long()
-        return _outcome(call)
+        return call.outcome()
 
     async def run_async(
         self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None
     ) -> Outcome[T]:
         """Call a method from a task. A call that is cancelled after its commit was sent may still take effect."""
-        client, loop = self._client, asyncio.get_running_loop()
-        over: asyncio.Future[None] = loop.create_future()
-        call = Call(method, guard, timeout_of(client), lambda: None if over.done() else over.set_result(None))
-        with self._lanes.lock:
-            lane = self._lanes.join(scope, loop, call)
-        if lane.driver is None:
-            lane.driver = loop.create_task(lane.drive(LoopLink(client)), name="quorate calls")
-            lane.driver.add_done_callback(lane.driver_ended)
+        client, is_query = self._client, getattr(method, "is_query", False)
+        lane: LoopLane = self._lanes.lane(LoopLane, scope, asyncio.get_running_loop(), is_query)
+        call = first = Call(method, guard, timeout_of(client), lane.clock)
         try:
-            await over
-            while call.is_long:
-                call = Call(method, guard, timeout_of(client), lambda: None)
-                await asyncio.to_thread(Batch(link_for_thread(client, loop), Cache(scope), [call]).settle_long)
+            await lane.join(client, call)
+            while isinstance(way := call.ending, Leave):
+                calls = [call := call.again()]
+                if way is Leave.LONG:
+                    await self._settle_long(call, Cache(scope), lane.long_calls)
+                else:
+                    await Batch(LoopLink(client, calls), Cache(scope), calls).settle()
         finally:
             call.is_over = True
-        return _outcome(call)
+            lane.open_calls.pop(first, None)
+        return call.outcome()
 
-
-def _release(signal: threading.Lock) -> None:
-    with suppress(RuntimeError):  # it was given already
-        signal.release()
-
-
-def _outcome(call: Call) -> Outcome[Any]:
-    if call.error is None:
-        return Outcome(call.value, call.revision, call.transaction)
-    try:
-        raise call.error
-    finally:
-        call.error = None  # else the traceback and the call would keep each other
+    async def _settle_long(self, call: Call, cache: Cache, threads: asyncio.Semaphore) -> None:
+        """Run a task's long call in a thread of its own: the loop's default pool is the program's."""
+        client, calls, loop = self._client, [call], asyncio.get_running_loop()
+        link = BlockingLink(client, calls) if isinstance(client, SyncClient) else ThreadLink(client, calls, loop)
+        async with AsyncExitStack() as stack:
+            with suppress(TimeoutError):  # Other long calls may delay this one, but not make it fail.
+                async with asyncio.timeout(call.time_left / 2):
+                    await stack.enter_async_context(threads)
+            pool = ThreadPoolExecutor(1, "quorate long call")
+            stack.callback(pool.shutdown, wait=False)
+            await loop.run_in_executor(pool, copy_context().run, Batch(link, cache, calls).settle_long)

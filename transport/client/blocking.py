@@ -217,6 +217,7 @@ class BlockingClient(Generic[C]):
         self._make = make
         self._opening = threading.RLock()
         self._current: ClientThread[C] | None = None
+        self._spare: BlockingClient[C] | None = None
         self.is_open = True
         """Whether it was not closed."""
         tell_forks(self)
@@ -234,6 +235,9 @@ class BlockingClient(Generic[C]):
         """Close all connections; `with` does it.  Calls of other threads that still wait raise Unreachable."""
         notice_fork()
         self.is_open = False
+        spare, self._spare = self._spare, None
+        if spare is not None:
+            spare.close()
         thread, self._current = self._current, None
         if thread is not None:
             thread.end()
@@ -248,6 +252,10 @@ class BlockingClient(Generic[C]):
         """The client on its loop, started by the first call in each process."""
         thread = self._current
         if thread is not None and thread.pid == os.getpid() and not thread.loop.is_closed():
+            if thread.loop.is_held() and thread.loop.is_interrupted():
+                # The loop stands still until the signal's handler returns, so the handler's calls need another.
+                self._spare = self._spare or BlockingClient(self._make)
+                return self._spare._thread()
             return thread
         notice_fork()
         try:

@@ -23,6 +23,7 @@ from weakref import WeakSet
 
 from transport.util.forks import in_uwsgi_workers, is_uwsgi_master, tell_forks
 from transport.util.greenlets import make_signal, original
+from transport.util.interrupts import has_interrupted
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -39,6 +40,8 @@ class EnteredLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         self._entrance = original("_thread", "RLock")()
         """An RLock, since only its holder can release one."""
+        self.is_held: Callable[[], bool] = self._entrance._is_owned
+        """Whether this thread has the lock, so that the loop stands still."""
         self._is_waiting = False
         self._inside = 0
         """The thread that runs what belongs to the loop, unless that is the loop itself."""
@@ -102,6 +105,10 @@ class EnteredLoop(asyncio.SelectorEventLoop):
             with suppress(RuntimeError):
                 self._entrance.release()
             raise
+
+    def is_interrupted(self) -> bool:
+        """Whether the lock, which this thread has, was taken by code that a signal's handler has interrupted."""
+        return get_ident() not in (self._inside, self._runner) or has_interrupted(EnteredLoop.enter.__code__)
 
     def give(self, signal: Any) -> None:
         """Wake a thread once the loop is idle: woken earlier, it would only wait for the GIL."""

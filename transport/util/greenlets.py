@@ -44,6 +44,11 @@ def thread_starter() -> Callable[[Callable[[], object]], object]:
     return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
 
 
+def hub_of_caller() -> Any:
+    """gevent's hub of this thread, or None if threads are real ones."""
+    return sys.modules["gevent"].get_hub() if _are_threads_green() else None
+
+
 def _are_threads_green() -> bool:
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and monkey.is_module_patched("threading")

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from quorate import Client, NoLeader, OutcomeUnknown
-from quorate.replicated import batch, contention, links
+from quorate.replicated import batch, lanes, links
 from quorate.replicated import call as calls
 from quorate.replicated.fetcher import Fetcher, OwnServerNotes
 from quorate.replicated.snapshot import Snapshot
@@ -107,7 +107,7 @@ class FlakyClient(Client):
 def without_real_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The order of tasks follows from the seed alone."""
     monkeypatch.setattr(links.LoopLink, "sleep", lambda *_: pause(3))
-    for module in (batch, calls, contention):
+    for module in (batch, calls, lanes):
         monkeypatch.setattr(module, "monotonic", lambda: 1e12)
 
 
@@ -252,7 +252,7 @@ async def test_a_guessed_outcome_is_found(answer: Any, anomaly: str, monkeypatch
     """Clients take an unknown outcome for a conflict, or for a success."""
     propose = FlakyClient.propose
 
-    async def guess(client: FlakyClient, command: bytes) -> bytes:
+    async def guess(client: FlakyClient, command: bytes, **_: Any) -> bytes:
         with suppress(OutcomeUnknown):
             return await propose(client, command)
         return encode(answer)

@@ -103,6 +103,8 @@ class Call:
     is_query = False
     runs = fetches = losses = 0
     """How often its method began, how many fetches it waited for, and how often its commit lost."""
+    fresh_revision: int | None = None
+    """A revision that the cluster had after the call began."""
     contested = ""
     """A key over which it lost, if that is known."""
 

@@ -110,7 +110,7 @@ class Fetcher:
         self.is_unconfirmed = False
         """Whether the snapshot is what the own server had, however old that is."""
         self._has_own_server = self._may_be_old = False
-        self._attempts = self._pinned_fetches = 0
+        self._attempts = 0
 
     def begin_attempt(self, calls: list[Call]) -> None:
         """Have the next fetch move on. Only the first attempt of commands may read an old state."""
@@ -126,6 +126,14 @@ class Fetcher:
             and not any(call.is_query for call in calls)
             and own.is_worth_trying()
         )
+        if self._has_own_server and self._attempts == 1 and self._snapshot.on_miss and calls:
+            self._resume(calls[0])
+
+    def _resume(self, call: Call) -> None:
+        """A query that has turned out to be long has made its trip already, and goes on at that revision."""
+        if call.is_query and call.fresh_revision is not None:
+            self._snapshot.learn(Fetch([], [], []), Fetched([], [], [], call.fresh_revision))
+            self.is_fresh = True
 
     def is_settled(self, calls: list[Call]) -> bool:
         """Whether these calls, which lack no row, need no further fetch."""
@@ -165,11 +173,10 @@ class Fetcher:
         if not snapshot.missed and not any(call.transaction.writes for call in calls):
             return None
         query = self._first_query()
-        if (answer := await self._ask_own(query, LOCAL)) is None:
-            return None
-        if self._cache.own.lacks_write(query, answer.revision):
-            # The cache has that write, so it is the better guess if it lacks no row.
-            self.is_unconfirmed = not snapshot.missed
+        answer = await self._ask_own(query, LOCAL)
+        if answer is None or self._cache.own.lacks_write(query, answer.revision):
+            # The cache is then the better guess, if it lacks no row.
+            self.is_unconfirmed = not snapshot.missed and (answer is not None or self._cache.is_trusted)
             return self.is_unconfirmed or None
         self.is_unconfirmed = True
         return snapshot.learn(query, answer)
@@ -186,6 +193,8 @@ class Fetcher:
         holds = snapshot.learn(query, answer)
         if snapshot.used or snapshot.guessed:
             self._cache.is_trusted = holds
+        for call in calls:
+            call.fresh_revision = answer.revision
         self.is_fresh, self.is_unconfirmed, self._may_be_old = True, False, False
         return holds and not is_outdated
 

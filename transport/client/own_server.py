@@ -22,7 +22,7 @@ OWN: Final = "own read"
 """The kind of such a call. Its arguments are a query for the store and a consistency."""
 
 PATIENCE_S: Final = 0.1
-"""How long the server may take, beyond what answers of the leader take."""
+"""How long the server may take, beyond the trip of a linearizable read."""
 PROBE_S: Final = 1.0
 """How often a server that is left out is tried."""
 
@@ -32,6 +32,8 @@ _decode_answer = decoder(tuple[bytes, int, int])
 class _Asked(NamedTuple):
     call: Call | None
     """None for a probe."""
+    is_linearizable: bool
+    began: float
     ends: float
 
 
@@ -45,6 +47,8 @@ class OwnReads:
         self.asked: dict[int, _Asked] = {}
         self._probe_at: float | None = None
         """When to try the server again; None unless it is left out."""
+        self._trip_s = 0.0
+        """How long its last linearizable read took."""
 
     def choose(self, links: Sequence[ClientLink], leader: str) -> None:
         """Take one of these servers that is on this host. The leader's copy is the newest."""
@@ -56,15 +60,16 @@ class OwnReads:
 
     def begin(self, now: float, call: Call) -> None:
         """Send a read, or end it with None."""
+        query, consistency = decode_payload(bytes(call.body))
         if self._probe_at is None:
+            is_linearizable = consistency == LINEARIZABLE
             # Most of a short timeout is left for the leader.
-            patience_s = min(PATIENCE_S + 2 * self._calls.pace_s, (call.deadline - now) / 4)
-            if self._send(bytes(call.body), _Asked(call, now + patience_s), patience_s):
+            patience_s = min(PATIENCE_S + 2 * self._trip_s * is_linearizable, (call.deadline - now) / 4)
+            if self._send(bytes(call.body), _Asked(call, is_linearizable, now, now + patience_s), patience_s):
                 return
         elif self._probe_at <= now:
             self._probe_at = now + PROBE_S
-            query, _ = decode_payload(bytes(call.body))
-            self._send(encode_payload([query, LINEARIZABLE]), _Asked(None, self._probe_at), PROBE_S)
+            self._send(encode_payload([query, LINEARIZABLE]), _Asked(None, True, now, self._probe_at), PROBE_S)
         _finish(call, None)
 
     def _send(self, payload: bytes, asked: _Asked, timeout_s: float) -> bool:
@@ -77,16 +82,16 @@ class OwnReads:
 
     def answered(self, now: float, response: Response) -> None:
         """Take the answer to a request in `asked`."""
-        call = self.asked.pop(response.id).call
+        call, is_linearizable, began, _ = self.asked.pop(response.id)
         try:
             answer = _decode_answer(response.payload)[0] if response.code == Code.OK else None
         except ValueError:
             answer = None
-        # A missing right is the query's fault, and the leader will say so.
-        if answer is None and response.code != Code.REFUSED:
-            self._probe_at = now + PROBE_S
-        elif call is None:
-            self._probe_at = None
+        if answer is None:
+            if response.code != Code.REFUSED:  # a missing right is the query's fault, and the leader will say so
+                self._probe_at = now + PROBE_S
+        elif is_linearizable:
+            self._probe_at, self._trip_s = None, now - began
         _finish(call, answer)
 
     def expire(self, now: float) -> None:

@@ -140,6 +140,17 @@ async def test_calls_are_strictly_serializable_beside_lagging_replicas(seed: int
     await run_and_check(*range(seed, seed + 5), lags=LAGS)
 
 
+async def test_no_commit_is_built_on_a_replica_that_lacks_the_last_write() -> None:
+    """It could only lose."""
+    store = LoggedStore()
+    client = FlakyClient(store, Random(0), 0, lag=1_000_000)
+    venue = Venue.on(client)
+    for number in range(8):
+        await venue.change.aio(str(number), "transfer", 0, 1 + number % 3)
+    assert not client.replica.store.log
+    assert len(store.log) == 8
+
+
 @pytest.mark.long
 @pytest.mark.chaos
 @pytest.mark.timeout(900)

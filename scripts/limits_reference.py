@@ -96,6 +96,12 @@ SECTIONS: Final = {
             "one of them starts over",
         ),
         Limit(
+            "long calls of replicated classes with a frozen view at one server",
+            _count,
+            "storage.kv.read_views CALL_VIEWS_MAX",
+            "further ones read the history, and start over if that is compacted",
+        ),
+        Limit(
             "clients whose rate a server remembers",
             _count,
             "actors.gateway.admission.rate_limit CLIENTS_MAX",

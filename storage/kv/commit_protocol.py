@@ -46,6 +46,22 @@ class Fetch(Struct, tag="fetch_list", array_like=True, frozen=True, forbid_unkno
         return [page[:2] for page in self.pages] + self.counts
 
 
+class ViewFetch(Fetch, tag="view_list", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A long call's fetch: the server keeps a frozen view of the revision for the next ones, if it has room.
+
+    Releases before 0.4.0 refuse it.
+    """
+
+    reader: int = 0
+    """A random number that names the call's view. A fetch of another revision replaces the view."""
+
+
+class CloseView(Struct, tag="close_view", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Tell a server that a call needs its view no more. The answer is an empty `Fetched`."""
+
+    reader: int
+
+
 class Fetched(Struct, tag="fetched", array_like=True, frozen=True):
     """The answers in the order of the questions. A large answer ends early, but has at least one row or page."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Final
 
 from storage.kv.commit_protocol import (
@@ -26,8 +26,9 @@ from storage.kv.commit_protocol import (
 from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
-from storage.kv.records import revision_of, value_of
+from storage.kv.records import revision_of, rows_of, text_rows, value_of
 from storage.kv.reservations import Reservations
+from storage.kv.sorted_map import SortedMap
 from transport import frozen_texts
 
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}\n?")
@@ -38,33 +39,38 @@ _PAST_COUNTS: Final = 16
 _NUMBER_CHARS: Final = len(appended_key("", 0, 0))
 
 
-def fetch(keys: Keyspace, query: Fetch) -> Fetched | Failed:
-    """The answer at a revision that the history knows."""
+def fetch(keys: Keyspace, query: Fetch, view: SortedMap | None = None) -> Fetched | Failed:
+    """The answer at a revision that the history knows, or of which this is the frozen view."""
     if len(query.keys) > ROWS_READ_MAX or len(query.pages) + len(query.counts) > RANGES_MAX:
         return Failed("too_large", f"a fetch may ask for {ROWS_READ_MAX} keys and {RANGES_MAX} ranges: split it")
     revision = keys.revision if query.revision is None else query.revision
-    if revision == 0:
-        keys = Keyspace()  # to the keyspace, 0 means the present
-    counted = query.counts if revision == keys.revision else query.counts[:_PAST_COUNTS]
-    counts = [keys.count((key_bytes(start), key_bytes(end)), revision) for start, end in counted]
-    answer, room = Fetched([], [], counts, revision), LIST_BYTES_MAX
-    for key in query.keys:
-        record = keys.record(key_bytes(key), revision)
-        answer.rows.append((value_of(record), revision_of(record)) if record else (None, 0))
-        room -= len(record or b"")
+    if view is None and revision in (keys.revision, 0):
+        view = keys.records if revision else SortedMap()  # to the keyspace, 0 means the present
+    answer = Fetched([], [], [], revision)
+    for start, end in query.counts if view is not None else query.counts[:_PAST_COUNTS]:
+        span = key_bytes(start), key_bytes(end)
+        answer.counts.append(keys.count(span, revision) if view is None else view.count(*span))
+    room = LIST_BYTES_MAX
+    if query.keys:
+        raw = all_key_bytes(query.keys)
+        records = keys.records_at(raw, revision) if view is None else view.get_all(raw)
+        room -= sum(map(len, filter(None, records)))
         if room <= 0:
-            return answer
+            sizes = accumulate(len(record or b"") for record in records)
+            del records[bisect_left([*sizes], LIST_BYTES_MAX) + 1 :]
+        answer.rows.extend(rows_of(records))
     for start, end, reverse, limit in query.pages:
-        pairs = keys.page_pairs((key_bytes(start), key_bytes(end)), revision, reverse=reverse)
-        rows = []
-        for raw, record in pairs:
-            rows.append((key_text(raw), value_of(record)))
-            room -= _ROW_BYTES + len(raw) + len(record)
-            if room <= 0 or len(rows) >= limit:
-                break
-        answer.pages.append((rows, next(pairs, None) is not None))
         if room <= 0:
             break
+        span = key_bytes(start), key_bytes(end)
+        pairs = keys.page_pairs(span, revision, reverse=reverse) if view is None else view.pairs(*span, reverse=reverse)
+        page = []
+        for pair in islice(pairs, min(max(limit, 1), LIST_BYTES_MAX)):
+            page.append(pair)
+            room -= _ROW_BYTES + len(pair[0]) + len(pair[1])
+            if room <= 0:
+                break
+        answer.pages.append((text_rows(page), next(pairs, None) is not None))
     return answer
 
 

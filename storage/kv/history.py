@@ -28,7 +28,7 @@ from msgspec import Struct
 from storage.kv.history_block import Block
 from storage.kv.history_block import KeyChange as KeyChange
 from storage.kv.keys import Span
-from storage.kv.read_views import ReadViews
+from storage.kv.read_views import CallViews, ReadViews
 from storage.kv.records import revision_of
 from storage.kv.tombstones import Tombstones
 
@@ -50,6 +50,7 @@ CHANGE_BYTES = 100
 REMOVALS_PER_STEP = 16_384
 """This many removals become tombstones at a time: that holds the server up."""
 _CHANGES_PER_STEP: Final = 65_536
+_FEW_CHANGES: Final = 128
 _BLOCKS: Final = 32
 """A block is full at this fraction of CHANGES_MAX or BYTES_MAX."""
 
@@ -86,6 +87,7 @@ class History:
         self.tombstones = Tombstones(floor)
         """The tombstones of the removals up to the floor."""
         self.views = ReadViews()
+        self.call_views = CallViews()
         self._time_ms = blocks[-1].time_ms if blocks else 0
         self.period = 0
         """The number of the present SPARED_MS, from 1; 0 until the time is known."""
@@ -146,6 +148,7 @@ class History:
         self._spared_before = self._spared, self._spared_bytes = self._spared - count, self._spared_bytes - size
         self.period, self._time_ms = period, time_ms
         self.views.expire(time_ms)
+        self.call_views.expire(time_ms)
         self._drop()
 
     def compact(self, before: int) -> None:
@@ -206,6 +209,13 @@ class History:
         """The changes after a revision of the keys of a span, in order."""
         for block, first in self._since(revision):
             yield from map(block.change, block.places(span, first))
+
+    def is_surely_unchanged(self, span: Span, revision: int) -> bool:
+        """Whether there are few changes after a revision, and none in a span. It is a quick test."""
+        first = bisect_right(self._revisions, revision)
+        if len(self._keys) - first > _FEW_CHANGES or (self._blocks and revision < self._blocks[-1].revisions[-1]):
+            return False
+        return not any(span[0] <= key < span[1] for key in self._keys[first:])
 
     def growth(self, span: Span, revision: int) -> int:
         """How many keys more a span has now than at a revision."""

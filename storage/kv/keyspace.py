@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from heapq import merge
-from itertools import chain
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -15,6 +15,7 @@ from storage.kv.history import History
 from storage.kv.keys import Span, is_one_key, is_text
 from storage.kv.leases import Lease, Leases
 from storage.kv.protocol import OLD_VALUE_BYTES_MAX
+from storage.kv.read_views import CALL_VIEWS_MAX, UNDONE_CHANGES_MAX
 from storage.kv.records import first_head, is_lock, key_value, next_record, put_records, record_of, revision_of
 from storage.kv.sorted_map import SortedMap
 
@@ -157,6 +158,11 @@ class Keyspace:
         record = self.records.get(key)
         return self.history.then(key, revision, record) if 0 < revision < self.revision else record
 
+    def records_at(self, keys: Sequence[bytes], revision: int) -> list[bytes | None]:
+        """The records of keys at a past revision that the history knows."""
+        then = self.history.then
+        return [then(key, revision, now) for key, now in zip(keys, self.records.get_all(keys), strict=True)]
+
     def pairs(self, span: Span, revision: int = 0, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """The keys of a span in order, with their records at a revision that the history knows; 0: now."""
         if is_one_key(span):
@@ -164,6 +170,8 @@ class Keyspace:
             return iter(() if record is None else ((span[0], record),))
         pairs = self.records.pairs(*span, reverse=reverse)
         if not 0 < revision < self.revision:
+            return pairs
+        if self.history.is_surely_unchanged(span, revision):
             return pairs
         gone = self.history.removed(span, revision, reverse=reverse)
         removed = ((key, None) for key in gone if self.records.get(key) is None)
@@ -174,15 +182,35 @@ class Keyspace:
     def page_pairs(self, span: Span, revision: int, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """As `pairs`, but from the frozen view of the revision if there is one."""
         if revision in self.history.views:
-            return self.history.views.read(revision, self.time_ms).pairs(*span, reverse=reverse)
+            return self.history.views.read(revision).pairs(*span, reverse=reverse)
         return self.pairs(span, revision, reverse=reverse)
 
     def note_page(self, revision: int, *, is_first: bool, has_next: bool) -> None:
         """Keep a frozen view from the first page of a read of the present until its last page."""
         if is_first and has_next and (revision <= 0 or revision == self.revision or revision in self.history.views):
-            self.history.views.open(max(revision, 0) or self.revision, self.records, self.time_ms)
+            self.history.views.open(max(revision, 0) or self.revision, self.records)
         elif not is_first and not has_next:
             self.history.views.close(revision)
+
+    def call_view(self, reader: int, revision: int) -> SortedMap | None:
+        """A long call's frozen view of a revision, which is opened if need be; None if it cannot have one."""
+        views = self.history.call_views
+        if (view := views.read(reader, revision)) is not None:
+            return view
+        views.close(reader)
+        if len(views) >= CALL_VIEWS_MAX or not self.history.floor <= revision <= self.revision:
+            return None
+        changes = [*islice(self.history.after(revision), UNDONE_CHANGES_MAX + 1)]
+        if len(changes) > UNDONE_CHANGES_MAX:
+            return None
+        view = self.records.copy()
+        for change in reversed(changes):
+            if change.before is None:
+                view.delete(change.key)
+            else:
+                view.put(change.key, change.before)
+        views.open(reader, revision, view)
+        return view
 
     def is_untouched(self, span: Span, revision: int) -> bool:
         """Whether it is certain that no key of a span changed after a revision and up to the floor of the history."""

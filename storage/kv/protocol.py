@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, TypeAlias, Union, get_args
 import msgspec
 
 from storage.kv import etcd_protocol as etcd
-from storage.kv.commit_protocol import Commit, Fetch, Fetched, Retry
+from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, Retry, ViewFetch
 from storage.kv.keys import KEY_BYTES_MAX as KEY_BYTES_MAX
 from storage.kv.keys import Span, key_bytes, prefix_span, span_of
 from storage.kv.leases import Rights
@@ -326,7 +326,7 @@ COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     3: (Limited, Commit),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (storage/levels.py)."""
-Query: TypeAlias = Get | List | ListDown | Watch | ChangesIn | LeaseOf | Fetch
+Query: TypeAlias = Get | List | ListDown | Watch | ChangesIn | LeaseOf | Fetch | ViewFetch | CloseView
 KvResult: TypeAlias = Changed | Found | Leased | Answered | Page | Changes | Fetched | Retry | Failed
 
 encode = msgspec.msgpack.Encoder().encode
@@ -365,11 +365,13 @@ def is_long(query: bytes) -> bool:
     except UNDECODABLE:
         return False
     match asked:
+        case Fetch():
+            rows = len(asked.keys) + _FEW_KEYS * len(asked.counts)
+            for page in asked.pages:
+                rows += max(page[3], _FEW_KEYS)
+            return rows > 8 * _FEW_KEYS
         case List() | ListDown():
             return asked.limit > _FEW_KEYS
-        case Fetch():
-            pages = sum(max(limit, _FEW_KEYS) for *_, limit in asked.pages)
-            return len(asked.keys) + pages + _FEW_KEYS * len(asked.counts) > 8 * _FEW_KEYS
         case etcd.RangeFrom(request=request) if request.range_end:
             return not 0 < request.limit <= _FEW_KEYS or bool(request.sort_order or request.revision or asked.revision)
         case etcd.TxnRequest():

@@ -1,4 +1,4 @@
-"""Frozen views for reads in pages: later pages show the revision of the first, whatever the history drops meanwhile.
+"""Frozen views for reads in pages and for long calls: all parts show one revision, whatever the history drops.
 
 A view shares its memory with the store (sorted_map.py). It is a server's own, and no command depends on it.
 """
@@ -13,6 +13,10 @@ VIEWS_MAX = 40
 """The limit on open views.  One more evicts the least recently read."""
 LIST_VIEWS_MAX = 4
 """A native list gets no view once this many are open: its client may never ask for a second page."""
+CALL_VIEWS_MAX = 16
+"""The limit on the views of long calls.  A further call reads the history until one of them is closed."""
+UNDONE_CHANGES_MAX = 2_048
+"""A call gets a view of a past revision only if at most so many changes have to be undone for it."""
 UNREAD_MS = 15_000
 """A view that is not read for this long, by the log's time, is dropped."""
 
@@ -21,7 +25,13 @@ UNREAD_MS = 15_000
 class _View:
     records: SortedMap
     readers: int = 0
-    read_ms: int = 0
+    read_ms: int | None = None
+    """None until the next entry: in an idle cluster the log's time is that of the last one, however old."""
+
+    def is_abandoned(self, now_ms: int) -> bool:
+        if self.read_ms is None:
+            self.read_ms = now_ms
+        return now_ms >= self.read_ms + UNREAD_MS
 
 
 class ReadViews:
@@ -36,19 +46,19 @@ class ReadViews:
     def __contains__(self, revision: int) -> bool:
         return revision in self._views
 
-    def open(self, revision: int, records: SortedMap, now_ms: int) -> None:
+    def open(self, revision: int, records: SortedMap) -> None:
         """Keep the present records for one more reader."""
         view = self._views.pop(revision) if revision in self._views else _View(records.copy())
         self._views[revision] = view
         view.readers += 1
-        view.read_ms = now_ms
+        view.read_ms = None
         if len(self._views) > VIEWS_MAX:
             del self._views[next(iter(self._views))]
 
-    def read(self, revision: int, now_ms: int) -> SortedMap:
+    def read(self, revision: int) -> SortedMap:
         """The records of an open view."""
         view = self._views[revision] = self._views.pop(revision)
-        view.read_ms = now_ms
+        view.read_ms = None
         return view.records
 
     def close(self, revision: int) -> None:
@@ -60,4 +70,34 @@ class ReadViews:
 
     def expire(self, now_ms: int) -> None:
         """Drop the views whose readers have gone."""
-        self._views = {revision: view for revision, view in self._views.items() if now_ms < view.read_ms + UNREAD_MS}
+        self._views = {revision: view for revision, view in self._views.items() if not view.is_abandoned(now_ms)}
+
+
+class CallViews:
+    """The views of long calls, one for each reader. They take no room from ranges, which must never be compacted."""
+
+    def __init__(self) -> None:
+        self._views: dict[int, tuple[int, _View]] = {}
+
+    def __len__(self) -> int:
+        return len(self._views)
+
+    def open(self, reader: int, revision: int, records: SortedMap) -> None:
+        """Keep these records, which nothing else changes."""
+        self._views[reader] = revision, _View(records)
+
+    def read(self, reader: int, revision: int) -> SortedMap | None:
+        """The records of a reader's view, if it has one of this revision."""
+        frozen_at, view = self._views.get(reader, (0, None))
+        if view is None or frozen_at != revision:
+            return None
+        view.read_ms = None
+        return view.records
+
+    def close(self, reader: int) -> None:
+        """Drop a reader's view, if it has one."""
+        self._views.pop(reader, None)
+
+    def expire(self, now_ms: int) -> None:
+        """Drop the views whose readers have gone."""
+        self._views = {reader: one for reader, one in self._views.items() if not one[1].is_abandoned(now_ms)}

@@ -14,11 +14,12 @@ versions.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from struct import Struct, error
 from typing import Final
 
 from storage.kv.etcd_protocol import KeyValue
+from storage.kv.keys import key_text
 from storage.kv.protocol import Found
 from storage.kv.sorted_map import SortedMap
 
@@ -123,6 +124,16 @@ def value_of(record: bytes) -> bytes:
 def revision_of(record: bytes | None) -> int:
     """The revision of a key's last change, 0 for no record."""
     return 0 if record is None else _READ_REVISION[record[0]](record)[0]
+
+
+def rows_of(records: Iterable[bytes | None]) -> list[tuple[bytes | None, int]]:
+    """The value and the revision of each record; None and 0 for no record."""
+    return [(one[_HEAD_BYTES[one[0]] :], _READ_REVISION[one[0]](one)[0]) if one else (None, 0) for one in records]
+
+
+def text_rows(pairs: Iterable[tuple[bytes, bytes]]) -> list[tuple[str, bytes]]:
+    """The text of each key, and the value in its record."""
+    return [(key.decode() if key.isascii() else key_text(key), one[_HEAD_BYTES[one[0]] :]) for key, one in pairs]
 
 
 def found(key: str, record: bytes) -> Found:

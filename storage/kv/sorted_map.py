@@ -14,8 +14,8 @@ Python 3.14 tracks every dict: there a full collection takes 50 ms.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, islice
 from typing import Self
 
 BLOCK_PAIRS_MAX = 512
@@ -56,6 +56,11 @@ class SortedMap:
         """The value of a key, None when there is none."""
         return self._blocks[bisect_right(self._firsts, key) - 1].get(key)
 
+    def get_all(self, keys: Iterable[bytes]) -> list[bytes | None]:
+        """`get` of each key, but quicker."""
+        blocks, firsts = self._blocks, self._firsts
+        return [blocks[bisect_right(firsts, key) - 1].get(key) for key in keys]
+
     def put(self, key: bytes, value: bytes) -> bytes | None:
         """Set the value of a key; returns the one before, None when there was none."""
         block = self.block_for(key)
@@ -87,10 +92,20 @@ class SortedMap:
 
     def pairs(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """The pairs from `start` up to, but without, `end`, in order. The map must not change meanwhile."""
-        step = -1 if reverse else 1
-        for block in self._blocks_of(start, end)[::step]:
-            for key in sorted([key for key in block if start <= key < end])[::step]:
-                yield key, block[key]
+        return chain.from_iterable(self._runs(start, end, -1 if reverse else 1))
+
+    def _runs(self, start: bytes, end: bytes, step: int) -> Iterator[Iterator[tuple[bytes, bytes]]]:
+        """The pairs of a range, block by block."""
+        blocks = self._blocks_of(start, end)
+        for block in blocks[::step]:
+            if len(blocks) == 1:
+                keys = sorted([key for key in block if start <= key < end])
+            else:
+                # Much of a block is in order already, so this is quicker than comparing each key with both ends.
+                keys = sorted(block)
+                keys = keys[bisect_left(keys, start) : bisect_left(keys, end)]
+            keys = keys[::step]
+            yield zip(keys, map(block.__getitem__, keys), strict=True)
 
     def count(self, start: bytes, end: bytes) -> int:
         """The number of pairs in a range.  Only the first and the last block are scanned."""

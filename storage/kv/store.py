@@ -12,7 +12,7 @@ from typing import Any, Final, get_args
 import msgspec
 
 from storage.kv import etcd_protocol as etcd
-from storage.kv.commit_protocol import Commit, Fetch
+from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, ViewFetch
 from storage.kv.commits import apply_commit, fetch
 from storage.kv.etcd_commands import EtcdKv
 from storage.kv.history import CHANGE_BYTES, SPARED_MS, KeyChange, KeyChanges
@@ -105,6 +105,8 @@ class KeyValueStore(StateMachine):
             Txn: self._txn,
             Commit: self._commit,
             Fetch: self._fetch,
+            ViewFetch: self._view_fetch,
+            CloseView: self._close_view,
             Grant: self._grant,
             Renew: self._renew,
             Revoke: self._revoke,
@@ -216,7 +218,7 @@ class KeyValueStore(StateMachine):
             asked = decode_query(query)
         except UNDECODABLE:
             return 0
-        if type(asked) is Fetch:
+        if isinstance(asked, Fetch):
             return LIST_BYTES_MAX if asked.pages else sum(len(self._record(key) or b"") for key in asked.keys)
         if type(asked) is etcd.RangeRequest:
             return len(self._keys.record(asked.key) or b"")
@@ -457,6 +459,15 @@ class KeyValueStore(StateMachine):
         if query.revision is not None and (error := self._time_error(query.revision, has_begun=True)):
             return error
         return fetch(self._keys, query)
+
+    def _view_fetch(self, query: ViewFetch) -> KvResult:
+        revision = self._keys.revision if query.revision is None else query.revision
+        view = self._keys.call_view(query.reader, revision)
+        return self._fetch(query) if view is None else fetch(self._keys, query, view)
+
+    def _close_view(self, query: CloseView) -> KvResult:
+        self._keys.history.call_views.close(query.reader)
+        return Fetched([], [], [], self._keys.revision)
 
     def _watch(self, query: Watch) -> KvResult:
         answer = self._changes_in(ChangesIn(query.span, query.after))

@@ -112,5 +112,8 @@ def test_the_pages_of_a_list_fit_together_until_their_reader_has_gone():
     flood(store.apply)
     second = kv.list_keys("k", first.next, 100, first.revision)
     assert read(store, second).items[0].key == first.next
-    store.advance(read_views.UNREAD_MS)
+    store.advance(10 * read_views.UNREAD_MS)  # the first entry after a quiet time
+    assert read(store, second).items[0].key == first.next
+    store.advance(11 * read_views.UNREAD_MS)
+    store.advance(12 * read_views.UNREAD_MS)
     assert read(store, second).code == "compacted"

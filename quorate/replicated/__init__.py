@@ -30,6 +30,7 @@ Transactions on keys and bytes:
     lanes.py            gathers the calls of one instance into batches
     batch.py            runs and commits one batch
     fetcher.py          where and when a batch fetches rows
+    frozen_view.py      keeps a long call's revision readable
     contention.py       reservations, waits and losses
     links.py            the way to the cluster, from a task or a thread
     snapshot.py         cached rows of one revision

@@ -53,6 +53,8 @@ class Batch:
         if self._contention.has_reservation:
             with suppress(ClientError):  # the reservation also ends by itself
                 await self._link.propose(ForStore(encode(Commit(ticket=self._contention.release()))))
+        if self._fetcher.view.is_open:
+            await self._fetcher.view.close()
 
     def settle_long(self) -> None:
         """As `settle`, over a link that blocks: a method waits for each row, and is not restarted."""

@@ -16,16 +16,14 @@ from collections import deque
 from itertools import islice
 from typing import Final
 
-from quorate.key_value import result_of
 from quorate.replicated.call import Call
 from quorate.replicated.contention import Contender
-from quorate.replicated.links import Link, decoded
+from quorate.replicated.frozen_view import FrozenView
+from quorate.replicated.links import Link
 from quorate.replicated.snapshot import Question, Snapshot, fetch_of
 from quorate.replicated.transaction import Pending
 from storage.kv.commit_protocol import Fetch, Fetched
-from storage.kv.protocol import encode
-from transport.client.errors import ClientError
-from transport.protocol import LINEARIZABLE, LOCAL, ForStore
+from transport.protocol import LINEARIZABLE, LOCAL
 
 _HOT_QUESTIONS: Final = 32
 _COMMITS_NOTED: Final = 16
@@ -105,6 +103,7 @@ class Fetcher:
 
     def __init__(self, link: Link, cache: Cache) -> None:
         self._link, self._cache, self._snapshot = link, cache, cache.snapshot
+        self.view = FrozenView(link)
         self.is_fresh = False
         """Whether the snapshot was fetched after all calls of the batch began."""
         self.is_unconfirmed = False
@@ -156,6 +155,8 @@ class Fetcher:
         """Fetch what these calls missed, or else make the snapshot fresh; returns whether the runs so far hold."""
         for call in calls:
             call.fetches += 1
+        if self._snapshot.on_miss:
+            self.view.note_long_fetch()
         if self.is_fresh or (self.is_unconfirmed and self._snapshot.missed):
             return await self._fetch_more(calls)
         if self._may_be_old and (holds := await self._fetch_unconfirmed(calls)) is not None:
@@ -173,7 +174,7 @@ class Fetcher:
         if not snapshot.missed and not any(call.transaction.writes for call in calls):
             return None
         query = self._first_query()
-        answer = await self._ask_own(query, LOCAL)
+        answer = await self.view.ask_own(query, LOCAL)
         if answer is None or self._cache.own.lacks_write(query, answer.revision):
             # The cache is then the better guess, if it lacks no row.
             self.is_unconfirmed = not snapshot.missed and (answer is not None or self._cache.is_trusted)
@@ -186,8 +187,8 @@ class Fetcher:
         snapshot, query, answer = self._snapshot, self._first_query(), None
         # The leader answers sooner. But the own server has to catch up for its answer, and can then serve the rest.
         if self._has_own_server and (self.is_unconfirmed or self._cache.own.may_fetch_again(calls)):
-            answer = await self._ask_own(query, LINEARIZABLE)
-        answer = answer or await self._ask_leader(query)
+            answer = await self.view.ask_own(query, LINEARIZABLE)
+        answer = answer or await self.view.ask_leader(query)
         # A run on an old state may have read more than this fetch can compare.
         is_outdated = self.is_unconfirmed and answer.revision != snapshot.revision
         holds = snapshot.learn(query, answer)
@@ -207,17 +208,5 @@ class Fetcher:
             # A method that waits for this row cannot move to another revision.
             if self.is_unconfirmed and not snapshot.on_miss and self._cache.own.lacks_write(query, snapshot.revision):
                 return await self._fetch_fresh(calls)
-            answer = await self._ask_own(query, LOCAL) or await self._ask_own(query, LINEARIZABLE)
-        return snapshot.learn(query, answer or await self._ask_leader(query))
-
-    async def _ask_own(self, query: Fetch, consistency: str) -> Fetched | None:
-        """None also for a revision that it has not reached, or has forgotten. Errors are for the leader to give."""
-        result = await self._link.read_own(encode(query), consistency)
-        try:
-            return None if result is None else result_of(result, Fetched)
-        except ClientError:
-            return None
-
-    async def _ask_leader(self, query: Fetch) -> Fetched:
-        answer: Fetched = decoded(await self._link.read(ForStore(encode(query))), Fetched)
-        return answer
+            answer = await self.view.ask_own(query, LOCAL) or await self.view.ask_own(query, LINEARIZABLE)
+        return snapshot.learn(query, answer or await self.view.ask_leader(query))

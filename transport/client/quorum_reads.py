@@ -1,6 +1,6 @@
 """Lone linearizable reads, asked of the leader and of enough followers for a majority at the same time.
 
-transport/protocol.py says why their answers confirm a read. Only a read that shares no request goes this way: the
+transport/protocol.py says why their answers confirm a read. Only a read without other reads goes this way: the
 leader confirms many at once, which costs less. Reads on a slow link do not either: the next attempt would begin before
 the first value is there. If anything goes wrong, such as a follower that is paused or a leader that was deposed, the
 read is sent the common way, and so are those of the next `PAUSE_S`.

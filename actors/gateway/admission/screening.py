@@ -15,7 +15,7 @@ from storage.kv.etcd_protocol import LoadRequest
 from storage.kv.nesting import DEPTH_MAX, FLAT
 from storage.kv.protocol import TXN_OPS_MAX, Get, Put, PutMany, Txn
 from transport.protocol import RESTORE_STEP, SESSION_PROPOSE, Request
-from transport.util.decoding import array_length, count_values, decoder, prefix_of, tag_bytes
+from transport.util.decoding import UNDECODABLE, array_length, count_values, decoder, prefix_of, tag_bytes
 
 UNSCREENED_BYTES_MAX: Final = 2 << 10
 ARGUMENT_BYTES_MAX: Final = 128 << 10
@@ -50,6 +50,7 @@ _ONE_KEY: Final = (prefix_of(Put, omitted=1), prefix_of(Put), prefix_of(Get))
 """How puts and gets without unknown fields begin."""
 _Column = Annotated[list[Raw], Meta(max_length=TXN_OPS_MAX)]
 _decode_columns = decoder(tuple[Raw, _Column, _Column])
+_skip = decoder(Raw)
 _decode_parts = decoder(bytes | list[bytes])
 
 
@@ -75,7 +76,18 @@ def why_too_large(request: Request, limits: GatewayLimits, *, is_store: bool) ->
     # The store only skips the unknown fields of short commands.
     if max(map(len, parts)) <= DEPTH_MAX and _TXN not in payload and _LOAD not in payload:
         return ""
+    if len(payload) <= VALUES_MAX and all(map(_is_whole, parts)):
+        return ""  # each value has at least one byte
     return _why_too_many(parts)
+
+
+def _is_whole(part: bytes) -> bool:
+    """Whether a command or query has all the values that it announces. This builds none of them."""
+    try:
+        _skip(part)
+    except UNDECODABLE:
+        return False
+    return True
 
 
 def _is_plain(parts: list[bytes], size: int) -> bool:

@@ -129,7 +129,7 @@ class Site:
         """Raises SampleError if a call was lost or took effect twice."""
         self.network.delay(0)
         with ExitStack() as stack:
-            found = Counter(self.shop.door.connect(stack)("books"))
+            found = Counter[str](self.shop.door.connect(stack)("books"))
         if found != self.books:
             raise SampleError(f"the books of {self._system} say {dict(found)}, and the calls {dict(self.books)}")
 

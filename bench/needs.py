@@ -41,7 +41,7 @@ def postgres_programs() -> Path:
 
 def postgres_version() -> str:
     """The version of the server.  Ends this process unless both it and its client are there."""
-    command = [postgres_programs() / "postgres", "--version"]
+    command = [str(postgres_programs() / "postgres"), "--version"]
     if find_spec("psycopg") is None:
         sys.exit("the comparison needs psycopg, which is not installed: pip install --editable '.[bench]'")
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()[2]

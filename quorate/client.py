@@ -91,9 +91,9 @@ class Client(TransportClient):
         self._copies: dict[str, Any] = {}
         """The local copies of replicated objects, by prefix (replicated/local_copy.py)."""
 
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start a task that `close` cancels.  It outlives its caller, so it does not get the caller's context."""
-        task = self._loop.create_task(work, context=Context())
+    def _spawn(self, work: Coroutine[Any, Any, T], context: Context | None = None) -> asyncio.Task[T]:
+        """Start a task that `close` cancels.  It may outlive its caller, so by default its context is empty."""
+        task = self._loop.create_task(work, context=context or Context())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

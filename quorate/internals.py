@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextvars import Context
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, Self, TypeVar
@@ -62,9 +63,9 @@ def loop_of(client: Client) -> asyncio.AbstractEventLoop:
     return client._loop
 
 
-def spawn(client: Client, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+def spawn(client: Client, work: Coroutine[Any, Any, T], context: Context | None = None) -> asyncio.Task[T]:
     """Start a task that closing the client cancels.  Call it on the client's loop."""
-    return client._spawn(work)
+    return client._spawn(work, context)
 
 
 def copies_of(client: Client) -> dict[str, Any]:

@@ -10,6 +10,8 @@ They start in a second or two, and serve until the last test has ended.  There i
 
 For a state machine of your own, the parameter is its class, or `(3, Class)`; without pytest, `Servers(3, Class)`.
 `check_state_machine` finds mistakes in the class that would make servers differ.
+
+`count_requests` counts the requests that the calls of a replicated class make.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ from actors.config import VOTERS_MAX_DEFAULT, NodeConfig
 from actors.server.node import Node
 from quorate.client import Client
 from quorate.machine_check import check_state_machine as check_state_machine
+from quorate.replicated.costs import RequestCount as RequestCount
+from quorate.replicated.costs import count_requests as count_requests
 from storage.state_machine import StateMachine
 
 LOOK_S: Final = 0.01

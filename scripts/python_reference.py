@@ -37,7 +37,7 @@ SECTIONS: Final = {
     "Transactions": "Compare Op Put Delete Get Answered",
     "Results": "Found Page Stale Update Change Leased",
     "Servers and state machines": "Node NodeConfig Status Member StateMachine Timed frozen_view",
-    "Tests": "quorate_servers Servers check_state_machine",
+    "Tests": "quorate_servers Servers count_requests RequestCount check_state_machine",
     "Errors": (
         "QuorateError ClientError Unreachable TurnedAway NoLeader Diverged ClusterReplaced OutcomeUnknown "
         "SessionExpired RequestFailed Overloaded Refused BadRequest TooLarge NotFound Conflict Compacted StoreFull "
@@ -47,8 +47,10 @@ SECTIONS: Final = {
 OTHER_HOMES: Final = {
     "BoundMethod": "quorate.replicated.methods",
     "BoundQuery": "quorate.replicated.methods",
+    "RequestCount": "quorate.testing",
     "Servers": "quorate.testing",
     "check_state_machine": "quorate.testing",
+    "count_requests": "quorate.testing",
     "quorate_servers": "quorate.testing",
 }
 """Names that `quorate` itself does not export."""
@@ -57,7 +59,7 @@ TITLES: Final = {"BoundMethod": "Calling a method", "BoundQuery": "Calling a que
 NOT_CONSTRUCTED: Final = {
     *TITLES,
     *("Replicated", "Table", "Counter", "Queue", "Hosted", "KeyValue", "Watch", "Lease", "Lock"),
-    *("SyncKeyValue", "SyncWatch", "SyncLease", "SyncLock", "Conflict", "Compacted"),
+    *("SyncKeyValue", "SyncWatch", "SyncLease", "SyncLock", "Conflict", "Compacted", "RequestCount"),
 }
 """Classes whose objects a program gets from Quorate."""
 INTERNAL: Final = {

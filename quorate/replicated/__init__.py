@@ -11,6 +11,7 @@ The typed layer:
     values.py           values as JSON
     unknown_fields.py   keeps the fields of newer code
     backends.py         sends calls to a cluster, or runs them in memory
+    costs.py            spans, warnings and counts of what calls cost
 
 Reading, and work for one replica:
 

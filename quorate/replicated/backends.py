@@ -19,8 +19,9 @@ from quorate.internals import async_client
 from quorate.key_value import result_of
 from quorate.replicated.call import Outcome
 from quorate.replicated.client_loop import submit
+from quorate.replicated.costs import is_counted
 from quorate.replicated.fence import current_guard
-from quorate.replicated.runner import runner_of
+from quorate.replicated.runner import run_in_store, runner_of
 from quorate.replicated.stale import read_stale, read_stale_async
 from quorate.replicated.store_source import StoreSource
 from quorate.replicated.transaction import Transaction
@@ -126,7 +127,16 @@ class MemoryBackend:
         self._watches: dict[Future[None], Outcome[Any]] = {}
 
     def run(self, call: Callable[[Transaction], R]) -> Outcome[R]:
-        """Run a call twice, as after a conflict.  Only the second run counts."""
+        """Run a call twice, as after a conflict.  While its requests are counted, run it as a client does."""
+        if not is_counted():
+            return self._run_twice(call)
+        with self._lock:
+            outcome = run_in_store(self.source.store, call, self.prefix)
+            self._wake_watches()
+            return _noted(outcome)
+
+    def _run_twice(self, call: Callable[[Transaction], R]) -> Outcome[R]:
+        """Only the second run counts."""
         with self._lock:
             with suppress(Exception):
                 copy_context().run(call, Transaction(self.source))
@@ -144,7 +154,7 @@ class MemoryBackend:
 
     def stale(self, query: Callable[[Transaction], R]) -> Stale[R]:
         """The present answer."""
-        return Stale(self.run(query).value, 0.0)
+        return Stale(self._run_twice(query).value, 0.0)
 
     async def stale_async(self, query: Callable[[Transaction], R]) -> Stale[R]:
         """The same as `stale`."""

@@ -14,6 +14,7 @@ from typing import Final
 from quorate.errors import Compacted, Conflict, StoreFull
 from quorate.replicated.call import Call
 from quorate.replicated.contention import Contention
+from quorate.replicated.costs import traced_for
 from quorate.replicated.fetcher import Cache, Fetcher
 from quorate.replicated.links import Link, decoded
 from quorate.replicated.snapshot import Question, is_long_scan
@@ -39,6 +40,10 @@ class Batch:
 
     async def settle(self) -> None:
         """End every call. It raises only what interrupts its thread or task, and the cache is then of no use."""
+        with traced_for(self._calls):
+            await self._settle()
+
+    async def _settle(self) -> None:
         try:
             try:
                 while self._calls_in_time():
@@ -199,11 +204,14 @@ class Batch:
         """Fetch from inside a method. What ends that, also a signal's exception, goes past the method to its caller."""
         if self._fetch_error or self._calls[0].is_over:
             raise Restart
+        began = monotonic()
         try:
             run_at_once(self._fetcher.fetch(self._open_calls()))
         except BaseException as error:
             self._fetch_error = error
             raise Restart from None
+        finally:
+            self._calls[0].running_s -= monotonic() - began
 
     async def _commit(self, calls: list[Call], took_s: float) -> None:
         snapshot, runs = self._snapshot, [call.transaction for call in calls]
@@ -215,6 +223,8 @@ class Batch:
             for call in calls:
                 call.is_sent = False
             return
+        for call in calls:
+            call.commits += 1
         sent = monotonic()
         result = decoded(await self._link.propose(ForStore(command)), Changed | Retry)
         self._contention.note_commit(result, monotonic() - sent)

@@ -12,14 +12,17 @@ from contextvars import ContextVar, copy_context
 from copy import copy
 from dataclasses import dataclass
 from enum import Enum, auto
-from time import monotonic
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from time import monotonic, perf_counter
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from quorate.errors import Conflict, LeaseLost
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending, Restart, Transaction
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown
 from transport.util.interrupts import is_from_signal, is_thrown_in
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
 
 T = TypeVar("T")
 
@@ -101,10 +104,13 @@ class Call:
     """Whether a commit with it has lost, or has met a reservation."""
     label = "a transaction"
     is_query = False
-    runs = fetches = losses = 0
-    """How often its method began, how many fetches it waited for, and how often its commit lost."""
     fresh_revision: int | None = None
     """A revision that the cluster had after the call began."""
+    runs = fetches = commits = losses = 0
+    """How often its method began, how many fetches and commits it waited for, and how often it lost."""
+    running_s = 0.0
+    """The time of all its runs, without the fetches inside them."""
+    span: Span | None = None
     contested = ""
     """A key over which it lost, if that is known."""
 
@@ -116,8 +122,8 @@ class Call:
             self.label, self.is_query = method.label, method.is_query
         self.began = monotonic()
         self._clock, self._limit = clock, clock.now() + timeout_s
-        self._context = copy_context()
-        self._context.run(is_in_method.set, True)
+        self.context = copy_context()
+        self.context.run(is_in_method.set, True)
 
     @property
     def time_left(self) -> float:
@@ -142,13 +148,14 @@ class Call:
         self.transaction = transaction = Transaction(snapshot, pending)
         self.error = None
         self.runs += 1
+        began = perf_counter()
         try:
             self._clock.stopped_at = monotonic()
             if self.guard:
                 transaction.get(self.guard.key)
                 if not 0 < self.guard.revision == snapshot.row(self.guard.key)[1]:
                     raise LeaseLost("the lock of this call is not held any more; nothing was written")
-            self.value = self._context.copy().run(self.method, transaction)
+            self.value = self.context.copy().run(self.method, transaction)
         except Restart:
             return False
         except BaseException as error:
@@ -162,6 +169,7 @@ class Call:
             transaction.writes.clear()
         finally:
             self._clock.resume()
+            self.running_s += perf_counter() - began
         return len(snapshot.missed) == misses
 
     def end(self, revision: int = 0, error: BaseException | Leave | None = None) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
+from contextvars import Context
 from threading import Condition
 from typing import Any, TypeVar
 
@@ -19,14 +20,14 @@ from transport.util.greenlets import make_signal, original
 T = TypeVar("T")
 
 
-def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]]) -> Future[T]:
+def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]], context: Context | None = None) -> Future[T]:
     """Start a coroutine, from any thread.  It is cancelled with the future, or when the client is closed."""
     future: Future[T] = Future()
     # Two real threads share it, and gevent's lock would take a wait for the other one for a deadlock.
     future._condition = Condition(original("_thread", "RLock")())
 
     def begin() -> None:
-        task = spawn(client, work())
+        task = spawn(client, work(), context)
         task.add_done_callback(end)
         future.add_done_callback(lambda _: None if task.done() else call_soon(loop_of(client), task.cancel))
 

@@ -7,6 +7,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
 
@@ -79,7 +80,8 @@ class LoopLink(Link):
         if not self._is_on_own_loop:
             return await request(body, timeout_s=timeout_s)
         try:
-            return await asyncio.wrap_future(submit(self._client, partial(request, body, timeout_s=timeout_s)))
+            work = partial(request, body, timeout_s=timeout_s)
+            return await asyncio.wrap_future(submit(self._client, work, copy_context()))  # The context has the spans.
         finally:
             rest_loops()
 
@@ -110,6 +112,24 @@ class ThreadLink(BlockingLink):
             return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout_s + self._calls[0].timeout_s)
         except (TimeoutError, RuntimeError, CancelledError):
             raise OutcomeUnknown("the event loop of this call has stopped: it may have been applied or not") from None
+
+
+class StoreLink(BlockingLink):
+    """A link to a store in this process, which answers as a leader on another host would."""
+
+    def has_own_server(self) -> bool:
+        """Never."""
+        return False
+
+    async def read(self, query: bytes) -> bytes:
+        """The answer to a query."""
+        answer: bytes = self._client.read(query)
+        return answer
+
+    async def propose(self, command: bytes) -> bytes:
+        """The result of a command."""
+        result: bytes = self._client.apply(command)
+        return result
 
 
 def decoded(result: bytes, kind: Any) -> Any:

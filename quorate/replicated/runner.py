@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
 from functools import lru_cache, partial
+from math import inf
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -21,11 +22,13 @@ from quorate.client import Client
 from quorate.internals import connection_of, timeout_of
 from quorate.replicated.batch import Batch
 from quorate.replicated.call import Call, Clock, Guard, Leave, Outcome, is_in_method
+from quorate.replicated.costs import Meter, is_counted
 from quorate.replicated.fetcher import Cache
 from quorate.replicated.lanes import LoopLane, ThreadLane
-from quorate.replicated.links import BlockingLink, LoopLink, ThreadLink
+from quorate.replicated.links import BlockingLink, LoopLink, StoreLink, ThreadLink
 from quorate.replicated.transaction import Transaction
 from quorate.sync_client import SyncClient, run_at_once
+from storage.kv.store import KeyValueStore
 from transport.util.greenlets import hub_of_caller
 from transport.util.interrupts import has_interrupted
 
@@ -56,6 +59,8 @@ def runner_of(client: Client | SyncClient) -> Runner:
     if is_in_method.get() and not has_interrupted(Call.run.__code__):
         raise RuntimeError("a method cannot begin another transaction: call methods through `self`, or afterwards")
     connection = os.getpid(), connection_of(client)
+    if is_counted():  # Neither a cache nor another call may hide what this one costs.
+        return Runner(client, _Lanes(connection, timeout_of(client)))
     lanes = _lanes.get(client)
     if lanes is None or lanes.connection != connection:
         lanes = _lanes[client] = _Lanes(connection, timeout_of(client))
@@ -75,15 +80,17 @@ class Runner:
             raise TypeError("a Client does not block: write `await method.aio(...)`, or use a SyncClient")
         call = Call(method, guard, timeout_of(client), Clock())
         lane: ThreadLane = self._lanes.lane(ThreadLane, scope, hub_of_caller(), call.is_query)
-        try:
-            lane.settle(client, call)
-            while isinstance(way := call.ending, Leave):
-                calls = [call := call.again()]
-                batch = Batch(BlockingLink(client, calls), Cache(scope), calls)
-                batch.settle_long() if way is Leave.LONG else run_at_once(batch.settle())
-        finally:
-            call.is_over = True
-        return call.outcome()
+        with Meter(call) as meter:
+            try:
+                lane.settle(client, call)
+                while isinstance(way := call.ending, Leave):
+                    meter.call = call = call.again()
+                    calls = [call]
+                    batch = Batch(BlockingLink(client, calls), Cache(scope), calls)
+                    batch.settle_long() if way is Leave.LONG else run_at_once(batch.settle())
+            finally:
+                call.is_over = True
+            return call.outcome()
 
     async def run_async(
         self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None
@@ -92,18 +99,20 @@ class Runner:
         client, is_query = self._client, getattr(method, "is_query", False)
         lane: LoopLane = self._lanes.lane(LoopLane, scope, asyncio.get_running_loop(), is_query)
         call = first = Call(method, guard, timeout_of(client), lane.clock)
-        try:
-            await lane.join(client, call)
-            while isinstance(way := call.ending, Leave):
-                calls = [call := call.again()]
-                if way is Leave.LONG:
-                    await self._settle_long(call, Cache(scope), lane.long_calls)
-                else:
-                    await Batch(LoopLink(client, calls), Cache(scope), calls).settle()
-        finally:
-            call.is_over = True
-            lane.open_calls.pop(first, None)
-        return call.outcome()
+        with Meter(call) as meter:
+            try:
+                await lane.join(client, call)
+                while isinstance(way := call.ending, Leave):
+                    meter.call = call = call.again()
+                    calls = [call]
+                    if way is Leave.LONG:
+                        await self._settle_long(call, Cache(scope), lane.long_calls)
+                    else:
+                        await Batch(LoopLink(client, calls), Cache(scope), calls).settle()
+            finally:
+                call.is_over = True
+                lane.open_calls.pop(first, None)
+            return call.outcome()
 
     async def _settle_long(self, call: Call, cache: Cache, threads: asyncio.Semaphore) -> None:
         """Run a task's long call in a thread of its own: the loop's default pool is the program's."""
@@ -116,3 +125,14 @@ class Runner:
             pool = ThreadPoolExecutor(1, "quorate long call")
             stack.callback(pool.shutdown, wait=False)
             await loop.run_in_executor(pool, copy_context().run, Batch(link, cache, calls).settle_long)
+
+
+def run_in_store(store: KeyValueStore, method: Callable[[Transaction], T], scope: str) -> Outcome[T]:
+    """Call a method on a store in this process, with the requests that a new client would make."""
+    call = Call(method, None, inf, Clock())
+    with Meter(call) as meter:
+        run_at_once(Batch(StoreLink(store, [call]), Cache(scope), [call]).settle())
+        while isinstance(call.ending, Leave):
+            meter.call = call = call.again()
+            Batch(StoreLink(store, [call]), Cache(scope), [call]).settle_long()
+        return call.outcome()

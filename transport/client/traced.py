@@ -15,15 +15,15 @@ def trace(call: Call) -> None:
     """Begin the span of a call.  A watch waits for long, and a session is no caller's own: these get none."""
     if call.op not in (WATCH, SESSION_OPEN):
         call.promise = promise = _TracedPromise(call.promise, _NAMES.get(call.op, call.op))
-        call.traces = as_parents(promise.span)
+        call.traces = as_parents(*promise.spans)
 
 
 class _TracedPromise:
-    """Ends its span with the call."""
+    """Ends its spans with the call."""
 
     def __init__(self, promise: Promise, operation: str) -> None:
         self._promise = promise
-        self.span = begin_call(operation)
+        self.spans = begin_call(operation)
 
     def done(self) -> bool:
         if is_done := self._promise.done():
@@ -39,7 +39,8 @@ class _TracedPromise:
         self._promise.set_exception(exception)
 
     def _end(self, error: str) -> None:
-        if self.span.is_recording():
-            if error:
-                fail(self.span, error)
-            self.span.end()
+        for span in self.spans:
+            if span.is_recording():
+                if error:
+                    fail(span, error)
+                span.end()

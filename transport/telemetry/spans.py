@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Final
 
-from opentelemetry.context import Context
+from opentelemetry.context import Context, attach
 from opentelemetry.trace import Span, SpanKind, StatusCode, get_current_span, get_tracer, set_span_in_context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
@@ -17,12 +18,44 @@ _STATE_CHARS_MAX: Final = 512
 
 _tracer = get_tracer("quorate")
 _w3c = TraceContextTextMapPropagator()
+_callers: Final[ContextVar[list[Callable[[], list[Span]]]]] = ContextVar("quorate_callers")
+"""What names the spans that share this task's requests. The list is emptied afterwards, also for tasks begun there."""
 
 
-def begin_call(operation: str) -> Span:
-    """Start a client span as a child of the program's current span."""
+def begin_call(operation: str) -> list[Span]:
+    """Start a client span as a child of the program's current span, or of each span that shares the request."""
     attributes = {"db.system.name": "quorate", "db.operation.name": operation}
-    return _tracer.start_span(f"quorate {operation}", kind=SpanKind.CLIENT, attributes=attributes)
+    callers = [set_span_in_context(span) for spans in _callers.get(()) for span in spans()]
+    return [
+        _tracer.start_span(f"quorate {operation}", context, SpanKind.CLIENT, attributes)
+        for context in callers or (None,)
+    ]
+
+
+@contextmanager
+def on_behalf_of(spans: Callable[[], list[Span]]) -> Iterator[None]:
+    """Make some spans the parents of this task's requests.  They are asked for at each request."""
+    # A collected coroutine ends in another context, where a token could not be reset.
+    _callers.set(callers := [spans])
+    try:
+        yield
+    finally:
+        callers.clear()
+
+
+def begin_method(label: str) -> Span:
+    """Start the span of a replicated method. Call it in the method's own context, where the span stays current."""
+    span = _tracer.start_span(f"quorate {label}", attributes={"quorate.method": label})
+    attach(set_span_in_context(span))
+    return span
+
+
+def end_method(span: Span, attributes: Mapping[str, str | int], error: BaseException | None) -> None:
+    """End the span of a replicated method."""
+    span.set_attributes(attributes)
+    if error is not None:
+        fail(span, type(error).__name__)
+    span.end()
 
 
 def begin(name: str, parent: str, attributes: Mapping[str, str]) -> Span:

@@ -22,8 +22,9 @@ parents: ContextVar[Parents] = ContextVar("parents", default=())
 
 def is_on() -> bool:
     """Whether the program, or `start`, has loaded OpenTelemetry's SDK, and wants spans of Quorate."""
-    disabled = map(str.strip, os.getenv("OTEL_PYTHON_DISABLED_INSTRUMENTATIONS", "").split(","))
-    return "opentelemetry.sdk.trace" in sys.modules and "quorate" not in disabled
+    if "opentelemetry.sdk.trace" not in sys.modules:
+        return False
+    return "quorate" not in map(str.strip, os.getenv("OTEL_PYTHON_DISABLED_INSTRUMENTATIONS", "").split(","))
 
 
 def chosen(given: Parents) -> Parents:

@@ -7,6 +7,7 @@ The typed layer:
     fields.py           the descriptors of fields
     containers.py       `Table`, `Counter` and `Queue`
     rows.py             the decoded rows of one run
+    prefetch.py         foresees the keys that a run reads next
     layout.py           the format of keys
     values.py           values as JSON
     unknown_fields.py   keeps the fields of newer code
@@ -34,6 +35,7 @@ Transactions on keys and bytes:
     frozen_view.py      keeps a long call's revision readable
     contention.py       reservations, waits and losses
     links.py            the way to the cluster, from a task or a thread
+    guesses.py          takes made-up keys to be absent, and confirms that
     snapshot.py         cached rows of one revision
     store_source.py     transactions on a store in this process
 """

@@ -95,7 +95,9 @@ class Batch:
         for call in self._calls:
             if call.ending is None:
                 call.is_sent = False
-        if len(calls) == 1:
+        if len(calls) == 1 and calls[0].trail.give_up_guessing():
+            await self.settle()
+        elif len(calls) == 1:
             calls[0].end(error=error)
         elif calls:
             for half in (calls[: len(calls) // 2], calls[len(calls) // 2 :]):
@@ -168,7 +170,7 @@ class Batch:
             missed, earlier = self._snapshot.missed[-1], waiting[call]
             is_chained = call.transaction.saw_pending
             # A key made of the time or of chance is another one in each run, so no fetch ever satisfies the call.
-            if is_long_scan(missed) or (earlier and not is_chained and earlier not in self._snapshot.used):
+            if is_long_scan(missed) or (call.trail.is_in_vain and earlier and earlier not in self._snapshot.used):
                 self._snapshot.missed.pop()
                 call.end_as_long()
                 continue

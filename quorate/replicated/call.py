@@ -16,6 +16,7 @@ from time import monotonic, perf_counter
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from quorate.errors import Conflict, LeaseLost
+from quorate.replicated.guesses import Trail
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending, Restart, Transaction
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown
@@ -122,6 +123,7 @@ class Call:
             self.label, self.is_query = method.label, method.is_query
         self.began = monotonic()
         self._clock, self._limit = clock, clock.now() + timeout_s
+        self.trail = Trail()
         self.context = copy_context()
         self.context.run(is_in_method.set, True)
 
@@ -144,8 +146,11 @@ class Call:
 
     def run(self, snapshot: Snapshot, pending: Pending) -> bool:
         """Run the method once; False if it has ended or missed a row, even if it caught the Restart."""
+        if held := self.trail.resume(snapshot):
+            self.transaction, self.value, self.error = held
+            return self.trail.confirm(*held)
         misses = len(snapshot.missed)
-        self.transaction = transaction = Transaction(snapshot, pending)
+        self.transaction = transaction = self.trail.begin(snapshot, pending)
         self.error = None
         self.runs += 1
         began = perf_counter()
@@ -157,7 +162,7 @@ class Call:
                     raise LeaseLost("the lock of this call is not held any more; nothing was written")
             self.value = self.context.copy().run(self.method, transaction)
         except Restart:
-            return False
+            return self.trail.stop(transaction)
         except BaseException as error:
             # A method's own exception may rest on an old row. It is validated, and dropped if the run is repeated.
             if is_from_signal(error):
@@ -170,7 +175,9 @@ class Call:
         finally:
             self._clock.resume()
             self.running_s += perf_counter() - began
-        return len(snapshot.missed) == misses
+        if len(snapshot.missed) != misses:
+            return self.trail.stop(transaction)
+        return self.trail.confirm(transaction, self.value, self.error)
 
     def end(self, revision: int = 0, error: BaseException | Leave | None = None) -> None:
         """Hand the latest run, or this error instead, to the caller. The first ending counts."""
@@ -218,6 +225,7 @@ class Call:
         """The call as it goes on alone. It is a copy, since its old batch may still be running this one."""
         call = copy(self)
         call.ending = call.wake = None
+        call.trail = Trail()
         call.is_over = call.is_sent = False
         call._clock, call._limit = Clock(), self.deadline
         return call

@@ -5,10 +5,11 @@ A class declares them by annotation.  The objects are views that last for one ru
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from itertools import islice, repeat
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar, overload
 
 from quorate.replicated.layout import KeyCodec
 from quorate.replicated.rows import ABSENT, Rows
@@ -20,6 +21,7 @@ from transport.telemetry.logs import with_log_text
 
 K = TypeVar("K")
 V = TypeVar("V")
+T = TypeVar("T")
 
 
 class Container:
@@ -70,34 +72,76 @@ class Table(Container, MutableMapping[K, V]):
     __slots__ = ()
 
     def __getitem__(self, key: K) -> V:
-        value: V = self._rows.get(self._key + self._keys.encode(key), self._codec)
+        rows, stored = self._rows, self._key + self._keys.encode(key)
+        if rows.lacks(stored):
+            rows.prefetch().expect_beside(key, self._key, self._keys)
+        value: V = rows.get(stored, self._codec)
         if value is ABSENT:
             raise KeyError(key)
         return value
 
     def __contains__(self, key: object) -> bool:
-        return self._rows.has(self._key + self._keys.encode(key))
+        return self._rows.has(self._checked(key))
 
     def __setitem__(self, key: K, value: V) -> None:
         self._rows.put(self._key + self._keys.encode(key), self._codec, value)
 
     def __delitem__(self, key: K) -> None:
-        if key not in self:
+        rows, stored = self._rows, self._key + self._keys.encode(key)
+        if rows.lacks(stored):
+            rows.prefetch().expect_beside(key, self._key, self._keys)
+        if not rows.has(stored):
             raise KeyError(key)
-        self._rows.delete(self._key + self._keys.encode(key), self._codec)
+        rows.delete(stored, self._codec)
 
     def __len__(self) -> int:
-        return self._rows.count(self._key, prefix_end(self._key))
+        rows = self._rows
+        if lacking := rows.flushed().lacking_for_count(self._key):
+            rows.prefetch().before_count(lacking, self._key, self._keys, sys._getframe(1))
+        return rows.count(self._key, prefix_end(self._key))
 
     def __iter__(self) -> Iterator[K]:
-        return self._decoded(self._rows.keys(self._key, prefix_end(self._key)))
+        return self._all_keys(reverse=False)
 
     def __reversed__(self) -> Iterator[K]:
-        return self._decoded(self._rows.keys(self._key, prefix_end(self._key), reverse=True))
+        return self._all_keys(reverse=True)
 
     def __ior__(self, other: Mapping[K, V] | Iterable[tuple[K, V]]) -> Self:
         self.update(other)
         return self
+
+    @overload
+    def get(self, key: K, default: None = None) -> V | None: ...
+    @overload
+    def get(self, key: K, default: V) -> V: ...
+    @overload
+    def get(self, key: K, default: T) -> V | T: ...
+    def get(self, key: K, default: Any = None) -> Any:
+        """The value of a key, or the default if the table has no such row."""
+        value = self._rows.get(self._checked(key), self._codec)
+        return default if value is ABSENT else value
+
+    def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+        """The rows with these keys, in the same order, from one request.  A key without a row is left out.
+
+        Each key counts as read, also an absent one.  A change in place of a value is saved, as with `table[key]`.
+        """
+        if isinstance(keys, str | bytes):
+            raise TypeError(f"{self._codec.label}.get_many takes a list of keys, not {keys!r:.80}; put it in a list")
+        rows = self._rows
+        wanted = [(key, self._key + self._keys.encode(key)) for key in keys]
+        rows.require([stored for _, stored in wanted])
+        return {key: value for key, stored in wanted if (value := rows.get(stored, self._codec)) is not ABSENT}
+
+    if not TYPE_CHECKING:  # The types are those of the base.
+
+        def setdefault(self, key: K, default: V = None) -> V:
+            """The value of a key.  If the table has no such row, the default is assigned first."""
+            stored = self._checked(key)
+            if (value := self._rows.get(stored, self._codec)) is not ABSENT:
+                return value
+            self._rows.put(stored, self._codec, default)
+            return default
 
     def keys(self) -> KeysView[K]:
         """The keys, in order."""
@@ -147,10 +191,21 @@ class Table(Container, MutableMapping[K, V]):
             low = max(low, self._key + self._keys.encode(start))
         if stop is not None:
             high = min(high, self._key + self._keys.encode(stop))
-        items = self._rows.items(low, high, self._codec, reverse, self._keys, len(self._key)) if low < high else ()
-        return islice(items, limit)
+        if low >= high:
+            return iter(())
+        self._rows.note_scan(self._key, self._keys, self._codec)
+        return islice(self._rows.items(low, high, self._codec, reverse, self._keys, len(self._key), limit or 0), limit)
 
-    def _decoded(self, keys: Iterator[str]) -> Iterator[K]:
+    def _checked(self, key: object) -> str:
+        """The stored form of a key that a method tests for.  Its absence may be a guess."""
+        rows, stored = self._rows, self._key + self._keys.encode(key)
+        if rows.lacks(stored):
+            rows.prefetch().before_check(key, stored, self._key, self._keys, sys._getframe(2))
+        return stored
+
+    def _all_keys(self, *, reverse: bool) -> Iterator[K]:
+        self._rows.note_scan(self._key, self._keys, self._codec)
+        keys = self._rows.keys(self._key, prefix_end(self._key), reverse)
         return map(self._keys.decode, keys, repeat(len(self._key)))
 
 
@@ -316,6 +371,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
 
     def _items(self) -> Iterator[tuple[str, V]]:
         passed = self._key
+        self._rows.note_scan(self._key, None, self._codec)
         try:
             for key, item in self._rows.items(self._key, prefix_end(self._key), self._codec):
                 self._note_head(key)

@@ -51,6 +51,10 @@ class Excerpt:
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
+    def knows(self, key: str) -> bool:
+        """Whether `get` has an answer."""
+        return self._knows(key_bytes(key))
+
     def get(self, key: str) -> bytes | None:
         """The value of a key, or None if it does not exist."""
         raw = key_bytes(key)

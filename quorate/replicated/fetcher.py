@@ -23,6 +23,7 @@ from quorate.replicated.links import Link
 from quorate.replicated.snapshot import Question, Snapshot, fetch_of
 from quorate.replicated.transaction import Pending
 from storage.kv.commit_protocol import Fetch, Fetched
+from transport.client.errors import Refused, TooLarge
 from transport.protocol import LINEARIZABLE, LOCAL
 
 _HOT_QUESTIONS: Final = 32
@@ -157,6 +158,14 @@ class Fetcher:
             call.fetches += 1
         if self._snapshot.on_miss:
             self.view.note_long_fetch()
+        try:
+            return await self._fetch(calls)
+        except (Refused, TooLarge):
+            if not self._snapshot.give_up_prefetching():
+                raise
+        return await self._fetch(calls)
+
+    async def _fetch(self, calls: list[Call]) -> bool:
         if self.is_fresh or (self.is_unconfirmed and self._snapshot.missed):
             return await self._fetch_more(calls)
         if self._may_be_old and (holds := await self._fetch_unconfirmed(calls)) is not None:
@@ -165,7 +174,9 @@ class Fetcher:
 
     def _first_query(self) -> Fetch:
         snapshot = self._snapshot
-        return fetch_of([*snapshot.missed, *snapshot.used, *snapshot.guessed, *self._cache.hot], None)
+        return fetch_of(
+            [*snapshot.missed, *snapshot.used, *snapshot.guessed, *self._cache.hot, *snapshot.expected], None
+        )
 
     async def _fetch_unconfirmed(self, calls: list[Call]) -> bool | None:
         """Move to the own server's present; None if that is of no use."""
@@ -202,7 +213,7 @@ class Fetcher:
     async def _fetch_more(self, calls: list[Call]) -> bool:
         """Fetch at the snapshot's revision, which names the same state on every server."""
         snapshot, answer = self._snapshot, None
-        query = fetch_of(snapshot.missed, snapshot.revision)
+        query = fetch_of([*snapshot.missed, *snapshot.expected], snapshot.revision)
         if self._has_own_server:
             self._cache.own.note_fetch_again(calls)
             # A method that waits for this row cannot move to another revision.

@@ -14,6 +14,7 @@ from quorate.replicated.backends import Backend, ClusterBackend
 from quorate.replicated.call import Invocation
 from quorate.replicated.containers import Container
 from quorate.replicated.nested_query import NestedQuery
+from quorate.replicated.prefetch import Habits
 from quorate.replicated.query_watch import QueryWatch
 from quorate.replicated.rows import Rows
 from quorate.replicated.transaction import Transaction
@@ -44,6 +45,7 @@ class Method(Generic[P, R]):
             raise TypeError(f"{self.label} cannot yield, since its transaction ends with the call; return a list")
         self.function: Callable[..., R] = function
         update_wrapper(self, function)
+        self._habits = Habits()
 
     def __call__(self, state: Any, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Serves `Base.method(self, ...)`."""
@@ -52,7 +54,8 @@ class Method(Generic[P, R]):
     def run(self, handle: Any, args: tuple[Any, ...], kwargs: dict[str, Any], transaction: Transaction) -> R:
         """Run the method once, on a `self` of its own."""
         backend = handle._quorate_backend
-        rows = Rows(transaction, backend.prefix, self.label if self.is_query else None)
+        arguments = (*args, *kwargs.values()) if kwargs else args
+        rows = Rows(transaction, backend.prefix, self.label if self.is_query else None, self._habits, arguments)
         state = object.__new__(type(handle))
         state.__dict__.update(
             _quorate_rows=rows, _quorate_backend=backend, _quorate_attributes=handle._quorate_attributes
@@ -75,6 +78,7 @@ class Method(Generic[P, R]):
             return result
         finally:
             rows.is_open = False
+            transaction.pages = None  # A watch keeps its last run.
             _running.reset(token)
 
     def run_nested(self, state: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:

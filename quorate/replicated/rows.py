@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from quorate.replicated.alignment import has_objects
 from quorate.replicated.layout import KeyCodec
+from quorate.replicated.prefetch import Habits, Prefetch
 from quorate.replicated.transaction import Transaction
 from quorate.replicated.unknown_fields import Draft, Part, UnknownFields
 from quorate.replicated.values import SCALARS, ValueCodec, to_json
@@ -41,7 +42,9 @@ class _Row:
 class Rows:
     """What one run has read and changed.  `query` is the name of the query that is running, if any."""
 
-    def __init__(self, transaction: Transaction, prefix: str, query: str | None) -> None:
+    def __init__(
+        self, transaction: Transaction, prefix: str, query: str | None, habits: Habits, arguments: tuple[Any, ...]
+    ) -> None:
         self.prefix = prefix
         self.query = query
         self.is_open = True
@@ -55,6 +58,10 @@ class Rows:
         self._assigned: dict[str, _Row] = {}
         self._unread: set[str] = set()
         self._unknown = UnknownFields()
+        self._habits, self._arguments = habits, arguments
+        self._scanned: dict[str, tuple[KeyCodec | None, ValueCodec]] = {}
+        """How to decode the rows of each table or queue that the run has looped over, by its prefix."""
+        self._prefetch: Prefetch | None = None
 
     def reader(self) -> Transaction:
         """The transaction, to read from."""
@@ -69,10 +76,28 @@ class Rows:
             raise self.query_error(label)
         return transaction
 
+    def lacks(self, key: str) -> bool:
+        """Whether reading a row would cost a fetch."""
+        return key not in self._rows and self._transaction.lacks(key)
+
+    def prefetch(self) -> Prefetch:
+        """What the run knows about the keys that it may read next."""
+        if self._prefetch is None:
+            self._prefetch = Prefetch(self.reader(), self._habits, self._arguments, self._rows, self._scanned)
+        return self._prefetch
+
+    def note_scan(self, prefix: str, keys: KeyCodec | None, codec: ValueCodec) -> None:
+        """Note that the method loops over a table or a queue, whose rows may hold the keys that it reads next."""
+        self._scanned[prefix] = keys, codec
+
+    def require(self, keys: list[str]) -> None:
+        """Fetch together those of these rows that are not here."""
+        self.reader().require(key for key in keys if key not in self._rows)
+
     def has(self, key: str) -> bool:
         """Whether a row exists.  It is not decoded."""
         transaction, row = self.reader(), self._rows.get(key)
-        return transaction.get(key) is not None if row is None else row.value is not ABSENT
+        return transaction.has(key) if row is None else row.value is not ABSENT
 
     def get(self, key: str, codec: ValueCodec, default: bytes | None = None) -> Any:
         """A row's value, or else the decoded default, or else ABSENT."""
@@ -90,7 +115,7 @@ class Rows:
 
     def keys(self, start: str, end: str, reverse: bool = False) -> Iterator[str]:
         """The keys of a range."""
-        return (key for key, _ in self._scan(start, end, reverse))
+        return (key for key, _ in self._scan(start, end, reverse, 0))
 
     def items(
         self,
@@ -100,9 +125,10 @@ class Rows:
         reverse: bool = False,
         keys: KeyCodec | None = None,
         skip: int = 0,
+        wanted: int = 0,
     ) -> Iterator[tuple[Any, Any]]:
         """The keys and values of a range.  With `keys`, each key is decoded from the character `skip` on."""
-        for key, raw in self._scan(start, end, reverse):
+        for key, raw in self._scan(start, end, reverse, wanted):
             # The key comes first: a row with a foreign key cannot be repaired by an assignment.
             decoded = keys.decode(key, skip) if keys else key
             row = self._rows.get(key)
@@ -117,9 +143,17 @@ class Rows:
 
     def count(self, start: str, end: str) -> int:
         """The number of rows in a range."""
+        return self.flushed().count(start, end)
+
+    def flushed(self) -> Transaction:
+        """The transaction, with the places of new rows reserved so that its ranges include them."""
         transaction = self.reader()
-        self._flush()
-        return transaction.count(start, end)
+        self._read_replaced()
+        # The method may yet complete a value, so only `finish` checks and writes it.
+        for key in self._assigned:
+            transaction.put(key, b"null")
+        self._assigned.clear()
+        return transaction
 
     def put(self, key: str, codec: ValueCodec, value: Any) -> None:
         """Assign a row."""
@@ -166,10 +200,8 @@ class Rows:
         """The error for a change of the field `label` by the query that is running."""
         return TypeError(f"{self.query} is a query and cannot change {label}; make it a @command")
 
-    def _scan(self, start: str, end: str, reverse: bool) -> Iterator[tuple[str, bytes]]:
-        transaction = self.reader()
-        self._flush()
-        for key, raw in transaction.scan(start, end, reverse):
+    def _scan(self, start: str, end: str, reverse: bool, wanted: int) -> Iterator[tuple[str, bytes]]:
+        for key, raw in self.flushed().scan(start, end, reverse, wanted):
             row = self._rows.get(key)
             if row is None or row.value is not ABSENT:
                 yield key, raw
@@ -188,14 +220,6 @@ class Rows:
                     # A default such as `uuid4` has filled a new field.  The next call must read the same.
                     row.saved = None
         return value
-
-    def _flush(self) -> None:
-        """Reserve the places of new rows in the transaction, so that its ranges include them."""
-        self._read_replaced()
-        # The method may yet complete a value, so only `finish` checks and writes it.
-        for key in self._assigned:
-            self._transaction.put(key, b"null")
-        self._assigned.clear()
 
     def _read_replaced(self) -> None:
         """Find the unknown fields of the rows that were assigned without being read."""

@@ -10,9 +10,8 @@ from itertools import islice
 from typing import Any, Final, TypeAlias
 
 from quorate.key_value import check_key
-from quorate.replicated.transaction import Pending, Restart
+from quorate.replicated.transaction import FULL_PAGE_ROWS, Pending, Restart
 from storage.kv.commit_protocol import RANGES_MAX, ROWS_READ_MAX, Fetch, Fetched, PageRequest, Range, Row, Rows
-from storage.kv.protocol import LIST_LIMIT_MAX
 from transport.limits import COMMAND_BYTES_MAX
 
 Question: TypeAlias = str | PageRequest | Range
@@ -32,8 +31,22 @@ class Snapshot:
         self.missed: list[Question] = []
         self.guessed: set[str] = set()
         self.may_guess = True
+        self.expected: list[str] = []
+        """Keys that a method may read next. A fetch asks for them last, and no call depends on them."""
+        self._may_prefetch = True
+        self.attempt = 0
+        """How often it has begun anew to note what is used."""
+        self._was_cut = False
         self.on_miss: Callable[[], None] | None = None
         self._known: dict[Question, Any] = {}
+
+    def knows(self, key: str) -> bool:
+        """Whether a key can be read without a fetch."""
+        return key in self._known
+
+    def exists(self, key: str) -> bool:
+        """Whether a key is known to have a value. This does not count as a use."""
+        return key in self._known and self._known[key][0] is not None
 
     def row(self, key: str) -> Row:
         """A key's value and revision."""
@@ -42,14 +55,15 @@ class Snapshot:
 
     def get(self, key: str) -> bytes | None:
         """The value of a key, or None."""
-        row: Row = self._answer(key)
+        row: Row = self._known.get(key) or self._answer(key)
+        self.used.add(key)
         return row[0]
 
     def page(self, start: str, end: str, reverse: bool, limit: int, /) -> Rows:
         """The first rows of a range, and whether more follow."""
         question = start, end, reverse, limit
         rows: Rows = self._answer(question)
-        if is_long_scan(question) and len(self._known) > ROWS_READ_MAX // LIST_LIMIT_MAX:
+        if is_long_scan(question) and len(self._known) > ROWS_READ_MAX // FULL_PAGE_ROWS:
             # A query may scan more than fits into memory.
             del self._known[question]
             self.used.remove(question)
@@ -63,14 +77,27 @@ class Snapshot:
     def guess_absent(self, keys: Sequence[str]) -> list[str]:
         """Those of the keys that are not known, and are taken to be absent."""
         if not self.may_guess:
-            self._require(keys)
+            self.require(keys)
         unknown = [key for key in keys if key not in self._known]
         for key in unknown:
             check_key(key)
         self.guessed.update(unknown)
         return unknown
 
-    def _require(self, questions: Sequence[Question]) -> None:
+    def expect(self, keys: Iterable[str]) -> None:
+        """Have the next fetch bring these keys too, if it has room."""
+        # An answer has its keys before its pages. After large values, a page that is needed would never come.
+        if self._may_prefetch and not self._was_cut:
+            self.expected += keys
+
+    def give_up_prefetching(self) -> bool:
+        """After a refused fetch: returns whether it had expected keys, to which the client may have no right."""
+        if not self.expected:
+            return False
+        self.expected, self._may_prefetch = [], False
+        return True
+
+    def require(self, questions: Sequence[Question]) -> None:
         """Miss all of these at once that are not known."""
         while questions := [question for question in questions if question not in self._known]:
             for question in questions:
@@ -83,7 +110,7 @@ class Snapshot:
 
     def _answer(self, question: Question) -> Any:
         if question not in self._known:
-            self._require([question])
+            self.require([question])
         self.used.add(question)
         return self._known[question]
 
@@ -93,7 +120,9 @@ class Snapshot:
         new.update(zip(query.pages, answer.pages, strict=False))
         new.update(zip(query.counts, answer.counts, strict=False))
         self.missed.clear()
-        guessed_right = not any(row[1] for key, row in new.items() if key in self.guessed)
+        self.expected.clear()
+        self._was_cut = len(answer.pages) < len(query.pages)
+        guessed_right = not any(new[key][1] for key in self.guessed if key in new)
         if answer.revision == self.revision:
             self._known.update(new)
             return guessed_right
@@ -102,7 +131,8 @@ class Snapshot:
 
     def committed(self, validated: Iterable[str], pending: Pending, revision: int) -> None:
         """Move to the revision of a commit. The keys that it has validated or set are known there."""
-        self._known = {key: self._known[key] for key in validated}
+        known = self._known
+        self._known = {key: known[key] for key in validated if key in known}
         self.revision = revision
         for key, write in pending.writes.items():
             if isinstance(write, int) or key in pending.appended:
@@ -127,11 +157,13 @@ class Snapshot:
     def forget_runs(self) -> None:
         """Begin anew to note what is used, guessed and missed."""
         self.used, self.guessed, self.missed = set(), set(), []
+        self.expected = []
+        self.attempt += 1
 
 
 def is_long_scan(question: Question) -> bool:
     """Whether a scan has gone on until its pages have the full size."""
-    return not isinstance(question, str) and question[-1] == LIST_LIMIT_MAX
+    return not isinstance(question, str) and question[-1] == FULL_PAGE_ROWS
 
 
 def fetch_of(questions: Iterable[Question], revision: int | None) -> Fetch:

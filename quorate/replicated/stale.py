@@ -16,10 +16,11 @@ from typing import Final, TypeVar
 from quorate.client import Client
 from quorate.errors import Compacted
 from quorate.internals import copies_of
-from quorate.key_value import result_of
+from quorate.key_value import check_key, result_of
 from quorate.replicated.client_loop import submit, wait_for
 from quorate.replicated.excerpt import Excerpt, Miss
 from quorate.replicated.local_copy import View, load, open_view
+from quorate.replicated.snapshot import fetch_of
 from quorate.replicated.transaction import Transaction
 from storage.kv.commit_protocol import Fetch, Fetched, Rows
 from storage.kv.keys import key_bytes
@@ -92,8 +93,19 @@ class _FetchingSource:
         self._excerpt = excerpt
         self._last = excerpt
         """What was fetched last: a query often tests for a row and then reads it."""
+        self._required: dict[str, bytes | None] = {}
+
+    def require(self, keys: list[str]) -> None:
+        """Fetch together those of these keys that the excerpt lacks."""
+        for key in keys:
+            check_key(key)
+        while keys := [key for key in keys if key not in self._required and not self._excerpt.knows(key)]:
+            request = fetch_of(keys, self._excerpt.revision)
+            self._required.update(zip(request.keys, (row[0] for row in self._fetch(request).rows), strict=False))
 
     def get(self, key: str) -> bytes | None:
+        if key in self._required:
+            return self._required[key]
         for excerpt in (self._excerpt, self._last):
             with suppress(Miss):
                 return excerpt.get(key)
@@ -126,7 +138,7 @@ class _FetchingSource:
 def excerpt_of(request: Fetch, fetched: Fetched) -> Excerpt:
     """What an answer shows of the store."""
     excerpt = Excerpt(fetched.revision)
-    for key, (value, _) in zip(request.keys, fetched.rows, strict=True):
+    for key, (value, _) in zip(request.keys, fetched.rows, strict=False):  # a large answer ends early
         excerpt.set_row(key_bytes(key), value)
     for (start, end, reverse, _), (rows, has_more) in zip(request.pages, fetched.pages, strict=True):
         span = key_bytes(start), key_bytes(end)

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import secrets
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import tee
-from typing import Final, Protocol, TypeAlias
+from operator import itemgetter
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from quorate.key_value import check_key, checked_put, exception_of, refuse
 from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, Write
@@ -20,8 +21,18 @@ from storage.kv.protocol import LIST_LIMIT_MAX, Failed, encode
 from transport.client.errors import TooLarge
 from transport.limits import COMMAND_BYTES_MAX
 
+if TYPE_CHECKING:
+    from quorate.replicated.guesses import Guesses
+
+FULL_PAGE_ROWS: Final = 1_024
+"""The pages of a scan grow to this size. A first page is always smaller."""
 _FIRST_PAGE_ROWS: Final = 32
 _PAGE_GROWTH: Final = 8
+_PAGED_BYTES_MAX: Final = 32 << 20
+_PAGED_ROW_BYTES: Final = 256
+"""About what a row takes in memory beside its value."""
+_PAGED_SPANS_MAX: Final = 4
+_UNKNOWN: Final[Any] = object()
 _PROVISIONAL: Final = "\U0010ffff" + secrets.token_hex(7) + "-"
 """Marks the key of an appended row until the store names it. It is random, so that no stored key is the same,
 and has as many bytes as the revision that takes its place."""
@@ -61,21 +72,58 @@ class Pending:
         self.writes: dict[str, Write] = {}
         self.appended: dict[str, str] = {}
         """The prefix of each provisional key."""
+        self.absent: set[str] = set()
+        """The keys that those transactions have guessed to be absent from the store."""
 
     def order(self, row: tuple[str, object]) -> tuple[bool, str]:
         """The sort key of a row. Appended rows come after all others, whatever keys those have."""
         return row[0] in self.appended, row[0]
 
 
-class Transaction:
-    """Reads see its own writes, then the pending writes of earlier transactions, then the source."""
+class Pages:
+    """The latest pages that a run's scans have brought. They also answer for single keys."""
 
-    def __init__(self, source: Source, pending: Pending | None = None) -> None:
+    def __init__(self) -> None:
+        self.rows: dict[str, bytes] = {}
+        self._spans: list[Range] = []
+        """Ranges of which every row is in `rows`."""
+        self._size = 0
+
+    def add(self, rows: list[tuple[str, bytes]], span: Range) -> None:
+        """Keep a page, which has all rows of the span."""
+        if self._size > _PAGED_BYTES_MAX:
+            self.rows, self._spans, self._size = {}, [], 0
+        self.rows.update(rows)
+        self._size += _PAGED_ROW_BYTES * len(rows) + sum(map(len, map(itemgetter(1), rows)))
+        # U+FFFD may stand for any byte, so the store can sort such a key elsewhere than Python does.
+        if "\ufffd" not in span[0] + span[1]:
+            self._spans = _joined([*self._spans[-_PAGED_SPANS_MAX:], span])
+
+    def get(self, key: str) -> bytes | None:
+        """The value of a key, None if it is absent, or else _UNKNOWN."""
+        value = self.rows.get(key, _UNKNOWN)
+        if value is _UNKNOWN and "\ufffd" not in key and any(start <= key < end for start, end in self._spans):
+            return None
+        return value
+
+
+class Transaction:
+    """Reads see its own writes, then the pending writes of earlier transactions, then the source.
+
+    guesses: given if the source is a client's snapshot, for which each missing key costs a request.
+    """
+
+    def __init__(self, source: Source, pending: Pending | None = None, guesses: Guesses | None = None) -> None:
         self._source = source
         self.pending = pending or Pending()
+        self.guesses = guesses
         self.writes: dict[str, Write] = {}
-        self.read_keys: set[str] = set()
+        self.read: dict[str, bytes | None] = {}
+        """The single keys that it has read or guessed, with their values."""
+        self.read_keys = self.read.keys()
         self.guessed: set[str] = set()
+        """The keys that it has set, and taken to be new. The method has not seen that."""
+        self.pages: Pages | None = None
         self.read_spans: list[Range] = []
         self.counted: list[Range] = []
         self.scanned: set[str] = set()
@@ -103,9 +151,28 @@ class Transaction:
         if key in self.pending.writes:
             self.saw_pending = True
         elif key not in self.writes:
-            return self._read(key)
+            value = self._read(key)
+            if value is None and self.guesses and key in self.guesses.shown:
+                self.guesses.note_use(key)
+            return value
         write = self._written(key)
         return _sum(key, self._read(key), write) if isinstance(write, int) else write
+
+    def has(self, key: str) -> bool:
+        """Whether a key exists."""
+        if key in self.scanned and key not in self.writes and key not in self.pending.writes:
+            return True
+        return self.get(key) is not None
+
+    def lacks(self, key: str) -> bool:
+        """Whether a client's snapshot would have to fetch this key for `get`."""
+        if self.guesses is None or self.guesses.snapshot.knows(key):
+            return False
+        return key not in self.writes and key not in self.pending.writes and not self._has_stored(key)
+
+    def require(self, keys: Iterable[str]) -> None:
+        """Have a remote source fetch these keys together. They do not count as read."""
+        self._require([key for key in keys if key not in self.writes and key not in self.pending.writes])
 
     def replaced(self, keys: Sequence[str]) -> dict[str, bytes | None]:
         """The old values of keys that are about to be set. They must not be shown to the method.
@@ -113,22 +180,21 @@ class Transaction:
         A remote source may guess that a key is new, and the commit checks that. A fetch would not help a method that
         makes up another key in each run.
         """
-        if guess_absent := getattr(self._source, "guess_absent", None):
-            unwritten = [key for key in keys if key not in self.writes and key not in self.pending.writes]
-            self.guessed.update(guess_absent(unwritten))
+        if self.guesses:
+            self.guessed.update(self.guesses.snapshot.guess_absent([*filter(self.lacks, keys)]))
         return {key: self.get(key) for key in keys if key not in self.guessed}
 
-    def scan(self, start: str, end: str, reverse: bool = False) -> Iterator[tuple[str, bytes]]:
+    def scan(self, start: str, end: str, reverse: bool = False, wanted: int = 0) -> Iterator[tuple[str, bytes]]:
         """The rows of a range that exist both when the scan begins and when it gets to them, in order.
 
-        Only the part that is consumed counts as read.
+        Only the part that is consumed counts as read. wanted: how many rows that will be, if it is known.
         """
         if start >= end:
             return
         for bound in (start, end):
             if len(bound) > _SHORT_KEY:
                 check_key(bound.removesuffix("\0"))
-        rows = self._candidates(start, end, reverse=reverse)
+        rows = self._candidates(start, end, wanted, reverse=reverse)
         place, previous = len(self.read_spans), None
         self.read_spans.append((start, start))
         for key, stored in rows:
@@ -152,12 +218,26 @@ class Transaction:
         """How many rows a range has."""
         if start >= end:
             return 0
+        written = self._written_in(start, end)
+        stored = written.difference(self.pending.appended, self.scanned)
+        if self.guesses:
+            self.read.update(dict.fromkeys(self.guesses.share(stored & self.pending.absent)))
+        if stored:
+            self._require([*stored], (start, end))
         count = self._source.count(start, end)
         self.counted.append((start, end))
-        for key in self._written_in(start, end):
-            existed = key in self.scanned or (key not in self.pending.appended and self._read(key) is not None)
+        for key in written:
+            existed = self._read(key) is not None if key in stored else key in self.scanned
             count += (self._written(key) is not None) - existed
         return count
+
+    def lacking_for_count(self, prefix: str) -> list[str]:
+        """The keys that it has written under a prefix, and that a client's snapshot would have to fetch for `count`."""
+        if self.guesses is None:
+            return []
+        unread = self.writes.keys() - self.read_keys - self.scanned
+        knows = self.guesses.snapshot.knows
+        return [key for key in unread if key.startswith(prefix) and not knows(key) and not self._has_stored(key)]
 
     def put(self, key: str, value: bytes) -> None:
         """Set a key."""
@@ -187,13 +267,29 @@ class Transaction:
     def keep(self) -> None:
         """Add its writes to the pending ones."""
         self.pending.writes.update(self.writes)
+        if self.guesses:
+            self.pending.absent.update(self.guesses.shown)
+
+    def _has_stored(self, key: str) -> bool:
+        """Whether `_read` needs no source."""
+        return key in self.read or (self.pages is not None and self.pages.get(key) is not _UNKNOWN)
+
+    def _require(self, keys: list[str], *counts: Range) -> None:
+        if require := getattr(self._source, "require", None):
+            require([*counts, *(key for key in keys if not self._has_stored(key))])
 
     def _read(self, key: str) -> bytes | None:
+        if key in self.read:
+            return self.read[key]
         # Some sources know that an overlong key is absent, but a call must end alike on all of them.
         if len(key) > _SHORT_KEY:
             check_key(key)
-        value = self._source.get(key)
-        self.read_keys.add(key)
+        value = _UNKNOWN if self.pages is None else self.pages.get(key)
+        if value is _UNKNOWN:
+            value = self._source.get(key)
+        elif key in self.scanned:
+            return value
+        self.read[key] = value
         return value
 
     def _written(self, key: str) -> Write:
@@ -205,11 +301,11 @@ class Transaction:
         self.saw_pending |= bool(earlier)
         return earlier | {key for key in self.writes if start <= key < end}
 
-    def _candidates(self, start: str, end: str, *, reverse: bool) -> _Candidates:
+    def _candidates(self, start: str, end: str, wanted: int, *, reverse: bool) -> _Candidates:
         """The stored rows and the written keys of a range in order. A key that is both comes twice."""
         rows = self._cursors.get((start, end, reverse))
         if rows is None:
-            rows = self._stored(start, end, reverse=reverse)
+            rows = self._stored(start, end, wanted, reverse=reverse)
             if not (written := [(key, None) for key in self._written_in(start, end)]):
                 return rows
             written.sort(key=self.pending.order, reverse=reverse)
@@ -240,28 +336,42 @@ class Transaction:
         if self._cursors:
             self._cursors = {span: rows for span, rows in self._cursors.items() if not span[0] <= key < span[1]}
 
-    def _stored(self, start: str, end: str, *, reverse: bool) -> Iterator[tuple[str, bytes]]:
-        limit = _FIRST_PAGE_ROWS
+    def _stored(self, start: str, end: str, wanted: int, *, reverse: bool) -> Iterator[tuple[str, bytes]]:
+        limit = min(max(wanted, _FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
         while True:
             rows, has_more = self._source.page(start, end, reverse, limit)
+            span = start, end
+            if has_more:
+                edge = rows[-1][0] if reverse else rows[-1][0] + "\0"
+                span, (start, end) = ((edge, end), (start, edge)) if reverse else ((start, edge), (edge, end))
+            self.pages = self.pages or Pages()
+            self.pages.add(rows, span)
             yield from rows
             if not has_more:
                 return
-            start, end = (start, rows[-1][0]) if reverse else (rows[-1][0] + "\0", end)
-            limit = min(limit * _PAGE_GROWTH, LIST_LIMIT_MAX)
+            limit = min(limit * _PAGE_GROWTH, FULL_PAGE_ROWS)
 
 
 def encode_commit(runs: Sequence[Transaction], source: Source, revision: int, ticket: Ticket | None = None) -> bytes:
     """The command that validates the reads of these runs and makes the writes that they kept. Raises TooLarge."""
     commit, pending = Commit(revision, ticket=ticket), runs[0].pending
-    scanned = {key for run in runs for key in run.scanned}
-    for key in {key for run in runs for key in run.read_keys} - scanned:
-        (commit.absent if source.get(key) is None else commit.present).append(key)
-    commit.absent.extend({key for run in runs for key in run.guessed}.difference(commit.absent))
-    ordered = sorted(scanned)
-    for start, end in _joined([span for run in runs for span in run.read_spans]):
-        commit.scans.append((start, end, bisect_left(ordered, end) - bisect_left(ordered, start)))
-    for start, end in {span for run in runs for span in run.counted}:
+    scanned, present, absent = set[str](), set[str](), set[str]()
+    spans, counted = list[Range](), set[Range]()
+    for run in runs:
+        # After a wrong guess a key is both present and absent, and the commit loses.
+        for key, stored in run.read.items():
+            (absent if stored is None else present).add(key)
+        absent |= run.guessed
+        scanned |= run.scanned
+        spans += run.read_spans
+        counted.update(run.counted)
+    commit.present.extend(present - scanned)
+    commit.absent.extend(absent)
+    if spans:
+        ordered = sorted(scanned)
+        for start, end in _joined(spans):
+            commit.scans.append((start, end, bisect_left(ordered, end) - bisect_left(ordered, start)))
+    for start, end in counted:
         commit.counts.append((start, end, source.count(start, end)))
     commit.writes.update(pending.writes)
     for key, prefix in pending.appended.items():

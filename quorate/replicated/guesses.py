@@ -1,0 +1,164 @@
+"""Takes keys that a method makes up, such as a `uuid4()`, to be absent, and confirms that before the call ends.
+
+No fetch helps with such a key: the next run makes up another. A place in a method is *trusted* to make up keys once two
+runs of one call have read the same, and have then asked there for different keys, of which the first was absent.
+
+A commit validates the guesses of the runs in it. A run that writes nothing is held until a fetch has confirmed them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+from quorate.key_value import check_key
+from quorate.replicated.snapshot import Snapshot
+from quorate.replicated.transaction import Pending, Restart, Transaction
+from storage.kv.commit_protocol import ROWS_WRITTEN_MAX
+
+_USES_MAX: Final = 4 * ROWS_WRITTEN_MAX
+_PROOFS_AFTER_ERROR: Final = 32
+"""A method that draws keys of which many exist would see too few of them, if each wrong guess made it draw again."""
+
+
+class Trust:
+    """What one place in a method has shown about the keys that it asks for."""
+
+    def __init__(self) -> None:
+        self.proofs_needed = 1
+
+    def lose(self) -> None:
+        """Note that one of its keys existed."""
+        self.proofs_needed = _PROOFS_AFTER_ERROR
+
+
+class _Past(NamedTuple):
+    """What a run has read. Rows of ranges are not compared, so with any range the revision must be the same too."""
+
+    values: list[bytes | None]
+    ranges: list[tuple[str, str]]
+    revision: int | None
+
+
+class Guesses:
+    """The guesses of one run. earlier: those of the call's last run."""
+
+    def __init__(self, snapshot: Snapshot, earlier: Guesses | None, *, is_allowed: bool) -> None:
+        self.snapshot = snapshot
+        self._is_allowed = is_allowed and snapshot.may_guess
+        self.revision, self.attempt = snapshot.revision, snapshot.attempt
+        self.shown: dict[str, Trust | None] = {}
+        """The keys that the method was told are absent."""
+        self._uses = 0
+        self.past: _Past | None = None
+        """What the run had read when it was stopped."""
+        self._declined: tuple[Trust, Sequence[str]] | None = None
+        """The last keys about which it did not guess."""
+        self._earlier_past = earlier.past if earlier else None
+        self._earlier_declined = earlier._declined if earlier else None
+
+    def retraces(self, run: Transaction) -> bool:
+        """Whether the run has read just what the call's last run had read when that was stopped."""
+        earlier = self._earlier_past
+        return earlier is not None and len(earlier.values) == len(run.read) and earlier == self.past_of(run)
+
+    def past_of(self, run: Transaction) -> _Past | None:
+        """None if it depends on other calls of the batch."""
+        ranges = run.read_spans + run.counted
+        return None if run.saw_pending else _Past([*run.read.values()], ranges, self.revision if ranges else None)
+
+    def is_trusted(self, run: Transaction, trust: Trust, keys: Sequence[str]) -> bool:
+        """Whether to guess about these keys, which the run lacks at the place that has this trust."""
+        snapshot = self.snapshot
+        if trust.proofs_needed and self._earlier_declined and self._earlier_declined[0] is trust:
+            fetched = self._earlier_declined[1]
+            if all(map(snapshot.knows, fetched)) and self.retraces(run):
+                if any(map(snapshot.exists, fetched)):
+                    trust.lose()
+                else:
+                    trust.proofs_needed -= 1
+        self._declined = trust, keys
+        return not trust.proofs_needed and self._is_allowed
+
+    def make(self, run: Transaction, trust: Trust, keys: Sequence[str]) -> None:
+        """Have the run read these keys as absent."""
+        for key in keys:
+            check_key(key)
+        self._declined = None
+        self.snapshot.guessed.update(keys)
+        self.shown.update(dict.fromkeys(keys, trust))
+        run.read.update(dict.fromkeys(keys))
+
+    def note_use(self, key: str) -> None:
+        """Count a look at a guessed key. A method that draws keys until one exists would never end."""
+        self._uses += 1
+        if self._uses > _USES_MAX:
+            if trust := self.shown[key]:
+                trust.lose()
+            self.snapshot.missed.append(key)
+            raise Restart
+
+    def share(self, keys: set[str]) -> set[str]:
+        """Take on guesses of an earlier call in the batch; returns the keys."""
+        self.shown = dict.fromkeys(keys) | self.shown if keys else self.shown
+        return keys
+
+    def is_refuted(self) -> bool:
+        """Whether a guess is known to be wrong. Its place is then not trusted any more."""
+        wrong = [trust for key, trust in self.shown.items() if self.snapshot.exists(key)]
+        for trust in filter(None, wrong):
+            trust.lose()
+        return bool(wrong)
+
+
+class Trail:
+    """What one run of a call leaves to the next."""
+
+    def __init__(self) -> None:
+        self.is_in_vain = False
+        """Whether the last run was stopped with no more read than the one before it."""
+        self._may_guess = True
+        self._last: Guesses | None = None
+        self._held: tuple[Transaction, Any, BaseException | None] | None = None
+
+    def resume(self, snapshot: Snapshot) -> tuple[Transaction, Any, BaseException | None] | None:
+        """The held run with its value and its error, unless the method has to run again."""
+        held, last, self._held = self._held, self._last, None
+        if last is None or not last.shown or last.is_refuted() or held is None or last.snapshot is not snapshot:
+            return None
+        run = held[0]
+        has_only_guessed = len(run.read) == len(last.shown) and not (run.read_spans or run.counted)
+        return (
+            held if has_only_guessed or (last.revision, last.attempt) == (snapshot.revision, snapshot.attempt) else None
+        )
+
+    def begin(self, snapshot: Snapshot, pending: Pending) -> Transaction:
+        """The transaction of the next run."""
+        self._last = Guesses(snapshot, self._last, is_allowed=self._may_guess)
+        return Transaction(snapshot, pending, self._last)
+
+    def stop(self, run: Transaction) -> bool:
+        """Note that the run has missed a row; returns False, as `confirm` does for such a run."""
+        assert self._last
+        self.is_in_vain = self._last.retraces(run)
+        self._last.past = self._last.past_of(run)
+        return False
+
+    def give_up_guessing(self) -> bool:
+        """Have the call guess no more; returns whether its last run did. A refusal may be due to a wrong guess."""
+        has_guessed = self._may_guess and self._last is not None and bool(self._last.shown)
+        self._may_guess = False
+        return has_guessed
+
+    def confirm(self, run: Transaction, value: Any, error: BaseException | None) -> bool:
+        """Whether a finished run may go on to its commit or its caller. If not, its guesses count as missed."""
+        guesses = run.guesses
+        if guesses is None or not guesses.shown or run.writes or run.saw_pending:
+            return True
+        snapshot = guesses.snapshot
+        if doubtful := [key for key in guesses.shown if not snapshot.knows(key) or snapshot.exists(key)]:
+            snapshot.missed += doubtful
+            self._held, self.is_in_vain = (run, value, error), False
+            return False
+        snapshot.used.update(guesses.shown)
+        return True

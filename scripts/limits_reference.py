@@ -213,6 +213,12 @@ SECTIONS: Final = {
         Limit("the size of all local copies", _size, "quorate.replicated.local_copy COPIES_BYTES_MAX", "fetched again"),
         Limit("reservations at one instance", _count, "storage.kv.reservations RESERVATIONS_MAX", "they try again"),
         Limit(
+            "rows and ranges in one reservation",
+            _count,
+            "storage.kv.reservations RESERVED_RANGES_MAX",
+            "the closest are joined, with the rows between them",
+        ),
+        Limit(
             "a reservation after a conflict, in ms",
             _count,
             "storage.kv.reservations HOLD_MAX_MS",

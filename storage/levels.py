@@ -47,6 +47,7 @@ NEW_AT: Final = {
         "repairs that count a copy and its descendants as one witness",
         "queues that append after restored items",
         "final backups",
+        "reservations of only the contested rows",
     ),
 }
 """What users gain with each level, as `status` says it."""

@@ -11,7 +11,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Final
 
-from quorate.errors import Compacted, Conflict, StoreFull
+from quorate.errors import Compacted, StoreFull
 from quorate.replicated.call import Call
 from quorate.replicated.contention import Contention
 from quorate.replicated.costs import traced_for
@@ -34,7 +34,7 @@ class Batch:
 
     def __init__(self, link: Link, cache: Cache, calls: list[Call]) -> None:
         self._link, self._cache, self._snapshot, self._calls = link, cache, cache.snapshot, calls
-        self._fetcher, self._contention = Fetcher(link, cache), Contention(cache.contender)
+        self._fetcher, self._contention = Fetcher(link, cache), Contention(link, cache.contender, cache.snapshot)
         self._must_refresh = False
         self._fetch_error: BaseException | None = None
 
@@ -73,9 +73,9 @@ class Batch:
         return [call for call in self._calls if not call.is_over]
 
     def _calls_in_time(self) -> list[Call]:
-        """End the calls that are late. One that was turned back ends a little early, while its outcome is certain."""
+        """End the calls that are late."""
         for call in self._calls:
-            if not call.is_over and call.time_left <= call.was_turned_back * call.timeout_s / 10:
+            if not call.is_over and call.time_to_try <= 0:
                 call.end_as_late()
         return self._open_calls()
 
@@ -106,9 +106,11 @@ class Batch:
     async def _attempt(self) -> None:
         began = monotonic()
         self._fetch_error = None
-        self._fetcher.begin_attempt(self._open_calls())
-        if self._must_refresh:
+        is_current = self._contention.begin_attempt()
+        self._fetcher.begin_attempt(self._open_calls(), is_current=is_current)
+        if self._must_refresh and not is_current:
             await self._fetcher.fetch(self._open_calls())
+            self._contention.note_refresh()
             self._snapshot.forget_runs()
         self._snapshot.may_guess = self._contention.may_guess
         self._must_refresh = True
@@ -238,8 +240,4 @@ class Batch:
             return
         for call in calls:
             call.is_sent, call.was_turned_back = False, True
-        if not result.is_blocked:
-            why = "other writers kept changing what this call read: read fewer rows, or try again; nothing was written"
-            self._contention.lose(self._open_calls(), Conflict(why, snapshot.revision))
-        if (wait_s := self._contention.wait_s(result)) > 0:
-            await self._link.sleep(wait_s)
+        await self._contention.after_loss(calls, result)

@@ -19,6 +19,7 @@ from quorate.errors import Conflict, LeaseLost
 from quorate.replicated.guesses import Trail
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending, Restart, Transaction
+from storage.kv.protocol import shown
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown
 from transport.util.interrupts import is_from_signal, is_thrown_in
 
@@ -133,6 +134,11 @@ class Call:
         return self._limit - self._clock.now()
 
     @property
+    def time_to_try(self) -> float:
+        """How much longer a batch may try it. One that was turned back ends early, while its outcome is certain."""
+        return self.time_left - self.was_turned_back * self.timeout_s / 10
+
+    @property
     def deadline(self) -> float:
         """When its time is over, if it only waits from here on."""
         return monotonic() + self.time_left
@@ -141,6 +147,11 @@ class Call:
     def is_overdue(self) -> bool:
         """Whether it has taken longer than its timeout, its runs included."""
         return monotonic() > self.began + self.timeout_s
+
+    @property
+    def contested_rows(self) -> str:
+        """What it lost over, for a message."""
+        return shown(self.contested) if self.contested else "its rows"
 
     # --- for its batch ------------------------------------------------------------------------------------------------
 
@@ -201,8 +212,8 @@ class Call:
         if self.is_sent:
             error = OutcomeUnknown(f"{what}, and its commit has no answer: it may have been applied or not")
         elif self.was_turned_back:
-            why = f"other writers kept changing or reserving {self.contested or 'its rows'}"
-            error = Conflict(f"{what}, and {why}: read fewer rows, or try again; nothing was written", 0)
+            why = f"other writers kept changing or reserving {self.contested_rows}, and may be slow or paused"
+            error = Conflict(f"{what}: {why}. Read fewer rows, or try again; nothing was written", 0)
         else:
             error = NoLeader(f"{what} on the cluster or on earlier calls: try again; nothing was written")
         self.end(error=error)

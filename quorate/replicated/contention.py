@@ -1,51 +1,105 @@
-"""What a client does when other writers change the rows of its calls: it reserves, waits, and at last gives up."""
+"""What a client does when other writers change the rows of its calls: it reserves, waits, and at last gives up.
+
+The store tells a loser when its reservation begins (storage/kv/reservations.py). That time leaves each rival a run of
+commits, which a rival may not need. So the loser looks at the queue while it waits, the more often the nearer it is to
+the head. At the head it goes on as soon as the contested rows stand still. An attempt that comes too early only loses.
+"""
 
 from __future__ import annotations
 
 import secrets
+from itertools import takewhile
+from math import inf
+from time import monotonic
 from typing import Final
 
+from quorate.errors import Conflict
 from quorate.replicated.call import Call
-from storage.kv.commit_protocol import Retry, Ticket
+from quorate.replicated.links import Link, decoded
+from quorate.replicated.snapshot import Question, Snapshot, fetch_of
+from storage.kv.commit_protocol import Fetched, Range, Retry, Ticket
+from storage.kv.protocol import encode
+from storage.kv.reservations import Reservations, joined, overlaps
 from transport.client.errors import ClientError
+from transport.protocol import ForStore
 
 _LOSSES: Final = 8
 """A call gives up once it has lost so often and its time is over."""
 _GUESSES: Final = 3
 """After so many losses a batch fetches the rows that it replaces."""
 _HOLD_MS: Final = 100
+_STEP_MIN_S: Final = 0.004
+_STEPS_FOR_RUN: Final = 3
+_STEPS_FOR_CALL: Final = 1.25
+"""How many commits' time a loser sleeps for each rival ahead: one that may have a run, and one that cannot."""
+_WATCHED: Final = 32
+"""How many of its keys and ranges a loser looks at, once no more than _NEAR rivals are ahead."""
+_NEAR: Final = 2
 
 
 class Contender:
     """One client of one instance, as the store's reservations know it."""
 
     def __init__(self, scope: str) -> None:
-        self._reservations_key = scope + "~turns"
-        self._owner = secrets.randbits(53)
+        self.reservations_key = scope + "~turns"
+        self.owner = secrets.randbits(53)
         self.commit_s = 0.0
         """How long a commit usually takes."""
+        self.is_in_run = False
+        """Whether it has waited for its rows, and committed without a break or a loss since."""
+        self._committed_at = -inf
+
+    @property
+    def step_s(self) -> float:
+        """The time in which a busy rival surely commits again."""
+        return max(self.commit_s, _STEP_MIN_S)
+
+    @property
+    def has_just_committed(self) -> bool:
+        """Whether it calls without a break."""
+        return monotonic() - self._committed_at < self.step_s / 2
 
     def note_commit(self, took_s: float) -> None:
         """Follow the duration of commits. One that waited for an election counts little."""
+        self._committed_at = monotonic()
         self.commit_s = min(took_s, 1.25 * self.commit_s) if self.commit_s else min(took_s, _HOLD_MS / 1_000)
 
     def ticket(self, hold_ms: int) -> Ticket:
         """What asks for a reservation of this length, or gives one up if that is 0."""
-        return Ticket(self._reservations_key, self._owner, hold_ms, round(1_000 * self.commit_s))
+        return Ticket(self.reservations_key, self.owner, hold_ms, round(1_000 * self.commit_s))
+
+    def place(self, calls: list[Call], stored: bytes) -> tuple[int, list[Range]]:
+        """How many rivals of these calls are ahead in the stored queue, and what is contested."""
+        queue = Reservations.decoded(stored)
+        own = [span for one in queue if one.owner == self.owner for span in one.ranges]
+        wanted = joined([*own, *(_range_of(key) for call in calls for key in call.transaction.writes)])
+        ahead = takewhile(lambda one: one.owner != self.owner, queue)
+        shared = [[span for span in one.ranges if overlaps(wanted, *span)] for one in ahead]
+        return sum(map(bool, shared)), own or joined(span for spans in shared for span in spans)
 
 
 class Contention:
     """The losses of one batch."""
 
-    def __init__(self, contender: Contender) -> None:
-        self._contender = contender
+    def __init__(self, link: Link, contender: Contender, snapshot: Snapshot) -> None:
+        self._link, self._contender, self._snapshot = link, contender, snapshot
         self._losses = 0
+        self._losers: list[Call] = []
+        self._is_eager = not contender.has_just_committed
+        self._has_waited = False
+        contender.is_in_run &= not self._is_eager
+        self._is_current = contender.is_in_run
         self.has_reservation = False
 
     @property
     def may_guess(self) -> bool:
         """Whether a run may take a row that it replaces to be absent."""
         return self._losses < _GUESSES
+
+    def begin_attempt(self) -> bool:
+        """Returns whether the snapshot is most likely current, so that a commit can do without a fetch."""
+        is_current, self._is_current = self._is_current, False
+        return is_current
 
     def ticket(self, took_s: float) -> Ticket:
         """The ticket of a commit whose calls took so long to run."""
@@ -60,17 +114,115 @@ class Contention:
         """Take in the result of a commit."""
         self._contender.note_commit(took_s)
         self.has_reservation = isinstance(result, Retry)
+        self._contender.is_in_run = not self.has_reservation and (self._has_waited or self._contender.is_in_run)
         if not self.has_reservation:
             self._losses = 0
 
-    def wait_s(self, retry: Retry) -> float:
-        """How long to wait before the next attempt. The wait began when the leader took the commit."""
-        return retry.wait_ms / 1_000 - self._contender.commit_s / 2
+    def note_refresh(self) -> None:
+        """Find the contested keys in what the first fetch after a loss has changed."""
+        losers, self._losers = self._losers, []
+        _note_contested(losers, joined(map(_range_of, self._snapshot.changed)))
 
-    def lose(self, calls: list[Call], error: ClientError) -> None:
-        """Count a loss, and end with this error the calls that give up."""
+    def lose(self, calls: list[Call], error: ClientError | None = None) -> None:
+        """Count a loss, and end the calls that give up: with this error, or else the contested ones with a Conflict."""
         self._losses += 1
         for call in calls:
             call.losses += 1
-            if self._losses >= _LOSSES and call.is_overdue:
-                call.end(error=error)
+        if self._losses < _LOSSES:
+            return
+        for call in calls if error else [call for call in calls if call.contested] or calls:
+            if call.is_overdue:
+                why = f"other writers kept changing {call.contested_rows}: read fewer rows, or try again"
+                call.end(error=error or Conflict(f"{why}; nothing was written", self._snapshot.revision))
+
+    async def after_loss(self, calls: list[Call], retry: Retry) -> None:
+        """Wait until the next attempt is due, or until one of these calls is late or turns out not to be contested."""
+        self._losers = calls
+        if not retry.is_blocked:
+            self.lose(calls)
+        if not retry.wait_ms:
+            return
+        self._has_waited = True
+        # The wait began when the leader took the commit.
+        due = monotonic() + retry.wait_ms / 1_000 - self._contender.commit_s / 2
+        wait = _Wait(self._contender.step_s, due, is_blocked=retry.is_blocked, is_eager=self._is_eager)
+        while calls := [call for call in calls if not call.is_over]:
+            pause_s, is_last = wait.pause()
+            left_s = min(call.time_to_try for call in calls)
+            await self._link.sleep(max(0, min(pause_s, left_s)))
+            if is_last or left_s <= pause_s or await self._look(calls, wait):
+                break
+            if len({bool(call.contested) for call in calls}) > 1:
+                break
+        self._is_eager = monotonic() >= due  # once its reservation has begun, no rival has a run
+
+    async def _look(self, calls: list[Call], wait: _Wait) -> bool:
+        """Fetch the queue, and near its head the rows too; returns whether the calls can go on with those."""
+        snapshot = self._snapshot
+        questions = [*snapshot.used, *snapshot.guessed] if wait.rivals <= _NEAR else []
+        query = fetch_of([self._contender.reservations_key, *questions[:_WATCHED]], None)
+        look = decoded(await self._link.read(ForStore(encode(query))), Fetched)
+        rivals, contested = self._contender.place(calls, look.rows[0][0] or b"")
+        _note_contested(calls, contested)
+        if not wait.note_look(rivals, (look.rows[1:], look.pages, look.counts)):
+            return False
+        snapshot.learn(query, look)
+        snapshot.forget_runs()
+        self._is_current = True
+        return True
+
+
+class _Wait:
+    """When a loser looks at the queue, and when it stops. due: the time that the store has given it.
+
+    An eager client takes its rivals to make single calls, as it does, and so lets none of them have a run.
+    """
+
+    def __init__(self, step_s: float, due: float, *, is_blocked: bool, is_eager: bool) -> None:
+        self._step_s, self._due, self._is_eager = step_s, due, is_eager
+        self.rivals = int(is_blocked or is_eager)
+        """How many are ahead of it. It is a guess until the first look."""
+        self._seen: object = None
+        self._changed_at = monotonic()
+
+    def pause(self) -> tuple[float, bool]:
+        """How long to sleep, and whether an attempt follows instead of a look."""
+        now, step_s = monotonic(), self._step_s
+        left_s, still_s = self._due - now, (now - self._changed_at) / 4
+        if not self.rivals:
+            return (left_s, True) if left_s < 2 * step_s else (step_s, False)
+        pause_s = max((self.rivals - 1) * _STEPS_FOR_CALL * step_s, still_s)
+        if not self._is_eager:
+            pause_s = max(pause_s, min(_STEPS_FOR_RUN * self.rivals * step_s, left_s))
+        # Only an attempt renews its reservation, and finds out that a rival's has run out.
+        left_s += _HOLD_MS / 2_000
+        return min(pause_s, left_s), left_s <= pause_s
+
+    def note_look(self, rivals: int, rows: object) -> bool:
+        """Take in what a look has shown; returns whether the rows are free."""
+        before, self._seen, self.rivals = self._seen, (rivals, rows), rivals
+        if self._seen != before:
+            self._changed_at = monotonic()
+        has_begun = monotonic() > self._due + self._step_s / 2
+        return not rivals and (self._is_eager or has_begun or self._seen == before)
+
+
+def _range_of(question: Question) -> Range:
+    return (question, question + "\0") if isinstance(question, str) else question[:2]
+
+
+def _note_contested(calls: list[Call], contested: list[Range]) -> None:
+    """Tell each call a contested key that it has used itself, or the start of such a range, and the others none."""
+    keys = [_contested_key(call, contested) for call in calls] if contested else []
+    if any(keys):
+        for call, key in zip(calls, keys, strict=True):
+            call.contested = key
+
+
+def _contested_key(call: Call, contested: list[Range]) -> str:
+    run = call.transaction
+    reads = [*map(_range_of, [*run.read_keys, *run.guessed]), *run.read_spans, *run.counted]
+    for spans in (reads, map(_range_of, run.writes)):
+        if keys := {span[0] for span in spans if overlaps(contested, *span)}:
+            return call.contested if call.contested in keys else min(keys)
+    return ""

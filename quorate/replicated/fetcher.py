@@ -109,21 +109,26 @@ class Fetcher:
         """Whether the snapshot was fetched after all calls of the batch began."""
         self.is_unconfirmed = False
         """Whether the snapshot is what the own server had, however old that is."""
-        self._has_own_server = self._may_be_old = False
+        self._has_own_server = self._may_be_old = self._is_current = False
         self._attempts = 0
 
-    def begin_attempt(self, calls: list[Call]) -> None:
-        """Have the next fetch move on. Only the first attempt of commands may read an old state."""
+    def begin_attempt(self, calls: list[Call], *, is_current: bool = False) -> None:
+        """Have the next fetch move on. Only the first attempt of commands may read an old state.
+
+        is_current: whether rivals leave the cached rows alone, so that commands need not fetch them.
+        """
         own = self._cache.own
         if self.is_unconfirmed:
             own.note_loss()
         self._attempts += 1
+        self._is_current = is_current
         self.is_fresh = self.is_unconfirmed = False
         self._has_own_server = self._link.has_own_server()
         self._may_be_old = (
             self._has_own_server
             and self._attempts == 1
             and not any(call.is_query for call in calls)
+            and not is_current
             and own.is_worth_trying()
         )
         if self._has_own_server and self._attempts == 1 and self._snapshot.on_miss and calls:
@@ -143,7 +148,7 @@ class Fetcher:
             # Those that write nothing go into the commit too: to confirm them first would cost the others a trip.
             return any(call.transaction.writes for call in calls)
         is_blind = not (self._snapshot.used or self._snapshot.guessed)
-        is_trusted = self._cache.is_trusted and not self._may_be_old
+        is_trusted = self._is_current or (self._cache.is_trusted and not self._may_be_old)
         return (is_blind or is_trusted) and all(call.transaction.writes for call in calls)
 
     def committed(self, pending: Pending, revision: int) -> None:

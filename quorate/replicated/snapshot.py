@@ -30,6 +30,8 @@ class Snapshot:
         self.used: set[Question] = set()
         self.missed: list[Question] = []
         self.guessed: set[str] = set()
+        self.changed: list[Question] = []
+        """What was used or guessed, and did not hold in the latest answer."""
         self.may_guess = True
         self.expected: list[str] = []
         """Keys that a method may read next. A fetch asks for them last, and no call depends on them."""
@@ -122,12 +124,13 @@ class Snapshot:
         self.missed.clear()
         self.expected.clear()
         self._was_cut = len(answer.pages) < len(query.pages)
-        guessed_right = not any(new[key][1] for key in self.guessed if key in new)
+        self.changed = [key for key in self.guessed if key in new and new[key][1]]
         if answer.revision == self.revision:
             self._known.update(new)
-            return guessed_right
+            return not self.changed
         old, self._known, self.revision = self._known, new, answer.revision
-        return guessed_right and all(old.get(question) == new.get(question) for question in self.used)
+        self.changed += [question for question in self.used if old.get(question) != new.get(question)]
+        return not self.changed
 
     def committed(self, validated: Iterable[str], pending: Pending, revision: int) -> None:
         """Move to the revision of a commit. The keys that it has validated or set are known there."""

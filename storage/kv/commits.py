@@ -27,7 +27,7 @@ from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, p
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.records import revision_of, rows_of, text_rows, value_of
-from storage.kv.reservations import Reservations
+from storage.kv.reservations import Reservations, SpanReservations
 from storage.kv.sorted_map import SortedMap
 from transport import frozen_texts
 
@@ -74,25 +74,26 @@ def fetch(keys: Keyspace, query: Fetch, view: SortedMap | None = None) -> Fetche
     return answer
 
 
-def apply_commit(keys: Keyspace, commit: Commit, *, appends_last: bool) -> Changed | Retry | Failed:
-    """Make all writes of a commit, or none. appends_last: whether the cluster is at level 4 or above."""
+def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Retry | Failed:
+    """Make all writes of a commit, or none, by the rules of the cluster's level."""
     if error := commit_error(commit):
         return error
     revision = keys.revision + 1
-    stems = _stems(keys, commit, revision) if appends_last and commit.appends else {}
+    stems = _stems(keys, commit, revision) if level >= 4 and commit.appends else {}
     if isinstance(stems, Failed):
         return stems
     writes = commit.writes | {
         appended_key(stems.get(prefix, prefix), revision, at): value
         for at, (prefix, value) in enumerate(commit.appends)
     }
-    reservations = Reservations(keys, commit.ticket) if commit.ticket else None
+    reservations = (Reservations if level >= 4 else SpanReservations)(keys, commit.ticket) if commit.ticket else None
     lost = _outdated(keys, commit)
-    if reservations and (blocker := reservations.blocker(writes)):
-        lost += [one for one in _reads(commit) if blocker.overlaps(*one)]
-        return Retry(reservations.book(lost, blocker), is_blocked=True)
+    if reservations and ((blocker := reservations.blocker(writes)) or lost):
+        if level >= 4 and not _can_validate(keys, commit):
+            lost = _changed(keys, commit)  # no writer contests the other reads
+        return Retry(reservations.book(lost, _reads(commit), blocker), is_blocked=blocker is not None)
     if lost:
-        return Retry(reservations.book(lost, None) if reservations else 0)
+        return Retry()
     if error := _write(keys, writes, revision):
         return error
     if reservations:
@@ -196,10 +197,16 @@ def _reads(commit: Commit) -> list[Range]:
 
 def _outdated(keys: Keyspace, commit: Commit) -> list[Range]:
     """The reads of a commit that no longer hold."""
+    return _changed(keys, commit) if _can_validate(keys, commit) else _reads(commit)
+
+
+def _can_validate(keys: Keyspace, commit: Commit) -> bool:
+    """A restore brings back records with old revisions, and counts as a compaction."""
+    return keys.compacted <= commit.revision <= keys.revision
+
+
+def _changed(keys: Keyspace, commit: Commit) -> list[Range]:
     revision, records = commit.revision, keys.records
-    # A restore brings back records with old revisions, and counts as a compaction.
-    if not keys.compacted <= revision <= keys.revision:
-        return _reads(commit)
     changed = [key for key in commit.present if not 0 < revision_of(records.get(key_bytes(key))) <= revision]
     changed += [key for key in commit.absent if records.get(key_bytes(key))]
     lost = [(key, key + "\0") for key in changed]

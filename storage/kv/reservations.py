@@ -1,7 +1,7 @@
 """Reservations for commits that lose a conflict, so that slow clients do not starve and many clients do not thrash.
 
-A loser reserves the range that it lost on, and is told when the reservation begins. From then on, commits that would
-write into the range have to wait, unless they reserved earlier. A reservation ends with its owner's next successful
+A loser reserves the rows that it lost on, and is told when the reservation begins. From then on, commits that would
+write those rows have to wait, unless they reserved earlier. A reservation ends with its owner's next successful
 commit, or by the log's time if the owner has died. Reservations of the same keys begin a little apart, so each winner
 gets a short run of commits while the others sleep.
 
@@ -10,31 +10,39 @@ They are stored as JSON in an ordinary key, which exists only while there are so
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from bisect import bisect_right
+from collections.abc import Collection, Iterable
 from contextlib import suppress
-from typing import Annotated, Final
+from itertools import pairwise
+from operator import itemgetter
+from os.path import commonprefix
+from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, json
 
 from storage.kv.commit_protocol import Range, Ticket
-from storage.kv.keys import key_bytes
+from storage.kv.keys import key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import VALUE_BYTES_MAX
 from storage.kv.records import value_of
 from transport.util.decoding import UNDECODABLE
 
 RESERVATIONS_MAX: Final = 128
+RESERVED_RANGES_MAX: Final = 100
 HOLD_MAX_MS: Final = 10_000
 
 _APART_MS: Final = 20
 _RUN_COMMITS: Final = 12
-_CYCLE_MS: Final = 500
+_HANDOVER_COMMITS: Final = 4
+_CYCLE_MS: Final = 250
 """Many reservations begin closer together, so that all of them come in about this time."""
 _POLL_MS: Final = 5
+_FULL_MS: Final = 500
+"""How long a client waits that finds the queue full, and at most one that is blocked."""
 
 
-class Reservation(Struct, forbid_unknown_fields=True):
-    """One client's claim to a range. An empty range only keeps its place in the queue."""
+class SpanReservation(Struct, forbid_unknown_fields=True):
+    """One client's claim to a range, as level 3 stores it. An empty range only keeps its place in the queue."""
 
     owner: int
     start: str
@@ -42,56 +50,102 @@ class Reservation(Struct, forbid_unknown_fields=True):
     from_ms: Annotated[int, Meta(ge=0)]
     until_ms: int
 
-    def overlaps(self, start: str, end: str) -> bool:
-        """Whether it claims a key of this range."""
-        return max(start, self.start) < min(end, self.end)
+    @property
+    def ranges(self) -> list[Range]:
+        """What it claims, in order and without overlaps."""
+        return [(self.start, self.end)] if self.end else []
 
 
-_decode = json.Decoder(Annotated[list[Reservation], Meta(max_length=RESERVATIONS_MAX)]).decode
+class Reservation(SpanReservation, omit_defaults=True):
+    """A claim of level 4. It may be to some parts of its range only."""
+
+    parts: Annotated[list[Range], Meta(max_length=RESERVED_RANGES_MAX)] = []
+
+    @property
+    def ranges(self) -> list[Range]:
+        """What it claims, in order and without overlaps."""
+        return self.parts or super().ranges
 
 
-class Reservations:
-    """The queue of reservations, as the holder of one ticket sees it."""
+def overlaps(ranges: list[Range], start: str, end: str) -> bool:
+    """Whether these ranges, in order and without overlaps, have a key of that one."""
+    at = bisect_right(ranges, start, key=itemgetter(1))
+    return at < len(ranges) and max(start, ranges[at][0]) < min(end, ranges[at][1])
+
+
+def joined(ranges: Iterable[Range]) -> list[Range]:
+    """The same keys in ranges that are in order and do not overlap."""
+    result: list[Range] = []
+    for start, end in sorted(ranges):
+        if result and start <= result[-1][1]:
+            result[-1] = result[-1][0], max(end, result[-1][1])
+        elif start < end:
+            result.append((start, end))
+    return result
+
+
+class SpanReservations:
+    """The queue of reservations, as the holder of one ticket sees it, by the frozen rules of level 3.
+
+    A reservation is one range, from the lowest contested key to the highest.
+    """
+
+    _kind: type[SpanReservation] = SpanReservation
+    _decoder: json.Decoder[Any] = json.Decoder(Annotated[list[SpanReservation], Meta(max_length=RESERVATIONS_MAX)])
 
     def __init__(self, keys: Keyspace, ticket: Ticket) -> None:
         self._keys, self._ticket, self._key = keys, ticket, key_bytes(ticket.key)
-        self._queue: list[Reservation] = []
+        self._queue: list[SpanReservation] = []
         self._stored = None
         if record := keys.record(self._key):
             self._stored = value_of(record)
             # A reservation far ahead is from another cluster's clock, and came with a restore.
             now, horizon = keys.time_ms, keys.time_ms + 2 * HOLD_MAX_MS
-            with suppress(*UNDECODABLE):
-                self._queue = [one for one in _decode(self._stored) if max(now, one.from_ms) < one.until_ms <= horizon]
+            self._queue = [one for one in self.decoded(self._stored) if max(now, one.from_ms) < one.until_ms <= horizon]
 
-    def blocker(self, written: Collection[str]) -> Reservation | None:
+    @classmethod
+    def decoded(cls, value: bytes) -> list[SpanReservation]:
+        """The reservations in a key's value, also those that have run out. Any other value has none."""
+        queue: list[SpanReservation] = []
+        with suppress(*UNDECODABLE):
+            queue = cls._decoder.decode(value)
+        return queue
+
+    def blocker(self, written: Collection[str]) -> SpanReservation | None:
         """An earlier reservation that has begun and claims one of these keys."""
         for one in self._queue:
             if one.owner == self._ticket.owner:
                 break
-            if one.from_ms <= self._keys.time_ms and any(one.start <= key < one.end for key in written):
-                return one
+            if one.from_ms <= self._keys.time_ms:
+                claimed = self._claimed(one)
+                if any(overlaps(claimed, key, key + "\0") for key in written):
+                    return one
         return None
 
-    def book(self, lost: list[Range], blocker: Reservation | None) -> int:
-        """Reserve these ranges, or widen and renew the ticket's reservation; returns how many ms to wait."""
+    def book(self, lost: list[Range], reads: list[Range], blocker: SpanReservation | None) -> int:
+        """Reserve the reads that were lost, or widen and renew the ticket's reservation; returns the ms to wait."""
         now, ticket = self._keys.time_ms, self._ticket
-        wait_ms = _POLL_MS + min((now - blocker.from_ms) // 4, _CYCLE_MS) if blocker else 0
+        wait_ms = _POLL_MS + min((now - blocker.from_ms) // 4, _FULL_MS) if blocker else 0
         if ticket.hold_ms <= 0:
             return wait_ms
         own = next((one for one in self._queue if one.owner == ticket.owner), None)
         if own and own.end:
-            lost = [*lost, (own.start, own.end)]
-        start, end = min((one[0] for one in lost), default=""), max((one[1] for one in lost), default="")
+            lost = self._widened(own, lost, reads)
+        if blocker:
+            claimed = self._claimed(blocker)
+            lost = lost + [one for one in reads if overlaps(claimed, *one)]
         if own is None:
             if len(self._queue) >= RESERVATIONS_MAX:
-                return _CYCLE_MS
-            rivals = [one.from_ms for one in self._queue if one.overlaps(start, end)]
-            from_ms = min(max(rivals) + self._apart_ms(len(rivals)), now + HOLD_MAX_MS // 2) if rivals else now
-            own = Reservation(ticket.owner, start, end, max(now, from_ms), 0)
+                return _FULL_MS
+            own = self._kind(ticket.owner, "", "", now, 0)
+            self._claim(own, lost)
+            if rivals := [one.from_ms for one in self._queue if any(overlaps(own.ranges, *its) for its in one.ranges)]:
+                own.from_ms = max(now, min(self._begin_ms(rivals), now + HOLD_MAX_MS // 2))
             self._queue.append(own)
+        else:
+            self._claim(own, lost)
         wait_ms = max(wait_ms, own.from_ms - now)
-        own.start, own.end, own.until_ms = start, end, now + wait_ms + min(ticket.hold_ms, HOLD_MAX_MS)
+        own.until_ms = now + wait_ms + min(ticket.hold_ms, HOLD_MAX_MS)
         self._save(self._keys.revision + 1)
         return wait_ms
 
@@ -101,13 +155,79 @@ class Reservations:
             self._queue = [one for one in self._queue if one.owner != self._ticket.owner]
             self._save(revision)
 
-    def _apart_ms(self, rivals: int) -> int:
-        """Time for a run of commits if the queue allows it, and at least for a handover."""
+    def _claimed(self, reservation: SpanReservation) -> list[Range]:
+        return reservation.ranges
+
+    def _widened(self, own: SpanReservation, lost: list[Range], _reads: list[Range], /) -> list[Range]:
+        return lost + own.ranges
+
+    def _claim(self, own: Any, ranges: list[Range]) -> None:
+        own.start, own.end = min((one[0] for one in ranges), default=""), max((one[1] for one in ranges), default="")
+
+    def _begin_ms(self, rivals: list[int]) -> int:
         commit_ms = self._ticket.commit_ms
-        return max(min(max(_APART_MS, _RUN_COMMITS * commit_ms), _CYCLE_MS // rivals), 4 * commit_ms)
+        # Not the constants above: those may be tuned for a new level.
+        return max(rivals) + max(min(max(20, 12 * commit_ms), 500 // len(rivals)), 4 * commit_ms)
 
     def _save(self, revision: int) -> None:
         if not self._queue:
             self._keys.remove(revision, self._key)
         elif (value := json.encode(self._queue)) != self._stored and len(value) <= VALUE_BYTES_MAX:
             self._keys.put(revision, self._key, value)
+
+
+class Reservations(SpanReservations):
+    """The same queue by the rules of level 4: a reservation covers the contested rows, and none between them."""
+
+    _kind = Reservation
+    _decoder = json.Decoder(Annotated[list[Reservation], Meta(max_length=RESERVATIONS_MAX)])
+
+    def _claimed(self, reservation: SpanReservation) -> list[Range]:
+        ranges = reservation.ranges
+        return joined(ranges + [row for one in ranges if (row := self._next_row(*one))])
+
+    def _next_row(self, start: str, end: str) -> Range | None:
+        """The row that has moved up to the head or tail of a prefix, if the rows that were reserved there are gone.
+
+        Without it, a consumer that loses the head of a queue would only ever reserve items that are already taken.
+        """
+        if end == start + "\0" or not start:
+            return None
+        first, last = key_bytes(start), key_bytes(end)
+        if last.startswith(first):
+            pairs = self._keys.records.pairs(first, prefix_span(first)[1])
+        elif prefix_span(prefix := first[: len(last)])[1] == last:
+            pairs = self._keys.records.pairs(prefix, last, reverse=True)
+        else:
+            return None
+        return next(((key_text(key), key_text(key) + "\0") for key, _ in pairs), None)
+
+    def _widened(self, own: SpanReservation, lost: list[Range], reads: list[Range], /) -> list[Range]:
+        """A call that reads many busy rows loses on other ones each time. It would starve without all of them."""
+        is_elsewhere = not all(overlaps(own.ranges, *one) for one in lost)
+        return (reads if is_elsewhere else lost) + own.ranges
+
+    def _claim(self, own: Reservation, ranges: list[Range]) -> None:
+        parts = _fewer(joined(ranges))
+        super()._claim(own, parts)
+        own.parts = parts if len(parts) > 1 else []
+
+    def _begin_ms(self, rivals: list[int]) -> int:
+        """After the last rival, with time for its run of commits if the queue allows it, and at least for a handover.
+
+        Owners may commit early. So the last rival can be far ahead, and the length of the queue also limits the wait.
+        """
+        commit_ms = self._ticket.commit_ms
+        run_ms = min(max(_APART_MS, _RUN_COMMITS * commit_ms), _CYCLE_MS // len(rivals))
+        apart_ms = max(run_ms, _HANDOVER_COMMITS * commit_ms)
+        return min(max(rivals), self._keys.time_ms + len(rivals) * apart_ms) + apart_ms
+
+
+def _fewer(ranges: list[Range]) -> list[Range]:
+    """As many ranges as a reservation may have. The closest neighbours are joined first, so tables stay apart."""
+    if len(ranges) <= RESERVED_RANGES_MAX:
+        return ranges
+    shared = [len(commonprefix([one[1], other[0]])) for one, other in pairwise(ranges)]  # noqa: RUF071 - no paths
+    gaps = sorted(range(1, len(ranges)), key=lambda at: shared[at - 1])
+    cuts = [0, *sorted(gaps[: RESERVED_RANGES_MAX - 1]), len(ranges)]
+    return [(ranges[first][0], ranges[after - 1][1]) for first, after in pairwise(cuts)]

@@ -179,7 +179,7 @@ class KeyValueStore(StateMachine):
         self._keys.has_versions = level >= 2
         self._keys.has_wide_records = self._keys.finishes_steps = level >= 3
         self._keys.value_bytes_max = VALUE_BYTES_MAX if level >= 3 else OLD_VALUE_BYTES_MAX
-        self._appends_last = level >= 4
+        self._level = level
         self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
         self._ended_keys_max = ENDED_KEYS_MAX if level >= 2 else maxsize
         self._answer_bytes_max = TXN_ANSWER_BYTES_MAX if level >= 2 else maxsize
@@ -303,7 +303,7 @@ class KeyValueStore(StateMachine):
         return Answered(succeeded, self._keys.revision, results)
 
     def _commit(self, command: Commit) -> KvResult:
-        return apply_commit(self._keys, command, appends_last=self._appends_last)
+        return apply_commit(self._keys, command, level=self._level)
 
     def _holds(self, compare: Compare) -> bool:
         record = self._record(compare.key)

@@ -78,6 +78,85 @@ def test_a_dead_clients_reservation_holds_up_only_its_keys_and_runs_out(store: K
     assert store.keyspace.record(b"reservations") is None
 
 
+def blocked(store: KeyValueStore, *keys: str) -> list[str]:
+    """Those of the keys that another client may not write now."""
+    rival = Ticket("reservations", 2, 0)
+    return [key for key in keys if isinstance(apply(store, Commit(writes={key: b""}, ticket=rival)), Retry)]
+
+
+LOSER = Ticket("reservations", 1, 100)
+
+
+@pytest.mark.parametrize(("level", "reserved"), [(3, ["t/a", "t/aa", "t/b"]), (4, ["t/a", "t/b"])])
+def test_a_reservation_covers_only_the_lost_rows(store: KeyValueStore, level: int, reserved: list[str]) -> None:
+    """Level 3 is frozen, and takes all between them too."""
+    store.at_cluster_level(level)
+    apply(store, Commit(1, absent=["t/a", "t/aa", "t/b", "t/c"], ticket=LOSER))
+    assert blocked(store, "t/a", "t/aa", "t/b", "t/c") == reserved
+
+
+@pytest.mark.parametrize(("level", "reserved"), [(3, ["t/a", "t/b"]), (4, ["t/a"])])
+def test_a_compaction_contests_no_row(store: KeyValueStore, level: int, reserved: list[str]) -> None:
+    """The commit loses, but only one of its rows has changed."""
+    store.at_cluster_level(level)
+    store.apply(kv.put("t/a", b"2"))
+    store.keyspace.compacted = 2
+    assert apply(store, Commit(1, present=["t/a", "t/b"], ticket=LOSER)) == Retry()
+    assert blocked(store, "t/a", "t/b") == reserved
+
+
+def test_a_reservation_of_level_3_holds_at_level_4(store: KeyValueStore) -> None:
+    """Its owner can widen it, and end it."""
+    apply(store, Commit(1, absent=["t/a", "t/b"], ticket=LOSER))
+    store.at_cluster_level(4)
+    store.apply(kv.put("t/z", b""))
+    apply(store, Commit(1, absent=["t/z"], ticket=LOSER))
+    assert blocked(store, "t/aa", "t/m", "t/z") == ["t/aa", "t/z"]
+    apply(store, Commit(ticket=LOSER))
+    assert not blocked(store, "t/aa", "t/z")
+
+
+def test_level_3_takes_reservations_of_level_4_for_none(store: KeyValueStore) -> None:
+    """They may come with a restore, and servers of 0.3.0 cannot read them."""
+    store.at_cluster_level(4)
+    apply(store, Commit(1, absent=["t/a", "t/b"], ticket=LOSER))
+    store.at_cluster_level(3)
+    assert not blocked(store, "t/a")
+
+
+def test_a_second_loss_on_other_rows_reserves_all_reads(store: KeyValueStore) -> None:
+    """Another loss on the same row does not."""
+    store.at_cluster_level(4)
+    commit = Commit(1, absent=["t/a", "t/x", "t/y", "t/z"], ticket=LOSER)
+    apply(store, commit)
+    apply(store, commit)
+    assert not blocked(store, "t/x")
+    apply(store, commit)
+    assert blocked(store, "t/b", "t/y", "t/z") == ["t/y", "t/z"]
+
+
+def test_very_many_lost_rows_are_joined_within_their_tables(store: KeyValueStore) -> None:
+    """The stored reservation stays small."""
+    store.at_cluster_level(4)
+    keys = [f"{table}/{number}" for table in "az" for number in range(1_000)]
+    apply(store, Commit(writes=dict.fromkeys(keys, b"")))
+    apply(store, Commit(1, absent=keys, ticket=LOSER))
+    assert len(store.keyspace.record(b"reservations") or b"") < 4_000
+    assert blocked(store, "t/a", *keys[::37]) == keys[::37]
+
+
+@pytest.mark.parametrize(("scan", "taken", "next_one"), [(("q/", "q/1\0", 1), 1, 2), (("q/4", "q0", 1), 4, 3)])
+def test_a_reservation_follows_the_end_of_a_queue(
+    store: KeyValueStore, scan: tuple[str, str, int], taken: int, next_one: int
+) -> None:
+    """It covers the item that has moved up, and no other."""
+    store.at_cluster_level(4)
+    store.apply(kv.put_many({f"q/{number}": b"" for number in range(1, 5)}))
+    apply(store, Commit(writes={f"q/{taken}": None}))
+    apply(store, Commit(2, scans=[scan], ticket=LOSER))
+    assert blocked(store, "q/2", "q/3", "t/a") == [f"q/{next_one}"]
+
+
 def queued(store: KeyValueStore) -> list[tuple[str, bytes]]:
     """The rows under q/, in order."""
     fetched = kv.decode_result(store.read(kv.encode(Fetch([], [("q/", "q0", False, 99)], []))))

@@ -1,0 +1,169 @@
+"""Processes that change the same rows all get on, and none waits for long. All times are virtual."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeAlias
+
+import pytest
+
+from quorate import Conflict
+from storage.kv import protocol as kv
+from storage.kv.records import value_of
+from tests.unit.actors.runtime.virtual_time import story
+from tests.unit.quorate.replicated.rivals import HOP_S, Bank, Process, World, now
+
+Method: TypeAlias = Callable[[Bank], Awaitable[object]]
+
+ROW_A = "replicated/bank/default/accounts/a"
+
+
+def bump(names: str, work_s: float = 0) -> Method:
+    """A call that reads and writes the row of each letter."""
+    return lambda bank: bank.bump.aio(names, work_s)
+
+
+def value_of_a(world: World) -> int:
+    """What the store has in the row a."""
+    return int(value_of(world.store.keyspace.record(ROW_A.encode()) or b""))
+
+
+async def contend(
+    world: World, methods: Sequence[Method], seconds: float, pause_s: float = 0
+) -> tuple[float, float, list[int]]:
+    """Repeat each method in a process; returns their rate beside a lone one's, the slowest call, and the counts."""
+    processes, began = world.processes(len(methods)), now()
+    await asyncio.gather(
+        *(one.repeat(method, seconds, pause_s) for one, method in zip(processes, methods, strict=True))
+    )
+    counts = [len(one.took_s) for one in processes]
+    return sum(counts) * 4 * HOP_S / (now() - began), max(max(one.took_s) for one in processes), counts
+
+
+@pytest.mark.parametrize(
+    ("rows", "seconds", "least_rate", "longest_s"),
+    [("aa", 1, 0.85, 0.12), ("a" * 8, 0.75, 0.75, 0.3), ("az" * 4, 0.75, 1.5, 0.25), ("a" * 32, 2, 0.5, 0.75)],
+    ids=["2", "8", "two rows", "32"],
+)
+@story
+async def test_busy_processes_share_a_row_evenly(
+    rows: str, seconds: float, least_rate: float, longest_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Together they are nearly as fast as one alone, and few commits lose."""
+    world = World(monkeypatch, seed=1)
+    rate, slowest_s, counts = await contend(world, [*map(bump, rows)], seconds)
+    assert rate > least_rate
+    assert slowest_s < longest_s
+    assert max(counts) <= 3 * min(counts)
+    assert world.commits < 2 * sum(counts)
+    assert value_of_a(world) == sum(counts[:: len({*rows})])
+
+
+@pytest.mark.parametrize("level", [3, 4])
+@story
+async def test_single_calls_do_not_wait_for_runs_that_never_come(level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Web workers call now and then, and together more often than the row allows."""
+    rate, slowest_s, _ = await contend(World(monkeypatch, 1, level), [bump("a")] * 16, 1, pause_s=0.05)
+    assert rate > 0.5
+    assert slowest_s < 0.25
+
+
+@story
+async def test_a_slow_method_gets_its_share_among_quick_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It takes as long as twenty commits."""
+    rate, slowest_s, counts = await contend(World(monkeypatch, 1), [bump("a", 0.1), *[bump("a")] * 7], 1.5)
+    assert counts[0] >= 4
+    assert rate > 0.5
+    assert slowest_s < 0.6
+
+
+@story
+async def test_consumers_share_the_head_of_a_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The item that a slow consumer has lost is gone, so its reservation has to move on to the next."""
+    world = World(monkeypatch, 1)
+    await world.processes(1)[0].call(lambda bank: bank.add_jobs.aio(400))
+    rate, slowest_s, _ = await contend(
+        world, [lambda bank: bank.take.aio(0.02), *[lambda bank: bank.take.aio()] * 7], 1
+    )
+    assert rate > 0.45
+    assert slowest_s < 0.45
+
+
+@story
+async def test_processes_that_alternate_lose_no_commit_to_their_caches(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After the first losses each fetches the row before it commits."""
+    world = World(monkeypatch, 1)
+    processes = world.processes(2)
+    await asyncio.gather(*(one.repeat(bump("a"), 0.2) for one in processes))
+    before = world.commits
+    for one in processes * 20:
+        await one.call(bump("a"))
+    assert world.commits - before <= 42
+
+
+async def pause_in_reservation(world: World, slow: Method, quick: Method) -> None:
+    """A process loses to the quick method after a run of 4 s, and stops for good in its next run."""
+    paused, rival = world.processes(2)
+    task = asyncio.create_task(paused.call(slow))
+    await asyncio.sleep(1)
+    await rival.call(quick)
+    await asyncio.sleep(3.5)
+    paused.is_paused = True
+    task.cancel()
+
+
+@story
+async def test_a_call_waits_for_a_paused_process_only_until_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The error names the row. The row between the contested ones is free, and the others are once the hold is over."""
+    world = World(monkeypatch, 1)
+    await pause_in_reservation(world, bump("az", 4), bump("az"))
+    hasty, patient = Process(world, timeout_s=2), Process(world, timeout_s=30)
+    await hasty.call(bump("m"))
+    with pytest.raises(Conflict, match=f"reserving '{ROW_A}'.*nothing was written"):
+        await hasty.call(bump("a"))
+    assert hasty.took_s == [pytest.approx(0, abs=0.02), pytest.approx(1.9, abs=0.12)]
+    assert world.reads + world.commits < 200
+    await patient.call(bump("a"))
+    assert value_of_a(world) == 2
+
+
+@story
+async def test_a_blocked_call_that_reads_nothing_names_the_row_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has no reservation of its own to tell it."""
+    world = World(monkeypatch, 1)
+    await pause_in_reservation(world, lambda bank: bank.reset_visits.aio(4), lambda bank: bank.count_visit.aio())
+    with pytest.raises(Conflict, match="reserving 'replicated/bank/default/visits'"):
+        await Process(world, timeout_s=1).call(lambda bank: bank.count_visit.aio())
+
+
+@story
+async def test_a_call_does_not_wait_for_the_row_of_another_in_its_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Their commit is blocked as a whole."""
+    world = World(monkeypatch, 1)
+    await pause_in_reservation(world, bump("a", 4), bump("a"))
+    process = Process(world, timeout_s=2)
+    ends = await asyncio.gather(process.call(bump("a")), process.call(bump("m")), return_exceptions=True)
+    assert [*map(type, ends)] == [Conflict, type(None)]
+    assert process.took_s[0] < 0.05
+
+
+@story
+async def test_a_slow_call_may_wait_for_its_whole_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its own running does not count."""
+    world = World(monkeypatch, 1)
+    slow = Process(world, timeout_s=0.5)
+    await asyncio.gather(slow.call(bump("a", 0.6)), *(one.repeat(bump("a"), 1) for one in world.processes(3)))
+    assert slow.took_s[0] > 1.2
+
+
+@story
+async def test_a_call_that_keeps_losing_names_the_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Plain puts respect no reservation. They change only the second of its rows."""
+    world = World(monkeypatch, 1)
+    call = asyncio.create_task(Process(world, timeout_s=0.1).call(bump("Aaz")))
+    while not call.done():
+        world.store.apply(kv.put(ROW_A, b"1"))
+        await asyncio.sleep(0.002)
+    with pytest.raises(Conflict, match=f"kept changing (or reserving )?'{ROW_A}'.*nothing was written"):
+        await call

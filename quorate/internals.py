@@ -16,6 +16,8 @@ from weakref import WeakSet, ref
 
 from quorate.client import Client
 from quorate.sync_client import SyncClient
+from quorate.watch import Watch
+from storage.kv.protocol import Changes
 from transport.client.blocking import CLOSED, ClientThread
 from transport.client.errors import Unreachable
 from transport.client.own_server import OWN
@@ -71,6 +73,21 @@ def spawn(client: Client, work: Coroutine[Any, Any, T], context: Context | None 
 def copies_of(client: Client) -> dict[str, Any]:
     """The client's local copies of replicated objects, by prefix (replicated/local_copy.py)."""
     return client._copies
+
+
+def feeds_of(client: Client) -> dict[str, Any]:
+    """What tells the client's watched queries of changes, by prefix (replicated/change_feed.py)."""
+    return client._feeds
+
+
+def granted_prefixes(client: Client) -> tuple[str, ...]:
+    """The prefixes of the keys that the client may read."""
+    return client._key.grant.prefixes if client._key and client._key.grant else ("",)
+
+
+async def next_changes(watch: Watch) -> Changes:
+    """One answer of a server to a watch, which may be empty.  It waits through outages."""
+    return await watch._ask()
 
 
 class OwnServer(Protocol):

@@ -17,6 +17,8 @@ The typed layer:
 Reading, and work for one replica:
 
     query_watch.py      a query's `watch`
+    shared_watch.py     lets the loops over equal queries share their runs
+    change_feed.py      tells watched queries of changes, by few long polls
     stale.py            a query's `stale`
     local_copy.py       the copy that `stale` reads, which follows the store
     excerpt.py          what that copy knows at one revision

@@ -9,15 +9,13 @@ from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
-from os.path import commonprefix
 from typing import Any, Final, TypeVar
 from weakref import ref
 
 from quorate.client import Client
-from quorate.errors import Compacted
 from quorate.internals import async_client
-from quorate.key_value import result_of
 from quorate.replicated.call import Outcome
+from quorate.replicated.change_feed import until_changed
 from quorate.replicated.client_loop import submit
 from quorate.replicated.costs import is_counted
 from quorate.replicated.fence import current_guard
@@ -26,7 +24,6 @@ from quorate.replicated.stale import read_stale, read_stale_async
 from quorate.replicated.store_source import StoreSource
 from quorate.replicated.transaction import Transaction
 from quorate.sync_client import SyncClient
-from quorate.watch import Watch
 from storage.kv.keys import key_text
 from storage.kv.store import KeyValueStore
 from transport.client.errors import OutcomeUnknown
@@ -101,18 +98,7 @@ class ClusterBackend:
     def next_change(self, outcome: Outcome[Any]) -> Future[None]:
         """A future that is done once something that a query has read may have changed."""
         client = async_client(self.client)
-        return submit(client, partial(self._until_changed, client, outcome))
-
-    async def _until_changed(self, client: Client, outcome: Outcome[Any]) -> None:
-        read = outcome.transaction
-        # A singleton's query has also read the key of its lock.
-        starts = [key for key in read.read_keys if key.startswith(self.prefix)]
-        starts += [commonprefix(span) for span in read.read_spans + read.counted]  # noqa: RUF071 - keys, not paths
-        prefix = commonprefix(starts) or self.prefix  # noqa: RUF071 - keys, not paths
-        with suppress(Compacted):
-            async for update in Watch(client, prefix, is_prefix=True, after=outcome.revision, result=result_of):
-                if any(read.has_read(change.key) for change in update.changes):
-                    return
+        return submit(client, partial(until_changed, client, outcome.transaction, outcome.revision))
 
 
 class MemoryBackend:

@@ -20,11 +20,16 @@ from transport.util.greenlets import make_signal, original
 T = TypeVar("T")
 
 
+def make_future() -> Future[Any]:
+    """A future that real threads can share.  gevent's lock would take a wait for another one for a deadlock."""
+    future: Future[Any] = Future()
+    future._condition = Condition(original("_thread", "RLock")())
+    return future
+
+
 def submit(client: Client, work: Callable[[], Coroutine[Any, Any, T]], context: Context | None = None) -> Future[T]:
     """Start a coroutine, from any thread.  It is cancelled with the future, or when the client is closed."""
-    future: Future[T] = Future()
-    # Two real threads share it, and gevent's lock would take a wait for the other one for a deadlock.
-    future._condition = Condition(original("_thread", "RLock")())
+    future: Future[T] = make_future()
 
     def begin() -> None:
         task = spawn(client, work(), context)

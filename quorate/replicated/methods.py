@@ -17,6 +17,7 @@ from quorate.replicated.nested_query import NestedQuery
 from quorate.replicated.prefetch import Habits
 from quorate.replicated.query_watch import QueryWatch
 from quorate.replicated.rows import Rows
+from quorate.replicated.shared_watch import identity_of
 from quorate.replicated.transaction import Transaction
 from quorate.replicated.values import SCALARS, copy_data
 from transport.protocol import Stale
@@ -192,7 +193,8 @@ class BoundQuery(BoundMethod[P, R]):
 
         With a SyncClient, `for` works too.  A slow loop skips to the latest answer.
         """
-        return QueryWatch(self._backend, self._call(args, kwargs))
+        identify = partial(identity_of, self._object, self._method, args, kwargs)
+        return QueryWatch(self._backend, self._call(args, kwargs), identify)
 
     def stale(self, /, *args: P.args, **kwargs: P.kwargs) -> Stale[R]:
         """The answer from a copy in this process.  It needs no quorum, and may be old: `age_s` says how old."""

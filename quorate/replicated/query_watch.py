@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator
+from contextlib import closing
 from typing import Any, Final, Generic, TypeVar
 
 from quorate.replicated.backends import LAST_WRITE, Backend, LoopBody
-from quorate.replicated.call import Outcome
-from quorate.replicated.fence import wait_while_held
+from quorate.replicated.shared_watch import Answer, TaskWatcher, ThreadWatcher, Watcher
 from quorate.replicated.transaction import Transaction
 from quorate.replicated.values import copy_data
-from quorate.watch import is_transient
-from transport.client.errors import ClientError
+from quorate.sync_client import run_at_once
 
 R = TypeVar("R")
-
-RETRY_S: Final = 0.1
 
 _NOTHING: Final = object()
 
@@ -30,69 +25,58 @@ class QueryWatch(Generic[R]):
     compactions and restores.  Each loop over it starts afresh.
     """
 
-    def __init__(self, backend: Backend, query: Callable[[Transaction], R]) -> None:
-        self._backend = backend
-        self._query = query
+    def __init__(
+        self, backend: Backend, query: Callable[[Transaction], R], identify: Callable[[], Hashable] = lambda: None
+    ) -> None:
+        self._subject = backend, query, identify
 
     def __iter__(self) -> Iterator[R]:
-        last = _LastAnswer()
-        while True:
-            try:
-                outcome = self._backend.run(self._query)
-            except ClientError as error:
-                if not self._may_retry(last, error):
-                    raise
-                time.sleep(RETRY_S)
-                continue
-            if last.replace(outcome):
-                body = LoopBody()
-                yield outcome.value
-                last.is_spent = body.may_have_written
-                if body.has_unknown_outcome:
-                    continue  # If the command was lost, no change will come.
-            wait_while_held(self._backend.next_change(outcome))
+        with closing(ThreadWatcher(*self._subject)) as watcher:
+            news = _News(watcher)
+            while True:
+                yield news.hand_out(run_at_once(news.next()))
 
     async def __aiter__(self) -> AsyncIterator[R]:
-        last = _LastAnswer()
-        while True:
-            try:
-                outcome = await self._backend.run_async(self._query)
-            except ClientError as error:
-                if not self._may_retry(last, error):
-                    raise
-                await asyncio.sleep(RETRY_S)
-                continue
-            if last.replace(outcome):
-                body = LoopBody()
-                yield outcome.value
-                last.is_spent = body.may_have_written
-                if body.has_unknown_outcome:
-                    continue  # If the command was lost, no change will come.
-            await asyncio.wrap_future(self._backend.next_change(outcome))
-
-    def _may_retry(self, last: _LastAnswer, error: ClientError) -> bool:
-        """Not before the first answer, since the address may be wrong."""
-        return last.answer is not _NOTHING and self._backend.is_open and is_transient(error)
+        with closing(TaskWatcher(*self._subject)) as watcher:
+            news = _News(watcher)
+            while True:
+                yield news.hand_out(await news.next())
 
 
-class _LastAnswer:
-    def __init__(self) -> None:
-        self.answer: object = _NOTHING
-        self.is_spent = False
-        """Whether the loop may have written while it had this answer."""
-        self._write = 0
+class _News:
+    """Picks the answers that are news to one loop."""
+
+    def __init__(self, watcher: Watcher) -> None:
+        self._watcher = watcher
+        self._value: object = _NOTHING
         self._heads: dict[str, str] = {}
+        self._write = 0
+        self._body: LoopBody | None = None
 
-    def replace(self, outcome: Outcome[Any]) -> bool:
-        """Note an answer; returns whether it is news.
+    async def next(self) -> Answer:
+        """Wait for an answer that the loop is to get.
 
         Two jobs in a row may be equal. So an equal answer is news if a queue has another item at its head. Jobs in a
         table or a list have no such identity: there it is news after a write of the loop itself.
         """
-        heads = self._heads | outcome.transaction.heads
-        has_written = self.is_spent or self._write != LAST_WRITE.get()
-        if heads == self._heads and not has_written and self.answer == outcome.value:
-            return False
-        # A copy, since the loop may change what it gets.
-        self.answer, self._write, self._heads = copy_data(outcome.value), LAST_WRITE.get(), heads
-        return True
+        body, watcher = self._body, self._watcher
+        has_written = body is not None and (body.may_have_written or self._write != LAST_WRITE.get())
+        if has_written:
+            watcher.refuse_earlier_runs()
+        # If a command was lost, no change will come.
+        if body is not None and not body.has_unknown_outcome:
+            await watcher.until_changed()
+        while True:
+            answer = await watcher.next_answer()
+            heads = self._heads | answer.outcome.transaction.heads
+            if has_written or heads != self._heads or self._value != answer.outcome.value:
+                self._heads = heads
+                return answer
+            await watcher.until_changed()
+
+    def hand_out(self, answer: Answer) -> Any:
+        """Begin a pass of the loop; returns a value that the loop may change."""
+        self._write, self._body = LAST_WRITE.get(), LoopBody()
+        value, copied = answer.outcome.value, copy_data(answer.outcome.value)
+        self._value, own = (value, copied) if answer.is_shared else (copied, value)
+        return own

@@ -126,3 +126,27 @@ def test_a_key_for_one_instance_and_one_lock_is_enough(cluster: Cluster, tmp_pat
             wait_until("the copy has all rows", lambda: bank.count.stale().answer == 3)
         with pytest.raises(Refused):
             Bank.on(client, "other").count.stale()
+
+
+def test_watches_of_a_key_for_two_rows_ask_for_nothing_between_them(cluster: Cluster, tmp_path: Path) -> None:
+    """A poll that both rows share would be refused."""
+    cluster.key = generate(tmp_path / "cluster.key")
+    rights = [part for row in (1, 2) for part in ("--prefix", f"replicated/bank/default/accounts/{row:020d}")]
+    key = generate(tmp_path / "rows.key", "--client-of", str(cluster.key), "--role", "read", *rights)
+    address = cluster.form(1).leader().address
+    seen: dict[tuple[int, ...], list[list[int]]] = {(1,): [], (2,): [], (1, 2): []}
+
+    with (
+        ThreadPoolExecutor(len(seen)) as threads,
+        SyncClient(address, key=cluster.key, timeout_s=30) as owner,
+        SyncClient(address, key=key, timeout_s=30) as client,
+    ):
+        for rows, answers in seen.items():
+            threads.submit(answers.extend, Bank.on(client).balances.watch(*rows))
+
+        def all_see(balance: int) -> None:
+            wait_until("all have it", lambda: all(seen[rows][-1:] == [[balance] * len(rows)] for rows in seen))
+
+        for balance in range(3):
+            Bank.on(owner).set({1: balance, 2: balance})
+            all_see(balance)

@@ -1,0 +1,369 @@
+"""Lets the loops over equal queries share their runs.
+
+Each loop has a `Watcher`. Its first answer comes from a run of its own. After a change, the first watcher that wakes
+runs the query in its own thread or task, and the others wait for that run or take its answer later.
+
+- A watcher takes only the answer of a run that began after its own last answer and its own last write.
+- A run ends before its loop gets the answer, so a slow loop holds up no other.
+- If the run is interrupted or outlasts `timeout_s`, another watcher begins one.
+- An exception is not shared, nor a value that cannot be copied: each watcher then runs the query itself.
+
+Threads may race here. The worst outcome is one more run.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Iterator
+from concurrent.futures import Future
+from contextvars import copy_context
+from copy import copy
+from datetime import date, timedelta, tzinfo
+from datetime import time as time_of_day
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from itertools import count
+from typing import Any, Final
+from uuid import UUID
+from weakref import WeakValueDictionary
+
+from quorate.internals import async_client, timeout_of
+from quorate.replicated.backends import Backend, ClusterBackend
+from quorate.replicated.call import Outcome
+from quorate.replicated.client_loop import make_future, submit
+from quorate.replicated.fence import FENCE, current_guard, wait_while_held
+from quorate.replicated.transaction import Transaction
+from quorate.replicated.values import SCALARS, field_names
+from quorate.watch import is_transient
+from transport.client.entered_loop import rest_loops
+from transport.client.errors import ClientError
+from transport.util.greenlets import original
+
+RETRY_S: Final = 0.1
+
+_IMMUTABLE: Final = (date, time_of_day, timedelta, tzinfo, Decimal, UUID)
+_UNREAD_VARIABLES: Final = ("quorate", "current_context")
+"""How the names of the context variables begin that no query depends on: Quorate's own, and OpenTelemetry's."""
+
+_tick: Final = count(1).__next__
+"""Orders the beginnings and ends of runs and writes. Revisions would not do: a write's may be unknown."""
+
+
+class Answer:
+    """The outcome of one run.  It is watched for changes until its last holder lets go."""
+
+    def __init__(self, backend: Backend, outcome: Outcome[Any], began: int) -> None:
+        self._backend, self.outcome = backend, outcome
+        self.began, self.ended = began, _tick()
+        self.is_shared = False
+        self.holders: set[object] = set()
+        self.pid = os.getpid()
+        self._changed: Future[None] | None = None
+
+    def changed(self) -> Future[None]:
+        """A future that is done once the answer may be outdated."""
+        if self._changed is None:
+            self._changed = self._backend.next_change(self.outcome)
+        return self._changed
+
+    def release(self, holder: object) -> None:
+        """Let go of it."""
+        self.holders.discard(holder)
+        if not self.holders and self._changed and self.pid == os.getpid():
+            self._changed.cancel()
+
+
+class _Run:
+    """A run that other watchers wait for."""
+
+    def __init__(self, backend: ClusterBackend) -> None:
+        self.answer: Answer | None = None
+        self.has_met_outage = False
+        self.is_private = False
+        """Whether it came to something that cannot be shared."""
+        self.over = submit(async_client(backend.client), partial(asyncio.sleep, timeout_of(backend.client)))
+        """The run's end cancels it.  It is a timer, so that no watcher waits for ever for one that is stuck."""
+
+
+class _SharedQuery:
+    """The watchers of equal queries."""
+
+    def __init__(self, backend: ClusterBackend, identity: Hashable) -> None:
+        self.backend, self.identity = backend, identity
+        self.watchers: set[Watcher] = set()
+        self.latest: Answer | None = None
+        self._run: _Run | None = None
+        self._lock = original("_thread", "RLock")()
+
+    def find(self, not_before: int) -> tuple[Answer | _Run, bool]:
+        """An answer to take, or else a run; and whether the caller has to make that run."""
+        with self._lock:
+            # In this order, since a run publishes its answer before it is over.
+            running = self._run if self._run and not self._run.over.done() else None
+            latest = self.latest
+            if latest and latest.began > not_before and not latest.changed().done():
+                return latest, False
+            self._run = running or _Run(self.backend)
+            return self._run, running is None
+
+    def publish(self, answer: Answer) -> None:
+        """Keep an answer for the watchers that come later.  It is watched at once, so they know if it still holds."""
+        answer.is_shared = True
+        answer.holders.add(self)
+        answer.changed()
+        self._replace(answer)
+
+    def leave(self, watcher: Watcher) -> None:
+        """Let a watcher go.  Nothing is left after the last one."""
+        self.watchers.discard(watcher)
+        if not self.watchers:
+            self._replace(None)
+            _shared.pop(self.identity, None)
+
+    def _replace(self, answer: Answer | None) -> None:
+        earlier, self.latest = self.latest, answer
+        if earlier:
+            earlier.release(self)
+
+
+_shared: Final[WeakValueDictionary[Hashable, _SharedQuery]] = WeakValueDictionary()
+
+
+class Watcher(ABC):
+    """Gets the answers for one loop.  identify: gives the query's `identity_of`."""
+
+    def __init__(self, backend: Backend, query: Callable[[Transaction], Any], identify: Callable[[], Hashable]) -> None:
+        self._backend, self._query, self._identify = backend, query, identify
+        self._answer: Answer | None = None
+        self._shared: _SharedQuery | None = None
+        self._not_before = 0
+
+    def refuse_earlier_runs(self) -> None:
+        """Take no answer from a run that has begun by now."""
+        self._not_before = _tick()
+
+    async def until_changed(self) -> None:
+        """Wait until the last answer may be outdated.  In a forked child it is."""
+        if self._answer and self._answer.pid == os.getpid():
+            await self._wait(_follower(self._answer.changed()))
+
+    async def next_answer(self) -> Answer:
+        """An answer that is later than the last one.  After the first, it waits through outages."""
+        answer = None
+        while answer is None:
+            try:
+                answer = await self._try_once()
+            except ClientError as error:
+                # Not before the first answer, since the address may be wrong.
+                if self._answer is None or not self._backend.is_open or not is_transient(error):
+                    raise
+                await self._sleep(RETRY_S)
+        self._not_before = answer.ended
+        self._hold(answer)
+        return answer
+
+    def close(self) -> None:
+        """The loop has ended."""
+        self._hold(None)
+        self._leave()
+
+    async def _try_once(self) -> Answer | None:
+        current_guard()
+        shared = self._join()
+        if shared is None or len(shared.watchers) == 1 or self._answer is None:
+            return await self._run_alone()
+        found, is_own = shared.find(self._not_before)
+        if isinstance(found, Answer):
+            return found
+        if is_own:
+            return await self._run_for(shared, found)
+        await self._wait(_follower(found.over))
+        current_guard()
+        if found.has_met_outage:
+            await self._sleep(RETRY_S)
+        elif found.is_private:
+            return await self._run_alone()
+        return found.answer if found.answer and found.answer.began > self._not_before else None
+
+    async def _run_alone(self) -> Answer:
+        began = _tick()
+        return Answer(self._backend, await self._run(), began)
+
+    async def _run_for(self, shared: _SharedQuery, run: _Run) -> Answer:
+        try:
+            answer = await self._run_alone()
+            # The program may have changed an argument meanwhile.
+            if self._identity() == shared.identity and _can_be_copied(answer.outcome.value):
+                shared.publish(answer)
+                run.answer = answer
+            else:
+                run.is_private = True
+            return answer
+        except Exception as error:
+            run.has_met_outage = is_transient(error)
+            run.is_private = not run.has_met_outage
+            raise
+        finally:
+            run.over.cancel()
+
+    def _join(self) -> _SharedQuery | None:
+        """Each run looks anew, since arguments, context variables and stand-ins may change while a loop goes on."""
+        identity = self._identity()
+        if self._shared is None or self._shared.identity != identity:
+            self._leave()
+            self.refuse_earlier_runs()
+            if identity is not None and isinstance(self._backend, ClusterBackend):
+                self._shared = _shared.setdefault(identity, _SharedQuery(self._backend, identity))
+                self._shared.watchers.add(self)
+        return self._shared
+
+    def _identity(self) -> Hashable:
+        query = self._identify() if self._backend.is_open else None
+        return None if query is None else (query, os.getpid(), self._home())
+
+    def _leave(self) -> None:
+        shared, self._shared = self._shared, None
+        if shared:
+            shared.leave(self)
+
+    def _hold(self, answer: Answer | None) -> None:
+        earlier, self._answer = self._answer, answer
+        if answer:
+            answer.holders.add(self)
+        if earlier:
+            earlier.release(self)
+
+    @abstractmethod
+    def _home(self) -> object:
+        """Watchers share only with those of the same home, since another event loop may be blocked or stopped."""
+
+    @abstractmethod
+    async def _run(self) -> Outcome[Any]: ...
+
+    @abstractmethod
+    async def _wait(self, future: Future[None]) -> None: ...
+
+    @abstractmethod
+    async def _sleep(self, seconds: float) -> None: ...
+
+
+class TaskWatcher(Watcher):
+    """The watcher of an `async for`."""
+
+    def _home(self) -> object:
+        return asyncio.get_running_loop() if isinstance(self._backend, ClusterBackend) else None
+
+    async def _run(self) -> Outcome[Any]:
+        return await self._backend.run_async(self._query)
+
+    async def _wait(self, future: Future[None]) -> None:
+        await asyncio.wrap_future(future)
+
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+
+class ThreadWatcher(Watcher):
+    """The watcher of a `for`.  Its coroutines block their thread, and so end in one step."""
+
+    def close(self) -> None:
+        """The loop has ended, and may have been the last reason for a thread in uWSGI's master."""
+        super().close()
+        rest_loops()
+
+    def _home(self) -> object:
+        return None
+
+    async def _run(self) -> Outcome[Any]:
+        return self._backend.run(self._query)
+
+    async def _wait(self, future: Future[None]) -> None:
+        wait_while_held(future)
+
+    async def _sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251 - no event loop runs this
+
+
+def _follower(shared: Future[None]) -> Future[None]:
+    """A future that ends with a shared one, and can be cancelled alone."""
+    own: Future[None] = make_future()
+
+    def end(_: object) -> None:
+        if own.set_running_or_notify_cancel():
+            error = None if shared.cancelled() else shared.exception()
+            if error is None:
+                own.set_result(None)
+            else:
+                own.set_exception(copy(error))
+
+    shared.add_done_callback(end)
+    return own
+
+
+# --- which queries are equal ------------------------------------------------------------------------------------------
+
+
+def identity_of(handle: Any, method: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Hashable:
+    """All that a query's answer may depend on here, apart from the store; None if it shares with no other."""
+    backend = handle._quorate_backend
+    if not isinstance(backend, ClusterBackend) or any(map(callable, vars(handle).values())):  # a test's stand-ins
+        return None
+    try:
+        arguments = _fingerprint((args, kwargs), _Same)
+    except Exception:  # They contain themselves, or refuse to be taken apart.
+        return None
+    variables = frozenset(
+        (variable, _fingerprint(value, _Same) if type(value) in SCALARS else _Same(value))
+        for variable, value in copy_context().items()
+        if not variable.name.startswith(_UNREAD_VARIABLES)
+    )
+    return backend.client, backend.prefix, type(handle), method, arguments, variables, FENCE.get()
+
+
+class _Same:
+    """Stands for one object, whatever that is equal to."""
+
+    def __init__(self, value: object) -> None:
+        self._value = value
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Same) and self._value is other._value
+
+    def __hash__(self) -> int:
+        return id(self._value)
+
+
+def _fingerprint(value: Any, other: Callable[[object], Hashable]) -> Hashable:
+    """Equal only for data that a query cannot tell apart: not for 1 and True, nor for one time in two zones.
+
+    other: gives the fingerprint of what is not data.
+    """
+    kind: Any = type(value)
+    if kind in SCALARS or kind is bytearray:
+        return kind, repr(value) if kind in (float, bytearray) else value
+    if isinstance(value, Enum | type):
+        return _Same(value)
+    if kind in (list, tuple, set, frozenset):
+        parts = value
+    elif kind is dict:
+        parts = value.items()
+    elif isinstance(value, (*_IMMUTABLE, dict, list, tuple)) or field_names(kind) is not None:
+        # What `copy` makes it from, which includes the state outside of its fields.
+        parts = [[*part] if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)[1:]]
+    else:
+        return other(value)
+    return kind, tuple(_fingerprint(part, other) for part in parts)
+
+
+def _can_be_copied(value: object) -> bool:
+    """Whether `copy_data` gives each loop a value of its own."""
+    others: list[object] = []
+    try:
+        _fingerprint(value, others.append)
+    except Exception:
+        return False
+    return not others

@@ -214,7 +214,7 @@ async def test_a_loop_goes_on_after_an_unknown_outcome(
         shop, done = Shop.on(client, uuid4().hex), []
         await shop.fill.aio("a", "a", "b")
 
-        async def fail_once(commit: bytes) -> bytes:
+        async def fail_once(commit: bytes, **_: object) -> bytes:
             monkeypatch.undo()
             if is_applied:
                 await client.propose(commit)

@@ -110,6 +110,7 @@ class Fetcher:
         self.is_unconfirmed = False
         """Whether the snapshot is what the own server had, however old that is."""
         self._has_own_server = self._may_be_old = self._is_current = False
+        self._is_at_own_revision = False
         self._attempts = 0
 
     def begin_attempt(self, calls: list[Call], *, is_current: bool = False) -> None:
@@ -122,7 +123,7 @@ class Fetcher:
             own.note_loss()
         self._attempts += 1
         self._is_current = is_current
-        self.is_fresh = self.is_unconfirmed = False
+        self.is_fresh = self.is_unconfirmed = self._is_at_own_revision = False
         self._has_own_server = self._link.has_own_server()
         self._may_be_old = (
             self._has_own_server
@@ -146,10 +147,16 @@ class Fetcher:
             return True
         if self.is_unconfirmed:
             # Those that write nothing go into the commit too: to confirm them first would cost the others a trip.
-            return any(call.transaction.writes for call in calls)
+            return any(call.transaction.writes for call in calls) and not self._unchecked_guesses(calls)
         is_blind = not (self._snapshot.used or self._snapshot.guessed)
         is_trusted = self._is_current or (self._cache.is_trusted and not self._may_be_old)
         return (is_blind or is_trusted) and all(call.transaction.writes for call in calls)
+
+    def _unchecked_guesses(self, calls: list[Call]) -> list[str]:
+        """The replaced rows that are only taken to be absent. A local read is cheaper than a lost commit."""
+        if not self._is_at_own_revision:
+            return []
+        return [key for call in calls for key in call.transaction.guessed if not self._snapshot.knows(key)]
 
     def committed(self, pending: Pending, revision: int) -> None:
         """Note a commit that has won."""
@@ -171,6 +178,8 @@ class Fetcher:
         return await self._fetch(calls)
 
     async def _fetch(self, calls: list[Call]) -> bool:
+        if self.is_unconfirmed and not self._snapshot.missed:
+            self._snapshot.missed += self._unchecked_guesses(calls)
         if self.is_fresh or (self.is_unconfirmed and self._snapshot.missed):
             return await self._fetch_more(calls)
         if self._may_be_old and (holds := await self._fetch_unconfirmed(calls)) is not None:
@@ -195,7 +204,7 @@ class Fetcher:
             # The cache is then the better guess, if it lacks no row.
             self.is_unconfirmed = not snapshot.missed and (answer is not None or self._cache.is_trusted)
             return self.is_unconfirmed or None
-        self.is_unconfirmed = True
+        self.is_unconfirmed = self._is_at_own_revision = True
         return snapshot.learn(query, answer)
 
     async def _fetch_fresh(self, calls: list[Call]) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -24,12 +25,20 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 ROWS = 1_000
 
 
+@dataclass
+class Note:
+    """A record, which a client reads before it replaces it."""
+
+    text: str
+
+
 class Shop(Replicated, name="shop"):
     """Each row of `links` names the next."""
 
     links: Table[int, int]
     money: Table[str, int]
     seats: Table[str, str]
+    notes: Table[int, Note]
 
     @command
     def fill(self) -> None:
@@ -54,6 +63,10 @@ class Shop(Replicated, name="shop"):
     @command
     def order(self, name: str, key: int, steps: int) -> None:
         self.money[name] = self.follow(key, steps)
+
+    @command
+    def annotate(self, key: int) -> None:
+        self.notes[self.links[key] + ROWS] = Note("seen")
 
     @query
     def follow(self, key: int, steps: int) -> int:
@@ -128,6 +141,7 @@ def test_one_request_of_a_call_leaves_the_host(cluster: Cluster, client: SyncCli
         assert leaving(shop.owner, "A1") == [LINEARIZABLE]
         assert leaving(shop.cancel, "A1") == [SESSION_COMMANDS]
         assert leaving(shop.transfer, "ann", "bob") == [SESSION_COMMANDS]
+        assert leaving(shop.annotate, 3) == [SESSION_COMMANDS]
         for size in (5, 50):
             assert leaving(shop.order, "order", 1, size) == [SESSION_COMMANDS]
             assert leaving(shop.follow, 2, size) == [LINEARIZABLE]

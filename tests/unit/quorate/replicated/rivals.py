@@ -46,6 +46,12 @@ class Bank(Replicated, name="bank"):
         _process.get().busy_s += work_s
 
     @command
+    def audit(self, names: str, work_s: float) -> None:
+        """Read many rows, and write another."""
+        self.accounts["total"] = sum(self.accounts.get_many([*names]).values())
+        _process.get().busy_s += work_s
+
+    @command
     def add_jobs(self, count: int) -> None:
         """Fill the queue."""
         for job in range(count):

@@ -91,6 +91,17 @@ async def test_consumers_share_the_head_of_a_queue(monkeypatch: pytest.MonkeyPat
 
 
 @story
+async def test_a_call_that_reads_many_busy_rows_does_not_starve(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It loses on other rows each time."""
+    world = World(monkeypatch, 1)
+    names = "".join(map(chr, range(0x4E00, 0x4E00 + 1_000)))
+    auditor, *writers = world.processes(4)
+    busy = [one.repeat(lambda bank: bank.bump.aio(world.rng.choice(names)), 0.3) for one in writers]
+    await asyncio.gather(auditor.call(lambda bank: bank.audit.aio(names, 0.005)), *busy)
+    assert auditor.took_s[-1] < 0.06
+
+
+@story
 async def test_processes_that_alternate_lose_no_commit_to_their_caches(monkeypatch: pytest.MonkeyPatch) -> None:
     """After the first losses each fetches the row before it commits."""
     world = World(monkeypatch, 1)

@@ -452,10 +452,10 @@ def result_of(encoded: bytes, kind: type[T]) -> T:
         result: KvResult = decode_result(encoded)
     except ValueError:
         raise RequestFailed("the cluster runs another state machine than the key-value store") from None
-    if isinstance(result, Failed):
-        raise exception_of(result)
-    assert isinstance(result, kind), "the store answers a command or query with its own kind of result"
-    return result
+    if isinstance(result, kind):
+        return result
+    assert isinstance(result, Failed), "the store answers a command or query with its own kind of result"
+    raise exception_of(result)
 
 
 def exception_of(failed: Failed) -> ClientError:

@@ -293,10 +293,10 @@ class Client:
             # If others are about to leave, this one joins them.
             has_company = self._pump_due or not self._calls.is_lone
             self._calls.add(call)
-            if has_company:
-                self._pump_soon()
-            else:
+            if not has_company:
                 self._pump()
+            elif not self._pump_due:
+                self._pump_soon()
         if not self._tick_due:
             self._tick_soon()
 

@@ -20,7 +20,7 @@ unknown.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import chain
@@ -200,8 +200,7 @@ class Promise(Protocol):
         """Complete the call with an error."""
 
 
-@define(eq=False, slots=True)
-class Call:
+class Call(msgspec.Struct, eq=False):
     """One command, one query, or one question.
 
     op: one of the kinds above, or the name of an operation.
@@ -277,7 +276,7 @@ _decode_attested = decoder(tuple[bytes, int, int])
 _decode_read = decoder(tuple[list[Outcome], int, int])
 
 
-_deadline, _silences = attrgetter("deadline"), attrgetter("silences")
+_body, _deadline, _silences = attrgetter("body"), attrgetter("deadline"), attrgetter("silences")
 
 
 def _urgency(call: Call) -> tuple[bool, bool, int, float]:
@@ -286,13 +285,9 @@ def _urgency(call: Call) -> tuple[bool, bool, int, float]:
 
 def _can_follow(before: Call, call: Call) -> bool:
     """Whether a call can share the request of the one before it in its queue."""
-    if before.for_store is not call.for_store:
+    if before.for_store is not call.for_store or before.session is not call.session:
         return False
-    if before.op != SESSION_COMMANDS:
-        return before.op in _BATCHED
-    if before.session is not call.session:
-        return False
-    return call.session is None or call.sequence == before.sequence + 1
+    return before.op in _BATCHED if call.session is None else call.sequence == before.sequence + 1
 
 
 def _encode_calls(calls: Sequence[Call]) -> tuple[str, bytes]:
@@ -302,7 +297,7 @@ def _encode_calls(calls: Sequence[Call]) -> tuple[str, bytes]:
         return _READ, encode_payload([first.body, ATTESTED])
     if first.op not in _BATCHED:
         return first.op, encode_payload(first.body)
-    bodies = [call.body for call in calls]
+    bodies = [*map(_body, calls)]
     if first.op in _READS:
         return _READ, encode_payload([bodies, first.op])
     if first.session is None:
@@ -339,8 +334,7 @@ def _is_result(call: Call, value: Any) -> bool:
 # --- all calls of a client --------------------------------------------------------------------------------------------
 
 
-@define
-class _Sent:
+class _Sent(msgspec.Struct):
     """A request that was sent and not answered.
 
     size: its bytes.
@@ -385,11 +379,12 @@ class Calls:
     _sent: dict[int, _Sent] = field(factory=dict, init=False)
     _late: dict[int, _Sent] = field(factory=dict, init=False)
     """Requests whose calls were queued again. A late answer still counts."""
-    _sizes: Counter[str] = field(factory=Counter, init=False)
+    _sizes: defaultdict[str, int] = field(factory=lambda: defaultdict(int), init=False)
     """The unanswered bytes, by server."""
     _under_way: int = field(default=0, init=False)
     _bytes_under_way: dict[str, int] = field(factory=lambda: dict.fromkeys(_BATCHED, 0), init=False)
     """By kind, so that reads go past large writes."""
+    _batch_bytes_max: int = field(init=False)
     _last_id: int = field(default=0, init=False)
     _attested: int = field(default=0, init=False)
     """How many requests for an attestation are under way."""
@@ -404,6 +399,7 @@ class Calls:
     def __attrs_post_init__(self) -> None:
         self._queues = {op: deque() for op in (SESSION_COMMANDS, COMMANDS, LINEARIZABLE, STALE)}
         self._all_queues = (*self._queues.values(), self._questions)
+        self._batch_bytes_max = min(self.limits.batch_bytes_max, _BATCH_BYTES_MAX)
 
     @property
     def is_idle(self) -> bool:
@@ -436,7 +432,7 @@ class Calls:
 
     def paused_s(self, now: float) -> float:
         """The remaining backoff after refusals."""
-        return max(0.0, self._paused_until - now)
+        return self._paused_until - now if now < self._paused_until else 0.0
 
     def waits_since(self, address: str) -> float | None:
         """The send time of a server's oldest unanswered request, watches aside; None if it has answered all.
@@ -455,7 +451,7 @@ class Calls:
 
     def add(self, call: Call) -> None:
         """Queue a call."""
-        self._queue_of(call).append(call)
+        self._queues.get(call.op, self._questions).append(call)
 
     def use_session(self, session: ClientSession) -> None:
         """Send the commands that have no session yet in this one."""
@@ -504,23 +500,26 @@ class Calls:
         op, payload = _encode_calls(calls)
         size = self._sizes[address] + len(payload)
         travel_s = _PACE_FACTOR * self.pace_s + _LEGS * size / SLOW_BYTES_PER_S
-        ends = max(map(_deadline, calls))
+        first = calls[0]
+        ends, silences = first.deadline, first.silences
+        if len(calls) > 1:
+            ends, silences = max(map(_deadline, calls)), max(map(_silences, calls))
         timeout_s = ends - now
-        if calls[0].op in _IN_ATTEMPTS:
-            attempt_s = travel_s + self.limits.attempt_s * 2.0 ** max(map(_silences, calls))
+        if first.op in _IN_ATTEMPTS:
+            attempt_s = travel_s + self.limits.attempt_s * 2.0**silences
             timeout_s = min(attempt_s, max(timeout_s - _ANSWER_MARGIN_S, timeout_s / 2))
             ends = min(ends, now + timeout_s + _ATTEMPT_GRACE_S)
-        elif calls[0].op == WATCH:
-            ends = min(ends, now + travel_s + WATCH_S * 2.0 ** min(calls[0].silences, _WATCH_DOUBLINGS_MAX))
+        elif first.op == WATCH:
+            ends = min(ends, now + travel_s + WATCH_S * 2.0 ** min(silences, _WATCH_DOUBLINGS_MAX))
             timeout_s = min(timeout_s, WATCH_S)
             timeout_s = max(timeout_s - _WATCH_MARGIN_S, timeout_s / 2)
-        traces = tracing.chosen(tuple(one for call in calls for one in call.traces)) if calls[0].traces else ()
-        request = Request(self._last_id, op, payload, max(1, round(timeout_s * 1000)), traces, "", calls[0].for_store)
+        traces = tracing.chosen(tuple(one for call in calls for one in call.traces)) if first.traces else ()
+        request = Request(self._last_id, op, payload, max(1, round(timeout_s * 1000)), traces, "", first.for_store)
         if not self.send(address, encode_request(request, self.origin, self.grant)):
             return False
         self._sent[request.id] = _Sent(address, calls, len(payload), now, now + travel_s, ends, leads)
         self._sizes[address] = size
-        kind = calls[0].op
+        kind = first.op
         if kind in _BATCHED:
             self._last_size = len(calls)
             self._under_way += len(calls)
@@ -543,19 +542,19 @@ class Calls:
         """Take the calls of the next request; none when nothing of this queue can go now."""
         batch: list[Call] = []
         size = 0
-        room, size_max = self._room(queue), min(self.limits.batch_bytes_max, _BATCH_BYTES_MAX)
+        room, size_max = self._room(queue), self._batch_bytes_max
         while queue and len(batch) < room:
             call = queue[0]
             if not call.promise.done():
+                size += len(call.body)
                 if batch:
-                    if size + len(call.body) > size_max or not _can_follow(batch[-1], call):
+                    if size > size_max or not _can_follow(batch[-1], call):
                         break
                 elif call.op == SESSION_COMMANDS and call.session is None:
                     # The new commands that follow it get their numbers from the same session.
                     room = min(room, self.session.room if self.session else 0)
                     if room <= 0:
                         break
-                size += len(call.body)
                 batch.append(call)
             queue.popleft()
         if batch and batch[0].op == SESSION_COMMANDS and batch[0].session is None:
@@ -609,10 +608,10 @@ class Calls:
         """Remove and return a request in flight; None if there is no such request."""
         sent = self._sent.pop(number, None)
         if sent is not None:
-            if sent.calls[0].op in _BATCHED:
+            if (op := sent.calls[0].op) in _BATCHED:
                 self._under_way -= len(sent.calls)
-                self._bytes_under_way[sent.calls[0].op] -= sent.size
-            elif sent.calls[0].op == ATTESTED:
+                self._bytes_under_way[op] -= sent.size
+            elif op == ATTESTED:
                 self._attested -= 1
             self._sizes[sent.address] -= sent.size
         return sent
@@ -629,7 +628,7 @@ class Calls:
         for call, value in zip(sent.calls, values, strict=True):
             if call.promise.done():
                 continue
-            if _is_result(call, value):
+            if type(value) is bytes or _is_result(call, value):  # the usual case needs no call
                 call.promise.set_result(value)
             elif isinstance(value, Failure):
                 call.fail(RequestFailed(value.why))

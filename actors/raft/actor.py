@@ -257,14 +257,15 @@ class RaftActor(Actor):
         if self._disk.error or core.is_halted:
             self._check_disk()
         self._turn.take()
-        self._identity.level = core.state.cluster_level
-        leadership = core.state.engine.term, core.state.leader, core.leader.is_established
+        state = core.state
+        self._identity.level = state.cluster_level
+        leadership = state.engine.term, state.leader, core.leader.is_established
         if self._awaiting:
             self._wake(everybody=leadership != self._reported)
         if self._is_report_due or leadership != self._reported:
             self._report(leadership)
-        if core.state.configurations.latest_index != self._linked_at:
-            self._identity.is_sealed = bool(core.state.configuration.seal)
+        if state.configurations.latest_index != self._linked_at:
+            self._identity.is_sealed = bool(state.configuration.seal)
             self._link_voters()
         deadline = core.next_deadline()
         if self._applier.next_end_ms is not None:

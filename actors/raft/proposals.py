@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from attrs import define, field
 from msgspec import Struct
 
 from actors.raft.apply.applier import Applier
@@ -42,11 +41,10 @@ class _Run(Struct, frozen=True):
     index: int
 
 
-@define
-class _InFlight:
+class _InFlight(Struct):
     """What the log holds of one session."""
 
-    runs: deque[_Run] = field(factory=deque)
+    runs: deque[_Run]
     end: int = 0
     """No run holds this sequence or a later one."""
 
@@ -111,7 +109,9 @@ class Repeats:
                 self._add(index, self._fresh[key])
 
     def _add(self, index: int, numbers: Numbers) -> None:
-        under_way = self._sessions.setdefault(numbers.session, _InFlight())
+        under_way = self._sessions.get(numbers.session)
+        if under_way is None:
+            under_way = self._sessions[numbers.session] = _InFlight(deque())
         under_way.runs.append(_Run(numbers.first, numbers.end, index))
         under_way.end = max(under_way.end, numbers.end)
         self._order.append((index, numbers.session))
@@ -222,7 +222,8 @@ class Proposals:
             proposals = [item for item in proposals if len(item[1]) <= bytes_max]
         for batch in batches(proposals) if proposals else ():
             keys, commands = zip(*batch, strict=True)
-            appended = self._core.propose(self._now(), self._log_clock.entry(self._now(), commands))
+            now = self._now()
+            appended = self._core.propose(now, self._log_clock.entry(now, commands))
             if appended is None:
                 self._applier.refuse(keys, "overloaded")
             else:

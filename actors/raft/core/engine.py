@@ -35,7 +35,6 @@ Private names, each with its reason:
 """
 
 from collections.abc import Callable, Iterable
-from operator import attrgetter
 from typing import Any, Final
 
 from pysyncobj import syncobj
@@ -89,9 +88,9 @@ class _NoTransport(Transport):
         return True
 
 
-def _engine_property(name: str) -> Any:
-    """A property that reads an engine attribute without a Python-level call: a write reads dozens."""
-    return property(attrgetter(f"_SyncObj__{name}"))
+def _kept_as(name: str) -> Any:
+    """A private attribute of the engine that is kept under this name. A write reads dozens, and the engine few."""
+    return property(lambda engine: getattr(engine, name), lambda engine, value: setattr(engine, name, value))
 
 
 def _configuration(on_state: Callable[[int, int], None]) -> SyncObjConf:
@@ -114,18 +113,24 @@ def _configuration(on_state: Callable[[int, int], None]) -> SyncObjConf:
 class Engine(SyncObj):
     """The engine of one server. It acts only inside a call, and reads no clock that matters."""
 
-    is_leader = False
+    is_leader: bool
     """Whether this server leads in ``term``."""
-    term: int = _engine_property("raftCurrentTerm")
+    term: int
     """The current term."""
-    commit: int = _engine_property("raftCommitIndex")
+    commit: int
     """The commit index."""
-    next_index: dict[str, int] = _engine_property("raftNextIndex")
+    next_index: dict[str, int]
     """By peer: the index of the next entry to send."""
-    match_index: dict[str, int] = _engine_property("raftMatchIndex")
+    match_index: dict[str, int]
     """By peer: the last index that it is known to have on disk."""
 
+    _SyncObj__raftCurrentTerm = _kept_as("term")
+    _SyncObj__raftCommitIndex = _kept_as("commit")
+    _SyncObj__raftNextIndex = _kept_as("next_index")
+    _SyncObj__raftMatchIndex = _kept_as("match_index")
+
     def __init__(self, self_id: str, journal: Journal) -> None:
+        self.is_leader = False
         original = syncobj.createJournal
         syncobj.createJournal = lambda journalFile=None: journal
         try:
@@ -216,8 +221,10 @@ class Engine(SyncObj):
 
     def acknowledge(self, peer: str, match: int) -> None:
         """A peer has everything up to ``match`` on disk."""
-        self.match_index[peer] = max(self.match_index[peer], match)
-        self.next_index[peer] = max(self.next_index[peer], match + 1)
+        if match > self.match_index[peer]:
+            self.match_index[peer] = match
+        if match >= self.next_index[peer]:
+            self.next_index[peer] = match + 1
 
     def rewind(self, peer: str, next_index: int) -> None:
         """Send again from ``next_index``, but never what the peer is known to have."""
@@ -248,5 +255,5 @@ class Engine(SyncObj):
         self._set_commit(index)
 
     def _set_commit(self, index: int) -> None:
-        self._SyncObj__raftCommitIndex = index
+        self.commit = index
         self._journal.setRaftCommitIndex(index)

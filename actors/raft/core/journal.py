@@ -14,7 +14,7 @@ import zlib
 from collections import deque
 from typing import Any, overload
 
-from attrs import define, field
+from msgspec import Struct, field
 from pysyncobj.journal import Journal as EngineJournal
 
 from actors.raft.core.entries import NO_OP
@@ -25,8 +25,7 @@ from storage.disk.snapshot_table import SnapshotSource
 FRESH_ANCHOR_INDEX = 1
 
 
-@define
-class _Unsaved:
+class _Unsaved(Struct):
     """What the next write must carry."""
 
     hard_state: bool = False
@@ -35,13 +34,12 @@ class _Unsaved:
     first_index: int | None = None
     cluster_id: str | None = None
     snapshot: SnapshotSave | None = None
-    stage: list[Chunk] = field(factory=list)
+    stage: list[Chunk] = field(default_factory=list)
     source: SnapshotSource | None = None
     level: int | None = None
 
 
-@define
-class _Issued:
+class _Issued(Struct):
     """A write that is under way: what is durable once it is done."""
 
     sequence: int
@@ -50,13 +48,6 @@ class _Issued:
 
 class Journal(EngineJournal):
     """One server's log, with its term, vote and commit index."""
-
-    is_write_due = False
-    """Whether something has changed that must be on disk. The commit index is a hint (a restart finds it again), so it
-    never causes a write of its own. Nor does the cluster id, which is needed as soon as there is a log; and the level
-    changes with what the log holds."""
-    hard_state_is_durable = True
-    """Whether a restart would find the present term and vote."""
 
     def __init__(self, loaded: RaftLoaded, incarnation: int = 1) -> None:
         """Go on with what a server found on its disk, as this incarnation of the raft actor."""
@@ -77,6 +68,12 @@ class Journal(EngineJournal):
         self._hard_state_in = 0
         """The last write that holds a term and a vote."""
         self.durable_index = self.last_index
+        self.is_write_due = False
+        """Whether something has changed that must be on disk. The commit index is a hint (a restart finds it again), so
+        it never causes a write of its own. Nor does the cluster id, which is needed as soon as there is a log; and the
+        level changes with what the log holds."""
+        self.hard_state_is_durable = True
+        """Whether a restart would find the present term and vote."""
 
     # --- reading --------------------------------------------------------------------------------------------------
 

@@ -171,12 +171,12 @@ class _Session:
         # A client may acknowledge any number, but only these outcomes are there.
         low, high = self.acknowledged, sequence
         gone = range(low, high) if high - low <= len(outcomes) else [one for one in outcomes if one < high]
+        count, result_bytes = len(outcomes), 0
         for one in gone:
             outcome = outcomes.pop(one, None)
             if type(outcome) is bytes:
-                self.size -= _RESULT_OVERHEAD_BYTES + len(outcome)
-            elif outcome is not None:
-                self.size -= _RESULT_OVERHEAD_BYTES
+                result_bytes += len(outcome)
+        self.size -= (count - len(outcomes)) * _RESULT_OVERHEAD_BYTES + result_bytes
         self.acknowledged = sequence
 
 

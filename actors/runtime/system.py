@@ -292,12 +292,8 @@ class Life:
         self._unanswered.pop(sender, None)
 
 
-class _Known(NamedTuple):
-    """What the head of a frame says, and how the body behind it is decoded."""
-
-    kind: str
-    sender: Sender
-    decode: Decode[Any]
+_Known = tuple[str, Sender, Decode[Any]]
+"""What the head of a frame says: the message's kind and sender, and how the body behind it is decoded."""
 
 
 class _Delivery(NamedTuple):
@@ -487,23 +483,25 @@ class Cell:
             self._handle(life, taken.popleft() if taken else mailbox.take())
             handled += 1
         if handled and life.turn_end is not None and self.is_running:
-            began = self._clock()
-            self._watch.current = running = (life.label, "on_turn_end", began)
+            watch, clock = self._watch, self._clock
+            began = clock()
+            watch.current = running = (life.label, "on_turn_end", began)
             try:
                 life.turn_end()
             except Exception as error:
                 self.crash(error)
-            self._watch.current = None
-            if self._clock() - began >= self._watch.slow_s:
-                self._watch.finished(running)
+            watch.current = None
+            if clock() - began >= watch.slow_s:
+                watch.finished(running)
         return handled == max_messages
 
     def _handle(self, life: Life, frame: bytes) -> None:
         ask, size = read_prefix(frame)
-        head = frame[PREFIX_BYTES : PREFIX_BYTES + size]
+        body_at = PREFIX_BYTES + size
+        head = frame[PREFIX_BYTES:body_at]
         try:
             kind, sender, decode = self._heads.get(head) or self._read_head(head)
-            msg = decode(frame[PREFIX_BYTES + size :])
+            msg = decode(frame[body_at:])
         except (WireError, *UNDECODABLE) as error:
             self._system.bury(*origin_of(frame), "it does not decode", to=self.name, detail=str(error))
             return
@@ -520,8 +518,8 @@ class Cell:
         if handler is None:
             self._refuse_unhandled(life, kind, sender)
             return
-        watch = self._watch
-        began = self._clock()
+        watch, clock = self._watch, self._clock
+        began = clock()
         watch.current = running = (life.label, kind, began)
         try:
             result = handler(msg, sender)
@@ -532,14 +530,14 @@ class Cell:
         else:
             self.handled += 1
         watch.current = None
-        if self._clock() - began >= watch.slow_s:
+        if clock() - began >= watch.slow_s:
             watch.finished(running)
 
     def _read_head(self, packed: bytes) -> _Known:
         head = read_head(packed)
         if len(self._heads) >= self._system.limits.known_heads:
             self._heads.clear()
-        known = self._heads[packed] = _Known(head.kind, head.sender(0), decoder_of(head.kind))
+        known = self._heads[packed] = head.kind, head.sender(0), decoder_of(head.kind)
         return known
 
     def _take_result(self, life: Life, result: object, delivery: _Delivery) -> None:
@@ -623,8 +621,8 @@ class Scheduler:
 
     def run(self) -> None:
         """Serve the queue; what is left has its turn when the event loop has served sockets and timers."""
-        limits, queue = self._limits, self._queue
-        until = self._clock() + limits.scheduler_run_s
+        limits, queue, clock = self._limits, self._queue, self._clock
+        until = clock() + limits.scheduler_run_s
         turns = 0
         try:
             while queue and turns < limits.scheduler_turns:
@@ -634,7 +632,7 @@ class Scheduler:
                 turns += 1
                 if cell.take_turn(limits.turn_messages):
                     self.add(cell)
-                if self._clock() >= until:
+                if queue and clock() >= until:
                     break
         finally:
             # One run at a time is due: if each callback from outside left one more, sockets would wait ever longer.

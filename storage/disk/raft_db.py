@@ -97,8 +97,8 @@ class JournalState(Struct, frozen=True):
 
     def committed(self, index: int) -> JournalState:
         """A copy with the commit index raised to this one, but not above the last entry."""
-        commit_index = max(self.commit_index, min(index, self.last_index))
-        return self if commit_index == self.commit_index else replace(self, commit_index=commit_index)
+        index = min(index, self.last_index)
+        return replace(self, commit_index=index) if index > self.commit_index else self
 
     def emptied(self, index: int, term: int) -> JournalState:
         """A copy with an empty log that continues after this entry, which a leader's snapshot covers."""

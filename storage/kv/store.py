@@ -16,7 +16,7 @@ from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, ViewFe
 from storage.kv.commits import apply_commit, fetch
 from storage.kv.etcd_commands import EtcdKv
 from storage.kv.history import CHANGE_BYTES, SPARED_MS, KeyChange, KeyChanges
-from storage.kv.keys import all_key_bytes, key_bytes, key_text, prefix_span
+from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
 from storage.kv.lease_rights import refusal
 from storage.kv.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
@@ -148,7 +148,8 @@ class KeyValueStore(StateMachine):
 
         Returns None, and applies none, if one is another command, has a lease, or might be refused.
         """
-        if max(map(len, commands), default=0) > self._shallow_bytes and any(map(may_be_too_deep, commands)):
+        longest = max(map(len, commands), default=0)
+        if longest > self._shallow_bytes and any(map(may_be_too_deep, commands)):
             return None
         try:
             puts = [*map(_decode_put, commands)]
@@ -167,7 +168,8 @@ class KeyValueStore(StateMachine):
                 values += put.values
             else:
                 return None
-        if not surely_fit(keys, values, self._keys.value_bytes_max):
+        # A short command holds neither a long key nor a large value.
+        if not (all(keys) if longest <= KEY_BYTES_MAX else surely_fit(keys, values, self._keys.value_bytes_max)):
             return None
         self._keys.put_all(revisions, all_key_bytes(keys), values)
         return [*map(encode, map(Changed, range(first, first + len(puts))))]

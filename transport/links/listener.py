@@ -207,6 +207,7 @@ class Listener:
         self._socket = make_router(ctx, key, limits)
         # Below the method of pyzmq, which looks for options that no answer has.
         self._socket_send = super(zmq.Socket, self._socket).send
+        self._socket_recv = self._socket.recv
         self._readable = [(self._socket, int(zmq.POLLIN))]
         """For `zmq_poll`: `socket.get(zmq.EVENTS)` takes longer, since pyzmq looks its option up in an enum."""
         self._callers: dict[int, str] = {}
@@ -401,7 +402,7 @@ class Listener:
 
     def _read_batch(self) -> bool:
         """Read a batch; True when there is nothing more."""
-        recv, readers = self._socket.recv, self.unread.readers
+        recv, readers = self._socket_recv, self.unread.readers
         room, curve_bytes = _BATCH_BYTES, self._curve_bytes
         try:
             for _ in range(self._limits.batch_frames):

@@ -136,6 +136,7 @@ class ThreadLane(_Lane):
             while self._next_batch(cache, calls := []):
                 run_at_once(Batch(BlockingLink(client, calls), cache, calls).settle())
             self._give_back(cache, is_whole=True)
+            self._start_driver(client)  # for a call that came just now
         except BaseException as error:
             if self._hub and (is_from_signal(error) or not calls):
                 # Signals reach any greenlet. Like the hub, this one passes their exceptions to the main greenlet.
@@ -144,7 +145,7 @@ class ThreadLane(_Lane):
                 _blame(calls, error)
             self._rescue(calls)
             self._give_back(cache, is_whole=False)
-        self._start_driver(client)
+            self._start_driver(client)
 
 
 class LoopLane(_Lane):

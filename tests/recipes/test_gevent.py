@@ -69,3 +69,12 @@ def test_greenlets_share_a_client(quorate_servers: Servers) -> None:
     command = [sys.executable, "-c", PROGRAM, *quorate_servers.addresses]
     run = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=90, check=False)
     assert (run.returncode, run.stderr) == (0, "")
+
+
+@pytest.mark.parametrize("stride", [23, pytest.param(1, marks=[pytest.mark.long, pytest.mark.timeout(900)])])
+def test_calls_of_greenlets_survive_an_interrupt_at_any_line(stride: int, quorate_servers: Servers, seed: int) -> None:
+    """Each ends with its own outcome and in time, and the next call works."""
+    arguments = ["greenlets", quorate_servers.addresses[0], str(seed), str(stride)]
+    command = [sys.executable, "-m", "tests.support.interrupter", *arguments]
+    run = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=850, check=False)
+    assert run.returncode == 0, run.stderr

@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 from weakref import WeakSet
 
 from transport.util.forks import in_uwsgi_workers, is_uwsgi_master, tell_forks
-from transport.util.greenlets import make_signal, original
+from transport.util.greenlets import hub_of_caller, make_signal, original
 from transport.util.interrupts import has_interrupted
 
 T = TypeVar("T")
@@ -43,8 +43,6 @@ class EnteredLoop(asyncio.SelectorEventLoop):
         self.is_held: Callable[[], bool] = self._entrance._is_owned
         """Whether this thread has the lock, so that the loop stands still."""
         self._is_waiting = False
-        self._inside = 0
-        """The thread that runs what belongs to the loop, unless that is the loop itself."""
         self._runner = 0
         self._signals: list[Any] = []
         self._is_ending = False
@@ -90,16 +88,12 @@ class EnteredLoop(asyncio.SelectorEventLoop):
 
     def enter(self, function: Callable[..., T], *arguments: Any) -> T:
         """Run a function here and now, as if the loop ran it.  It must not wait."""
-        if get_ident() in (self._inside, self._runner):
+        if self.is_held() or get_ident() == self._runner:
             # Python collects garbage at any moment, also while this thread has the lock.
             raise RuntimeError("a blocking client cannot be used in __del__ or a finalizer: use it in a `with`")
         try:
             with self._entrance:
-                try:
-                    self._inside = get_ident()
-                    return function(*arguments)
-                finally:
-                    self._inside = 0
+                return function(*arguments)
         except BaseException:
             # Python 3.14 keeps the lock if a signal's handler raises as `with` begins.
             with suppress(RuntimeError):
@@ -108,7 +102,10 @@ class EnteredLoop(asyncio.SelectorEventLoop):
 
     def is_interrupted(self) -> bool:
         """Whether the lock, which this thread has, was taken by code that a signal's handler has interrupted."""
-        return get_ident() not in (self._inside, self._runner) or has_interrupted(EnteredLoop.enter.__code__)
+        if get_ident() == self._runner:
+            return False
+        # Other greenlets of the thread run while the handler waits.
+        return hub_of_caller() is not None or has_interrupted(EnteredLoop.enter.__code__)
 
     def give(self, signal: Any) -> None:
         """Wake a thread once the loop is idle: woken earlier, it would only wait for the GIL."""
@@ -205,7 +202,7 @@ class RestingLoop(EnteredLoop):
         super().end()
         with self._switch:
             self._resume()
-            if is_uwsgi_master() and get_ident() not in (self._inside, self._runner):
+            if is_uwsgi_master() and not self.is_held() and get_ident() != self._runner:
                 self._await_thread(_THREAD_END_S)
 
     def _run_during(self, wait: Callable[[], object]) -> None:

@@ -3,12 +3,13 @@
 The store tells a loser when its reservation begins (storage/kv/reservations.py). That time leaves each rival a run of
 commits, which a rival may not need. So the loser looks at the queue while it waits, the more often the nearer it is to
 the head. At the head it goes on as soon as the contested rows stand still. An attempt that comes too early only loses.
+A client that makes single calls expects the same of its rivals, and goes on as soon as it is at the head.
 """
 
 from __future__ import annotations
 
 import secrets
-from itertools import takewhile
+from itertools import chain, takewhile
 from math import inf
 from time import monotonic
 from typing import Final
@@ -75,7 +76,7 @@ class Contender:
         wanted = joined([*own, *(_range_of(key) for call in calls for key in call.transaction.writes)])
         ahead = takewhile(lambda one: one.owner != self.owner, queue)
         shared = [[span for span in one.ranges if overlaps(wanted, *span)] for one in ahead]
-        return sum(map(bool, shared)), own or joined(span for spans in shared for span in spans)
+        return sum(map(bool, shared)), joined(chain(own, *shared))
 
 
 class Contention:
@@ -86,6 +87,7 @@ class Contention:
         self._losses = 0
         self._losers: list[Call] = []
         self._is_eager = not contender.has_just_committed
+        """Whether it goes on as soon as no rival is ahead, and leaves the last one no run of commits."""
         self._has_waited = False
         contender.is_in_run &= not self._is_eager
         self._is_current = contender.is_in_run
@@ -173,10 +175,7 @@ class Contention:
 
 
 class _Wait:
-    """When a loser looks at the queue, and when it stops. due: the time that the store has given it.
-
-    An eager client takes its rivals to make single calls, as it does, and so lets none of them have a run.
-    """
+    """When a loser looks at the queue, and when it stops. due: the time that the store has given it."""
 
     def __init__(self, step_s: float, due: float, *, is_blocked: bool, is_eager: bool) -> None:
         self._step_s, self._due, self._is_eager = step_s, due, is_eager

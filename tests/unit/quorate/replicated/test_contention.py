@@ -149,6 +149,21 @@ async def test_a_blocked_call_that_reads_nothing_names_the_row_too(monkeypatch: 
 
 
 @story
+async def test_each_call_of_a_batch_names_its_own_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two processes are paused. One has reserved a row that a call reads, the other a counter that a call adds to."""
+    world = World(monkeypatch, 1)
+    await asyncio.gather(
+        pause_in_reservation(world, bump("a", 4), bump("a")),
+        pause_in_reservation(world, lambda bank: bank.reset_visits.aio(4), lambda bank: bank.count_visit.aio()),
+    )
+    process = Process(world, timeout_s=1)
+    calls = process.call(bump("a")), process.call(lambda bank: bank.count_visit.aio())
+    first, second = await asyncio.gather(*calls, return_exceptions=True)
+    assert ROW_A in str(first)
+    assert "default/visits" in str(second)
+
+
+@story
 async def test_a_call_does_not_wait_for_the_row_of_another_in_its_batch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Their commit is blocked as a whole."""
     world = World(monkeypatch, 1)

@@ -110,6 +110,8 @@ class Call:
     """A revision that the cluster had after the call began."""
     runs = fetches = commits = losses = 0
     """How often its method began, how many fetches and commits it waited for, and how often it lost."""
+    requests = 0
+    """All requests of its batches."""
     running_s = 0.0
     """The time of all its runs, without the fetches inside them."""
     span: Span | None = None

@@ -54,19 +54,17 @@ _warned: Final[dict[tuple[str, Cause], object]] = {}
 class RequestCount:
     """What the calls in a `count_requests` block have cost together.
 
-    fetches: the requests that read rows.
-    commits: the requests that write, or try to.
+    requests: all requests to servers. These are the fetches and commits, and a few more for a long call, after a
+        conflict, or if the host's server is behind.
+    fetches: how often rows were fetched.
+    commits: how often a commit was sent.
     runs: how often a method was started. A run that lacks a row may be repeated after the fetch.
     """
 
+    requests: int = 0
     fetches: int = 0
     commits: int = 0
     runs: int = 0
-
-    @property
-    def requests(self) -> int:
-        """Fetches and commits together."""
-        return self.fetches + self.commits
 
 
 _counts: Final[ContextVar[tuple[list[RequestCount], ...]]] = ContextVar("quorate_counts", default=())
@@ -123,6 +121,7 @@ class Meter:
         for block in _counts.get():
             for count in block:
                 with _counting:
+                    count.requests += call.requests
                     count.fetches += call.fetches
                     count.commits += call.commits
                     count.runs += call.runs

@@ -36,7 +36,7 @@ class Link(ABC):
 
     async def read(self, query: bytes) -> bytes:
         """The linearizable answer to a query."""
-        answer: bytes = await self._send(self._client.read, query, self._timeout_s())
+        answer: bytes = await self._send(self._client.read, query, self._begin_request())
         return answer
 
     def has_own_server(self) -> bool:
@@ -47,23 +47,29 @@ class Link(ABC):
         """The answer of that server; None if it gives none soon."""
         ask = read_own_blocking if isinstance(self._client, SyncClient) else read_own
         request = partial(ask, self._client, consistency=consistency)
-        answer: bytes | None = await self._send(request, query, self._timeout_s())
+        answer: bytes | None = await self._send(request, query, self._begin_request())
         return answer
 
     async def propose(self, command: bytes) -> bytes:
         """The result of a command."""
-        result: bytes = await self._send(self._client.propose, command, self._timeout_s())
+        result: bytes = await self._send(self._client.propose, command, self._begin_request())
         return result
 
     async def sleep(self, seconds: float) -> None:
         """Let time pass, but no more than the calls have."""
         await self._sleep(min(seconds, self._timeout_s()))
 
+    def _begin_request(self) -> float:
+        """Count a request for each call; returns how long it may take."""
+        for call in self._calls:
+            call.requests += 1
+        return self._timeout_s()
+
     def _timeout_s(self) -> float:
         return max([_REQUEST_MIN_S, *[call.time_left for call in self._calls if not call.is_over]])
 
     @abstractmethod
-    async def _send(self, request: _Request, body: bytes, timeout_s: float) -> Any: ...
+    async def _send(self, request: _Request, body: bytes, timeout_s: float, /) -> Any: ...
 
     @abstractmethod
     async def _sleep(self, seconds: float) -> None: ...
@@ -76,7 +82,7 @@ class LoopLink(Link):
         super().__init__(async_client(client), calls)
         self._is_on_own_loop = self._client is not client
 
-    async def _send(self, request: _Request, body: bytes, timeout_s: float) -> Any:
+    async def _send(self, request: _Request, body: bytes, timeout_s: float, /) -> Any:
         if not self._is_on_own_loop:
             return await request(body, timeout_s=timeout_s)
         try:
@@ -92,7 +98,7 @@ class LoopLink(Link):
 class BlockingLink(Link):
     """A link over a SyncClient. Its coroutines block their thread, and so end in one step."""
 
-    async def _send(self, request: _Request, body: bytes, timeout_s: float) -> Any:
+    async def _send(self, request: _Request, body: bytes, timeout_s: float, /) -> Any:
         return request(body, timeout_s=timeout_s)
 
     async def _sleep(self, seconds: float) -> None:
@@ -106,7 +112,7 @@ class ThreadLink(BlockingLink):
         super().__init__(client, calls)
         self._loop = loop
 
-    async def _send(self, request: _Request, body: bytes, timeout_s: float) -> Any:
+    async def _send(self, request: _Request, body: bytes, timeout_s: float, /) -> Any:
         work: Coroutine[Any, Any, Any] = request(body, timeout_s=timeout_s)
         try:
             return asyncio.run_coroutine_threadsafe(work, self._loop).result(timeout_s + self._calls[0].timeout_s)
@@ -121,15 +127,13 @@ class StoreLink(BlockingLink):
         """Never."""
         return False
 
-    async def read(self, query: bytes) -> bytes:
-        """The answer to a query."""
-        answer: bytes = self._client.read(query)
-        return answer
-
     async def propose(self, command: bytes) -> bytes:
         """The result of a command."""
-        result: bytes = self._client.apply(command)
+        result: bytes = await self._send(self._client.apply, command, self._begin_request())
         return result
+
+    async def _send(self, request: _Request, body: bytes, _timeout_s: float, /) -> Any:
+        return request(body)
 
 
 def decoded(result: bytes, kind: Any) -> Any:

@@ -41,6 +41,7 @@ LOCKS = COMMANDS + "test_commands_under_a_lock_and_keys_with_a_lease"
 SURVIVOR = "cluster/test_recover_running.py::test_the_commands_of_the_pages_save_a_survivor"
 RECOVERY = COMMANDS + "test_a_recovery_is_undone_and_made_again_with_two_survivors"
 REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes_see_bookings_and_send_mail"
+FAST = "unit/quorate/replicated/test_costs.py::test_the_manuals_shop_takes_the_requests_that_it_says"
 ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
 GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
 
@@ -172,6 +173,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/reference-config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
     "docs/reference-http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
+    "docs/fast-methods.md": {"Writing fast methods": [FAST], "Count requests in a test": [FAST]},
     "docs/replicas.md": {
         # make replicas runs the Dockerfile's lines.
         "Deploying an application": [DOCKERFILE],

@@ -17,6 +17,7 @@ from quorate import Counter, Replicated, SyncClient, Table, command, query
 from quorate.replicated import costs
 from quorate.testing import RequestCount, Servers, count_requests
 from storage.kv.store import KeyValueStore
+from tests.support.pages import programs
 from tests.unit.project.sources import ROOT
 
 SECRET = "hunter2"
@@ -30,8 +31,8 @@ class Shop(Replicated, name="shop"):
     visits: Counter
 
     @command
-    def fill(self) -> None:
-        self.links.update({3 * number: number + 1 for number in range(40)})
+    def fill(self, rows: int) -> None:
+        self.links.update({3 * number: number + 1 for number in range(rows)})
 
     @query
     def walk(self, steps: int) -> int:
@@ -39,6 +40,10 @@ class Shop(Replicated, name="shop"):
         for _ in range(steps):
             number = self.links[3 * number]
         return number
+
+    @query
+    def total(self) -> int:
+        return sum(self.links.values())
 
     @command
     def visit(self) -> None:
@@ -73,41 +78,41 @@ def warnings(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) 
     return lambda: [record.getMessage() for record in caplog.records if record.name == "quorate.calls"]
 
 
-def filled(client: SyncClient | None) -> Shop:
+def filled(client: SyncClient | None, rows: int = 40) -> Shop:
     """A new shop, on the server or in memory."""
     shop = Shop.in_memory() if client is None else Shop.on(client, f"{SECRET}-{uuid4()}")
-    shop.fill()
+    shop.fill(rows)
     return shop
 
 
 @pytest.mark.parametrize(
     "work",
-    [Shop.visit, lambda shop: shop.restock("tea"), lambda shop: shop.walk(3), lambda shop: shop.walk(40)],
-    ids=["blind", "read and write", "chain", "long"],
+    [Shop.visit, lambda shop: shop.restock("tea"), lambda shop: shop.walk(3), lambda shop: shop.walk(40), Shop.total],
+    ids=["blind", "read and write", "chain", "long", "scan"],
 )
 def test_a_count_is_the_same_in_memory_and_on_a_server(
     client: SyncClient, work: Callable[[Shop], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is the number of requests that the server's store gets, however warm the client's cache is."""
-    counts, shops, sent = list[RequestCount](), [filled(None), filled(client)], list[str]()
+    """It is the number of requests that the client sends, however warm the client's cache is."""
+    rows = 4_000 if work is Shop.total else 40
+    counts, shops, sent = list[RequestCount](), [filled(None, rows), filled(client, rows)], list[str]()
     for shop in shops:
         work(shop)
-    for name in ("read", "apply"):
-        monkeypatch.setattr(KeyValueStore, name, _noting(getattr(KeyValueStore, name), shops[1], sent))
+    for name in ("read", "propose"):
+        monkeypatch.setattr(SyncClient, name, _noting(getattr(SyncClient, name), sent))
     for shop in shops:
         with count_requests() as count:
             work(shop)
         counts.append(count)
     assert counts[0] == counts[1]
-    assert (counts[1].fetches, counts[1].commits) == (sent.count("read"), sent.count("apply"))
-    assert counts[1].requests == len(sent) > 0
+    assert counts[1].commits == sent.count("propose")
+    assert counts[1].requests == len(sent) >= counts[1].fetches + counts[1].commits > 0
 
 
-def _noting(method: Callable[..., bytes], shop: Shop, sent: list[str]) -> Callable[..., bytes]:
-    def noted(store: KeyValueStore, request: bytes, *more: Any) -> bytes:
-        if shop._quorate_backend.prefix.encode() in request:
-            sent.append(method.__name__)
-        return method(store, request, *more)
+def _noting(method: Callable[..., bytes], sent: list[str]) -> Callable[..., bytes]:
+    def noted(client: SyncClient, request: bytes, **options: Any) -> bytes:
+        sent.append(method.__name__)
+        return method(client, request, **options)
 
     return noted
 
@@ -123,6 +128,20 @@ async def test_a_block_counts_its_own_calls_and_those_of_its_tasks() -> None:
         later = asyncio.create_task(shop.visit.aio())
     await later
     assert (inner.fetches, inner.commits, outer.fetches, outer.commits) == (1, 0, 1, 2)
+
+
+def test_the_manuals_shop_takes_the_requests_that_it_says() -> None:
+    """Its test passes, and its query of a range takes one fetch."""
+    page: dict[str, Any] = {"__name__": __name__}
+    exec(compile("\n".join(programs("docs/fast-methods.md")), "fast-methods.md", "exec", dont_inherit=True), page)
+    page["test_an_order_takes_two_requests"]()
+    shop = page["Shop"].in_memory()
+    shop.set_prices({"tea": 1})
+    for number in range(30):
+        shop.order("ann", number, ["tea"] * number)
+    with count_requests() as count:
+        assert shop.latest("ann") == [*range(29, 19, -1)]
+    assert count.requests == 1
 
 
 def test_a_call_of_many_fetches_warns_once(client: SyncClient, warnings: Callable[[], list[str]]) -> None:
@@ -147,7 +166,7 @@ def test_a_call_that_keeps_losing_names_no_key(client: SyncClient, warnings: Cal
 
     shop.restock(SECRET, interfere)
     (line,) = warnings()
-    assert "other calls keep changing what it reads in" in line
+    assert "other calls keep changing what it reads in shop.stock:" in line
     assert SECRET not in line
 
 
@@ -194,6 +213,12 @@ class Desk(Replicated, name="desk"):
             raise ValueError(seat)
         self.seats[seat] = "ann"
 
+    @command
+    def lose_once(self, seat: str) -> None:
+        if seat not in self.seats:
+            client.kv.put(f"replicated/desk/{secret}/seats/{seat}", '"bob"')
+        self.seats[seat] = "ann"
+
 spans, provider = InMemorySpanExporter(), TracerProvider()
 provider.add_span_processor(export.SimpleSpanProcessor(spans))
 trace.set_tracer_provider(provider)
@@ -218,6 +243,7 @@ asyncio.run(main())
 with SyncClient(address, timeout_s=60) as client, ThreadPoolExecutor(8) as threads:
     asyncio.run(from_tasks(client, range(4, 8)))
     list(threads.map(book, range(7, 16)))
+    Desk.on(client, secret).lose_once(secret)
 print(json.dumps([json.loads(span.to_json()) for span in spans.get_finished_spans()]))
 """
 
@@ -244,4 +270,6 @@ def test_each_call_has_a_span_under_its_own_caller(servers: Servers) -> None:
         assert sent
         errors.append(said.get("error.type", ""))
     assert sorted(errors) == [""] * 16 + ["ValueError"]
+    (loser,) = (span["attributes"] for span in spans if span["name"] == "quorate Desk.lose_once")
+    assert (loser["quorate.losses"], loser["quorate.contested"]) == (1, "desk.seats")
     assert SECRET not in printed

@@ -116,7 +116,7 @@ def committed_entry_is_replaced() -> Patch:
     original = Follower._take
 
     def take(self: Follower, leader: str, append: Append, new: list[Entry]) -> bool:
-        with patch.object(Engine, "commit", 0):
+        with patch.object(self._state.engine, "commit", 0):
             return original(self, leader, append, new)
 
     return patch.object(Follower, "_take", take)

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from actors.raft.apply import differences
 from actors.raft.core import snapshots
 from actors.raft.core.core import RaftCore, Terms
-from actors.raft.core.engine import Engine
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX, Journal
 from actors.raft.core.messages import SnapshotChunk
 from actors.raft.core.snapshots import SnapshotReceiver
@@ -28,7 +27,7 @@ def an_old_snapshot_is_installed() -> Patch:
     def on_chunk(self: SnapshotReceiver, leader: str, chunk: SnapshotChunk) -> SnapshotSave | None:
         if chunk.index > self._state.engine.commit:
             return original(self, leader, chunk)
-        with patch.object(Engine, "commit", 0):
+        with patch.object(self._state.engine, "commit", 0):
             return original(self, leader, chunk)
 
     return patch.object(SnapshotReceiver, "on_chunk", on_chunk)

@@ -18,6 +18,7 @@ lost frames.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
 from typing import Annotated, Any, TypeVar
 
@@ -28,7 +29,8 @@ from transport.util.decoding import UNDECODABLE, Decode
 
 PROTOCOL_VERSION = 3
 
-LENGTH_BYTES = 2
+_LENGTH = struct.Struct(">H")
+LENGTH_BYTES = _LENGTH.size
 _HEADER_BYTES_MAX = 2 ** (8 * LENGTH_BYTES) - 1
 HEAD_BYTES_MAX = LENGTH_BYTES + _HEADER_BYTES_MAX
 """This much of a frame is enough for `unpack` to return its header."""
@@ -178,7 +180,7 @@ def pack(header: Header, body: bytes) -> bytes:
     head = _encode(header)
     if len(head) > _HEADER_BYTES_MAX:
         raise WireError(f"a header of {len(head)} bytes is too large")
-    return b"".join((len(head).to_bytes(LENGTH_BYTES, "big"), head, body))
+    return _LENGTH.pack(len(head)) + head + body
 
 
 def unpack(frame: bytes | memoryview) -> tuple[Header, bytes]:
@@ -186,8 +188,7 @@ def unpack(frame: bytes | memoryview) -> tuple[Header, bytes]:
 
     Raises OtherVersionError for a frame of another version, and WireError for anything that is not a frame.
     """
-    start = LENGTH_BYTES + int.from_bytes(frame[:LENGTH_BYTES], "big")
-    if len(frame) < start:
+    if len(frame) < LENGTH_BYTES or len(frame) < (start := LENGTH_BYTES + _LENGTH.unpack_from(frame)[0]):
         raise WireError(f"{len(frame)} bytes are too few for a frame")
     head = frame[LENGTH_BYTES:start]
     try:

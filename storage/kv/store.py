@@ -156,18 +156,9 @@ class KeyValueStore(StateMachine):
         except UNDECODABLE:
             return None
         first = self._keys.revision + 1
-        revisions, keys, values = [], [], []
-        for revision, put in enumerate(puts, first):
-            if type(put) is Put and not put.lease:
-                revisions.append(revision)
-                keys.append(put.key)
-                values.append(put.value)
-            elif type(put) is PutMany and 0 < len(put.keys) == len({*put.keys}) == len(put.values) <= TXN_OPS_MAX:
-                revisions += [revision] * len(put.keys)
-                keys += put.keys
-                values += put.values
-            else:
-                return None
+        if (changes := _changes_of(puts, first)) is None:
+            return None
+        revisions, keys, values = changes
         # A short command holds neither a long key nor a large value.
         if not (all(keys) if longest <= KEY_BYTES_MAX else surely_fit(keys, values, self._keys.value_bytes_max)):
             return None
@@ -519,6 +510,26 @@ def _why_undecodable(request: bytes, known: Any, error: Exception) -> str:
     if tag is not None and all(tag != kind.__struct_config__.tag for kind in get_args(known)):
         return frozen_texts.UNKNOWN_TAG.format(tag)
     return str(error)
+
+
+def _changes_of(puts: list[Any], first: int) -> tuple[list[int], list[str], list[bytes]] | None:
+    """The revisions, from `first` on, the keys and the values of puts; None if one has a lease or is malformed."""
+    keys = [put.key for put in puts if type(put) is Put and not put.lease]
+    if len(keys) == len(puts):
+        return [*range(first, first + len(puts))], keys, [put.value for put in puts]
+    revisions, keys, values = [], [], []
+    for revision, put in enumerate(puts, first):
+        if type(put) is Put and not put.lease:
+            revisions.append(revision)
+            keys.append(put.key)
+            values.append(put.value)
+        elif type(put) is PutMany and 0 < len(put.keys) == len({*put.keys}) == len(put.values) <= TXN_OPS_MAX:
+            revisions += [revision] * len(put.keys)
+            keys += put.keys
+            values += put.values
+        else:
+            return None
+    return revisions, keys, values
 
 
 def _undecodable(why: str) -> bytes:

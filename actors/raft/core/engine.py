@@ -173,9 +173,12 @@ class Engine(SyncObj):
 
         Only an entry of this term is committed by counting; those before it are then, too (Raft §5.4.2).
         """
-        matches = sorted(map(self.match_index.__getitem__, self._SyncObj__otherNodes))
+        matches = [self.match_index[peer] for peer in self._SyncObj__otherNodes]
+        matches.sort()
         # With this server's own disk, half of the others, rounded up, make a majority.
         others = matches[len(matches) // 2] if matches else self._journal.last_index
+        if others <= self.commit:
+            return
         index = min(others, self._journal.durable_index)
         if index > self.commit and self._journal.term_at(index) == self.term:
             self._set_commit(index)

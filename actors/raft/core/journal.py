@@ -49,6 +49,9 @@ class _Issued(Struct):
 class Journal(EngineJournal):
     """One server's log, with its term, vote and commit index."""
 
+    hard_state_is_durable = True
+    """Whether a restart would find the present term and vote."""
+
     def __init__(self, loaded: RaftLoaded, incarnation: int = 1) -> None:
         """Go on with what a server found on its disk, as this incarnation of the raft actor."""
         self._incarnation = incarnation
@@ -72,8 +75,6 @@ class Journal(EngineJournal):
         """Whether something has changed that must be on disk. The commit index is a hint (a restart finds it again), so
         it never causes a write of its own. Nor does the cluster id, which is needed as soon as there is a log; and the
         level changes with what the log holds."""
-        self.hard_state_is_durable = True
-        """Whether a restart would find the present term and vote."""
 
     # --- reading --------------------------------------------------------------------------------------------------
 
@@ -116,7 +117,7 @@ class Journal(EngineJournal):
     def entries(self, first: int, last: int) -> list[Entry]:
         """Entries first to last, both included, as far as they are here."""
         base = self.anchor_index
-        return self._log[max(first - base, 1) : max(last - base + 1, 1)]
+        return self._log[first - base if first > base else 1 : last - base + 1] if last > base else []
 
     def run(self, first: int, bytes_max: int) -> list[Entry]:
         """Entries from ``first`` on, up to and including the one that reaches ``bytes_max``."""

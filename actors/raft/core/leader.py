@@ -276,7 +276,8 @@ class Leader:
     @property
     def has_peer_behind_log(self) -> bool:
         """Whether a peer needs entries that only the snapshot still holds."""
-        return min(self._state.engine.next_index.values(), default=inf) <= self._state.journal.anchor_index
+        next_index = self._state.engine.next_index
+        return bool(next_index) and min(next_index.values()) <= self._state.journal.anchor_index
 
     @property
     def _has_unsaved_change(self) -> bool:

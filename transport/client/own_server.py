@@ -18,7 +18,7 @@ from transport.client.requests import Call, Calls
 from transport.protocol import LINEARIZABLE, Code, Request, Response, decode_payload, encode_payload
 from transport.util.decoding import decoder
 
-OWN: Final = "own read"
+OWN: Final = "own"
 """The kind of such a call. Its arguments are a query for the store and a consistency."""
 
 PATIENCE_S: Final = 0.1

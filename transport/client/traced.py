@@ -4,11 +4,18 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from transport.client.own_server import OWN
 from transport.client.requests import COMMANDS, SESSION_COMMANDS, WATCH, Call, Promise
 from transport.protocol import LINEARIZABLE, SESSION_OPEN, STALE
 from transport.telemetry.spans import as_parents, begin_call, fail
 
-_NAMES: Final = {COMMANDS: "write", SESSION_COMMANDS: "write", LINEARIZABLE: "read", STALE: "stale read"}
+_NAMES: Final = {
+    COMMANDS: "write",
+    SESSION_COMMANDS: "write",
+    LINEARIZABLE: "read",
+    STALE: "stale read",
+    OWN: "own read",
+}
 
 
 def trace(call: Call) -> None:

@@ -100,6 +100,8 @@ class KeyCodec:
         """The text of a whole key."""
         if self._is_str and type(key) is str and key.isascii():
             return key
+        if self._is_int and type(key) is int and 0 <= key < _INT_END:
+            return str(key).zfill(_DIGITS)
         if not self._is_tuple:
             return self._part(self._types[0], key)
         if not isinstance(key, tuple) or len(key) != len(self._types):

@@ -65,22 +65,25 @@ class Method(Generic[P, R]):
             # A test has replaced methods of the handle.  Calls through `self` get its stand-ins too.
             state.__dict__.update((name, value) for name, value in handle.__dict__.items() if callable(value))
         # A run that is discarded must not change the arguments of the next one.
-        if kwargs or not SCALARS.issuperset(map(type, args)):
-            args, kwargs = self._copied(args, kwargs)
+        own_args, own_kwargs = args, kwargs
+        if not SCALARS.issuperset(map(type, arguments)):
+            own_args, own_kwargs = self._copied(args, kwargs)
         token = _running.set(state)
         try:
-            result = self.function(state, *args, **kwargs)
+            result = self.function(state, *own_args, **own_kwargs)
             kind: Any = type(result)
             if _is_lazy(kind):
                 raise TypeError(f"{self.label} cannot return a {kind.__name__}; return a list, a dict or a value")
             if rows.refusal:
                 raise rows.refusal
-            rows.finish()
-            return result
+            if rows.finish():
+                return result
         finally:
             rows.is_open = False
             transaction.pages = None  # A watch keeps its last run.
             _running.reset(token)
+        transaction.discard_writes()
+        return self.run(handle, args, kwargs, transaction)
 
     def run_nested(self, state: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> R:
         """Run the method as a part of the one that calls it."""
@@ -99,15 +102,20 @@ class Method(Generic[P, R]):
             rows.query = outer
 
     def _copied(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        if any(isinstance(argument, Iterator) for argument in (*args, *kwargs.values())):
+        if any(map(_is_iterator, map(type, (*args, *kwargs.values())))):
             raise TypeError(f"{self.label} may run more than once, so it cannot take an iterator; pass a list")
-        return copy_data(args), copy_data(kwargs)
+        return tuple(map(copy_data, args)), kwargs and copy_data(kwargs)
 
 
 @lru_cache(maxsize=1024)
 def _is_lazy(kind: type) -> bool:
     """Whether a result of this type would read the state after the run."""
     return issubclass(kind, Container | Iterator | MappingView | Coroutine)
+
+
+@lru_cache(maxsize=1024)
+def _is_iterator(kind: type) -> bool:
+    return issubclass(kind, Iterator)
 
 
 def _awaited(function: F) -> F:

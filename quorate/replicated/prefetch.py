@@ -38,6 +38,7 @@ class Habits:
     def __init__(self) -> None:
         self.scattered: set[KeyCodec] = set()
         """The tables of which one run has read several single rows. No other table's rows are prefetched."""
+        self.has_met_unknown_fields = False
         self.trusts: dict[Hashable, Trust] = defaultdict(Trust)
         """For each table, and each line of code that tests for one of its keys."""
 

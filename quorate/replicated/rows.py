@@ -23,20 +23,19 @@ _QUERY_ROWS_KEPT = 10_000
 
 
 class _Row:
-    __slots__ = ("before", "codec", "displaced", "objects", "saved", "value", "was_deleted")
+    objects: list[Any] | None = None
+    """The records and collections in the value when it was read, if they were listed; None after an assignment."""
+    before: Part | None = None
+    """What the store has at this key, if that has unknown fields."""
+    displaced: list[Any] | None = None
+    """The values that the run has overwritten at this key."""
+    was_deleted = False
 
     def __init__(self, codec: ValueCodec, value: Any, saved: bytes | None = None) -> None:
         self.codec = codec
         self.value = value
         self.saved = saved
         """The value's JSON when it was last read or written; None if it has been assigned since."""
-        self.objects: list[Any] | None = None
-        """The records and collections in the value when it was read; None if it has been assigned since."""
-        self.before: Part | None = None
-        """What the store has at this key, if that has unknown fields."""
-        self.displaced: list[Any] | None = None
-        """The values that the run has overwritten at this key."""
-        self.was_deleted = False
 
 
 class Rows:
@@ -57,7 +56,7 @@ class Rows:
         self._rows: dict[str, _Row] = {}
         self._assigned: dict[str, _Row] = {}
         self._unread: set[str] = set()
-        self._unknown = UnknownFields()
+        self._unknown = UnknownFields(lists_all=habits.has_met_unknown_fields)
         self._habits, self._arguments = habits, arguments
         self._scanned: dict[str, tuple[KeyCodec | None, ValueCodec]] = {}
         """How to decode the rows of each table or queue that the run has looped over, by its prefix."""
@@ -115,7 +114,11 @@ class Rows:
 
     def keys(self, start: str, end: str, reverse: bool = False) -> Iterator[str]:
         """The keys of a range."""
-        return (key for key, _ in self._scan(start, end, reverse, 0))
+        for key, _ in self.flushed().scan(start, end, reverse):
+            row = self._rows.get(key)
+            if row is None or row.value is not ABSENT:
+                yield key
+                self.reader()
 
     def items(
         self,
@@ -128,14 +131,18 @@ class Rows:
         wanted: int = 0,
     ) -> Iterator[tuple[Any, Any]]:
         """The keys and values of a range.  With `keys`, each key is decoded from the character `skip` on."""
-        for key, raw in self._scan(start, end, reverse, wanted):
+        for key, raw in self.flushed().scan(start, end, reverse, wanted):
+            row = self._rows.get(key)
+            if row is not None and row.value is ABSENT:
+                continue
             # The key comes first: a row with a foreign key cannot be repaired by an assignment.
             decoded = keys.decode(key, skip) if keys else key
-            row = self._rows.get(key)
             value = self._load(key, codec, raw) if row is None else row.value
             if self.on_read:
                 self.on_read(value)
             yield decoded, value
+            if not self.is_open:
+                self.reader()
 
     def held(self) -> Iterator[tuple[str, Any]]:
         """The values that the run has read or assigned, each after the label of its field."""
@@ -181,32 +188,31 @@ class Rows:
         # This reserves the place.  The value may still change, so `finish` writes it.
         self._rows[self.writer(codec.label).append(prefix, b"null")] = _Row(codec, value)
 
-    def finish(self) -> None:
-        """Write a command's changes to the transaction, or check that a query has made none."""
+    def finish(self) -> bool:
+        """Write a command's changes to the transaction, or check that a query has made none.
+
+        Returns False if the method must run again: it has met its first unknown field, and cannot tell whose that is.
+        """
         if not self._is_command:
             for row in self._rows.values():
                 if to_json(row.value) != row.saved:
                     raise self.query_error(row.codec.label)
-            return
+            return True
         self._read_replaced()
         if self._unknown.found:
+            self._habits.has_met_unknown_fields = True
+            if self._unknown.has_skipped:
+                return False
             self._save_with_unknown_fields()
-            return
+            return True
         for key, row in self._rows.items():
-            if row.value is not ABSENT:
-                self._save(key, row)
+            if row.value is not ABSENT and (raw := row.codec.encode(row.value)) != row.saved:
+                self._transaction.put(key, raw)
+        return True
 
     def query_error(self, label: str) -> TypeError:
         """The error for a change of the field `label` by the query that is running."""
         return TypeError(f"{self.query} is a query and cannot change {label}; make it a @command")
-
-    def _scan(self, start: str, end: str, reverse: bool, wanted: int) -> Iterator[tuple[str, bytes]]:
-        for key, raw in self.flushed().scan(start, end, reverse, wanted):
-            row = self._rows.get(key)
-            if row is None or row.value is not ABSENT:
-                yield key, raw
-                if not self.is_open:
-                    self.reader()
 
     def _load(self, key: str, codec: ValueCodec, raw: bytes) -> Any:
         value = codec.decode(raw, key)
@@ -234,12 +240,6 @@ class Rows:
                     continue  # An assignment is the way to repair an unreadable row.
                 row.before = self._unknown.replaced(old, raw, to_json(old))
         self._unread.clear()
-
-    def _save(self, key: str, row: _Row) -> None:
-        raw = row.codec.encode(row.value)
-        if raw != row.saved:
-            self._transaction.put(key, raw)
-            row.saved = raw
 
     def _save_with_unknown_fields(self) -> None:
         """Save all rows together, since a record may have moved from any of them to any other."""

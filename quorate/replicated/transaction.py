@@ -9,7 +9,7 @@ import secrets
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import tee
+from itertools import chain, tee
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
@@ -166,9 +166,11 @@ class Transaction:
 
     def lacks(self, key: str) -> bool:
         """Whether a client's snapshot would have to fetch this key for `get`."""
-        if self.guesses is None or self.guesses.snapshot.knows(key):
+        if self.guesses is None or self.guesses.snapshot.knows(key) or key in self.read:
             return False
-        return key not in self.writes and key not in self.pending.writes and not self._has_stored(key)
+        if key in self.writes or key in self.pending.writes:
+            return False
+        return self.pages is None or self.pages.get(key) is _UNKNOWN
 
     def require(self, keys: Iterable[str]) -> None:
         """Have a remote source fetch these keys together. They do not count as read."""
@@ -195,24 +197,26 @@ class Transaction:
             if len(bound) > _SHORT_KEY:
                 check_key(bound.removesuffix("\0"))
         rows = self._candidates(start, end, wanted, reverse=reverse)
-        place, previous = len(self.read_spans), None
-        self.read_spans.append((start, start))
+        spans, scanned, writes = self.read_spans, self.scanned, self.writes
+        appended, earlier_writes = self.pending.appended, self.pending.writes
+        place, previous = len(spans), ""
+        spans.append((start, start))
         for key, stored in rows:
             if key == previous:
                 continue
             previous = key
-            if key not in self.pending.appended:
-                self.read_spans[place] = (key, end) if reverse else (start, key + "\0")
+            if key not in appended:
+                spans[place] = (key, end) if reverse else (start, key + "\0")
             elif not reverse:
-                self.read_spans[place] = start, end
-            if stored is not None and len(self.scanned) <= ROWS_READ_MAX:
-                self.scanned.add(key)
-            if key in self.writes or key in self.pending.writes:
+                spans[place] = start, end
+            if stored is not None and len(scanned) <= ROWS_READ_MAX:
+                scanned.add(key)
+            if key in writes or key in earlier_writes:
                 if (value := self.get(key)) is not None and not self._is_back_since(key, place):
                     yield key, value
             elif stored is not None:
                 yield key, stored
-        self.read_spans[place] = start, end
+        spans[place] = start, end
 
     def count(self, start: str, end: str) -> int:
         """How many rows a range has."""
@@ -264,6 +268,12 @@ class Transaction:
         self.pending.appended[key] = prefix
         return key
 
+    def discard_writes(self) -> None:
+        """Let a method begin again. What it has read still counts."""
+        for state in (self.writes, self.heads, self._cursors, self._flips):
+            state.clear()
+        self.guessed.clear()
+
     def keep(self) -> None:
         """Add its writes to the pending ones."""
         self.pending.writes.update(self.writes)
@@ -305,7 +315,7 @@ class Transaction:
         """The stored rows and the written keys of a range in order. A key that is both comes twice."""
         rows = self._cursors.get((start, end, reverse))
         if rows is None:
-            rows = self._stored(start, end, wanted, reverse=reverse)
+            rows = chain.from_iterable(self._stored_pages(start, end, wanted, reverse=reverse))
             if not (written := [(key, None) for key in self._written_in(start, end)]):
                 return rows
             written.sort(key=self.pending.order, reverse=reverse)
@@ -336,7 +346,7 @@ class Transaction:
         if self._cursors:
             self._cursors = {span: rows for span, rows in self._cursors.items() if not span[0] <= key < span[1]}
 
-    def _stored(self, start: str, end: str, wanted: int, *, reverse: bool) -> Iterator[tuple[str, bytes]]:
+    def _stored_pages(self, start: str, end: str, wanted: int, *, reverse: bool) -> Iterator[list[tuple[str, bytes]]]:
         limit = min(max(wanted, _FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
         while True:
             rows, has_more = self._source.page(start, end, reverse, limit)
@@ -346,7 +356,7 @@ class Transaction:
                 span, (start, end) = ((edge, end), (start, edge)) if reverse else ((start, edge), (edge, end))
             self.pages = self.pages or Pages()
             self.pages.add(rows, span)
-            yield from rows
+            yield rows
             if not has_more:
                 return
             limit = min(limit * _PAGE_GROWTH, FULL_PAGE_ROWS)

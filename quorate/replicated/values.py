@@ -102,9 +102,9 @@ class ValueCodec:
         """The value's JSON.  Raises TypeError unless that reads back as the value."""
         try:
             raw = to_json(value)
+            _check_same(value, self._decode(raw), self._whole)
         except _FAILURES as error:
             raise self._refusal(error) from None
-        self.check_reads_back(value, raw)
         return raw
 
     def check_reads_back(self, value: Any, raw: bytes) -> None:
@@ -135,6 +135,15 @@ def field_names(kind: Any) -> tuple[str, ...] | None:
     return tuple(kind.model_fields) if _is_model(kind) else None
 
 
+@lru_cache(maxsize=1024)
+def _shape_of(kind: Any) -> tuple[tuple[str, ...], frozenset[str] | None] | None:
+    """The fields of a record's class, and the same as a set if only its `__dict__` can hold anything else."""
+    if (names := field_names(kind)) is None:
+        return None
+    fields, slots = _fields_and_other_slots(kind)
+    return names, None if slots or _is_model(kind) else fields
+
+
 def _check_same(value: Any, back: Any, place: _Place) -> None:
     """Compare part by part: `==` overlooks classes, order, exponents, offsets, and fields that a record leaves out."""
     kind: Any = type(value)
@@ -147,10 +156,18 @@ def _check_same(value: Any, back: Any, place: _Place) -> None:
         if value != back or (kind is float and not value and str(value) != str(back)):
             raise _changed(value, back, place)
         return
-    if (names := field_names(kind)) is not None:
+    if kind is list:
+        _check_sequence(value, back, place)
+    elif (shape := _shape_of(kind)) is not None:
+        names, all_attributes = shape
         for name in names:
-            _check_same(getattr(value, name, _MISSING), getattr(back, name, _MISSING), (place, back, name))
-        _check_attributes(value, back, place)
+            mine, theirs = getattr(value, name, _MISSING), getattr(back, name, _MISSING)
+            # Most fields are settled here, without a call.
+            if (own := type(mine)) is type(theirs) and (own in _EXACT or (own is float and mine)) and mine == theirs:
+                continue
+            _check_same(mine, theirs, (place, back, name))
+        if all_attributes is None or not all_attributes.issuperset(getattr(value, "__dict__", ())):
+            _check_attributes(value, back, place)
     elif isinstance(value, _COLLECTIONS):
         _check_items(value, back, place)
         if kind not in _COLLECTIONS:
@@ -185,9 +202,7 @@ def _check_items(value: Any, back: Any, place: _Place) -> None:
     if len(value) != len(back) or (isinstance(value, deque) and value.maxlen != back.maxlen):
         raise _changed(value, back, place)
     if isinstance(value, _SEQUENCES):
-        if not (_are_exact(value, back) and value == back):
-            for index, (item, other) in enumerate(zip(value, back, strict=True)):
-                _check_same(item, other, (place, back, index))
+        _check_sequence(value, back, place)
         return
     _check_keys(value, back, place)
     if isinstance(value, dict):
@@ -197,6 +212,14 @@ def _check_items(value: Any, back: Any, place: _Place) -> None:
         # A TypedDict is a record, which Pydantic puts in the order of its class.
         if list(value) != list(back) and msgspec.inspect.TypedDictType not in map(type, _declared_types(place)):
             raise _changed(value, back, place, "; the order differs")
+
+
+def _check_sequence(value: Any, back: Any, place: _Place) -> None:
+    if len(value) != len(back):
+        raise _changed(value, back, place)
+    if not (_are_exact(value, back) and value == back):
+        for index, (item, other) in enumerate(zip(value, back, strict=True)):
+            _check_same(item, other, (place, back, index))
 
 
 def _check_keys(value: Any, back: Any, place: _Place) -> None:
@@ -350,7 +373,7 @@ def copy_data(value: Any) -> Any:
     if kind is dict:
         return {key: copy_data(item) for key, item in value.items()}
     if kind in (list, tuple):
-        return kind(map(copy_data, value))
+        return kind(value if SCALARS.issuperset(map(type, value)) else map(copy_data, value))
     if kind in (set, bytearray) or isinstance(value, dict | list | tuple) or field_names(kind) is not None:
         try:
             return copy.deepcopy(value)

@@ -65,7 +65,7 @@ class ContainerField(Field):
     def __get__(self, state: Any, owner: type | None = None) -> Field | Container:
         if state is None:
             return self
-        rows = self._rows_of(state)
+        rows = state._quorate_rows or self._rows_of(state)
         return open_view(self._kind, rows, rows.prefix + self._suffix, self._codec, self._keys)
 
     def __set__(self, state: Any, value: Any) -> None:

@@ -9,16 +9,19 @@ A commit validates the guesses of the runs in it. A run that writes nothing is h
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, TypeAlias
 
 from quorate.key_value import check_key
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending, Restart, Transaction
-from storage.kv.commit_protocol import ROWS_WRITTEN_MAX
+from storage.kv.commit_protocol import ROWS_WRITTEN_MAX, Range
 
 _USES_MAX: Final = 4 * ROWS_WRITTEN_MAX
 _PROOFS_AFTER_ERROR: Final = 32
 """A method that draws keys of which many exist would see too few of them, if each wrong guess made it draw again."""
+
+_Past: TypeAlias = tuple[list[bytes | None], list[Range], int | None]
+"""The values and ranges that a run has read, and the revision if there is a range, whose rows are not compared."""
 
 
 class Trust:
@@ -32,16 +35,14 @@ class Trust:
         self.proofs_needed = _PROOFS_AFTER_ERROR
 
 
-class _Past(NamedTuple):
-    """What a run has read. Rows of ranges are not compared, so with any range the revision must be the same too."""
-
-    values: list[bytes | None]
-    ranges: list[tuple[str, str]]
-    revision: int | None
-
-
 class Guesses:
     """The guesses of one run. earlier: those of the call's last run."""
+
+    past: _Past | None = None
+    """What the run had read when it was stopped."""
+    _declined: tuple[Trust, Sequence[str]] | None = None
+    """The last keys about which it did not guess."""
+    _uses = 0
 
     def __init__(self, snapshot: Snapshot, earlier: Guesses | None, *, is_allowed: bool) -> None:
         self.snapshot = snapshot
@@ -49,23 +50,18 @@ class Guesses:
         self.revision, self.attempt = snapshot.revision, snapshot.attempt
         self.shown: dict[str, Trust | None] = {}
         """The keys that the method was told are absent."""
-        self._uses = 0
-        self.past: _Past | None = None
-        """What the run had read when it was stopped."""
-        self._declined: tuple[Trust, Sequence[str]] | None = None
-        """The last keys about which it did not guess."""
         self._earlier_past = earlier.past if earlier else None
         self._earlier_declined = earlier._declined if earlier else None
 
     def retraces(self, run: Transaction) -> bool:
         """Whether the run has read just what the call's last run had read when that was stopped."""
         earlier = self._earlier_past
-        return earlier is not None and len(earlier.values) == len(run.read) and earlier == self.past_of(run)
+        return earlier is not None and len(earlier[0]) == len(run.read) and earlier == self.past_of(run)
 
     def past_of(self, run: Transaction) -> _Past | None:
         """None if it depends on other calls of the batch."""
         ranges = run.read_spans + run.counted
-        return None if run.saw_pending else _Past([*run.read.values()], ranges, self.revision if ranges else None)
+        return None if run.saw_pending else ([*run.read.values()], ranges, self.revision if ranges else None)
 
     def is_trusted(self, run: Transaction, trust: Trust, keys: Sequence[str]) -> bool:
         """Whether to guess about these keys, which the run lacks at the place that has this trust."""
@@ -114,12 +110,11 @@ class Guesses:
 class Trail:
     """What one run of a call leaves to the next."""
 
-    def __init__(self) -> None:
-        self.is_in_vain = False
-        """Whether the last run was stopped with no more read than the one before it."""
-        self._may_guess = True
-        self._last: Guesses | None = None
-        self._held: tuple[Transaction, Any, BaseException | None] | None = None
+    is_in_vain = False
+    """Whether the last run was stopped with no more read than the one before it."""
+    _may_guess = True
+    _last: Guesses | None = None
+    _held: tuple[Transaction, Any, BaseException | None] | None = None
 
     def resume(self, snapshot: Snapshot) -> tuple[Transaction, Any, BaseException | None] | None:
         """The held run with its value and its error, unless the method has to run again."""

@@ -39,6 +39,7 @@ class Habits:
         self.scattered: set[KeyCodec] = set()
         """The tables of which one run has read several single rows. No other table's rows are prefetched."""
         self.has_met_unknown_fields = False
+        """Whether its runs must be able to tell which record has which (unknown_fields.py)."""
         self.trusts: dict[Hashable, Trust] = defaultdict(Trust)
         """For each table, and each line of code that tests for one of its keys."""
 
@@ -84,7 +85,7 @@ class Prefetch:
         """Have the fetch of a key bring those that the method is likely to read after it."""
         run = self._run
         if keys not in self._habits.scattered:
-            if not any(read.startswith(prefix) for read in run.read):
+            if not (run.read and any(read.startswith(prefix) for read in run.read)):
                 return
             self._habits.scattered.add(keys)
         limit = min(_KEYS_MIN + _GROWTH * len(run.read), _KEYS_MAX)
@@ -158,9 +159,11 @@ class Prefetch:
             column += values
         else:
             for at, value in enumerate(values):
-                if _may_be_key(value):
+                if isinstance(value, _KEY_PARTS):
                     column.append(value)
-                if not isinstance(value, _KEY_PARTS) and depth < _DEPTH_MAX:
+                elif depth < _DEPTH_MAX:
+                    if isinstance(value, tuple) and all(isinstance(part, _KEY_PARTS) for part in value):
+                        column.append(value)
                     # Each argument is of its own origin.
                     _take_apart(value, inner, None if depth else at)
         if column:
@@ -185,10 +188,6 @@ def _take_apart(value: Any, inner: dict[Hashable, list[Any]], argument: int | No
         for name in field_names(kind) or ():
             with suppress(Exception):
                 inner[argument, name].append(getattr(value, name))
-
-
-def _may_be_key(value: Any) -> bool:
-    return all(isinstance(part, _KEY_PARTS) for part in (value if isinstance(value, tuple) else [value]))
 
 
 def _added(rows: dict[str, Any], earlier: int) -> list[str]:

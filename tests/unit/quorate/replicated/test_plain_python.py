@@ -145,6 +145,8 @@ def play(table, model: dict[int, Any], wrap, chance: random.Random, depth: int =
             assert len(table) == len(model)
         elif step == 4:
             assert (key in table, table.get(key)) == (key in model, model.get(key))
+            keys = [key + 2, key, key - 1, key]
+            assert [*table.get_many(keys).items()] == [*{one: model[one] for one in keys if one in model}.items()]
         elif step > 4 and depth < 2:
             reverse, start = chance.random() < 0.5, chance.choice([None, key])
             if start is None and chance.random() < 0.5:

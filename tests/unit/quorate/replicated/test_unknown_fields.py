@@ -380,3 +380,26 @@ def test_copies_of_twins_keep_their_places_however_their_sets_are_ordered() -> N
     assert [twin["serial"] for twin in stored["k"]] == [1, 2]
     stored = Shop(list[Box[list[int]]], k=twins).run("rows['k'] = [Box([8, 0]), Box([0, 8])]")
     assert stored["k"] == twins[::-1]
+
+
+def test_a_command_that_meets_its_first_unknown_field_late_takes_effect_once() -> None:
+    """The record of the row that it read before is no heir, and its append is not repeated."""
+
+    class State(Replicated, name="shop"):
+        rows: Table[str, Item]
+        line: Queue[Item]
+
+        @command
+        def move(self) -> None:
+            self.line.append(Item("new"))
+            plain = self.rows.pop("a")
+            assert self.rows["b"].sku == "b"
+            self.rows["b"] = plain
+
+    shop = Shop(Item, a=item("a"), b=item("b", 2))
+    handle: Any = State.in_memory()
+    transaction = Transaction(shop._source)
+    State.move.run(handle, (), {}, transaction)
+    shop._source.commit(transaction)
+    assert shop.stored() == {"b": item("a"), "line": item("new")}
+    assert Transaction(shop._source).count(PREFIX + "line/", PREFIX + "line0") == 1

@@ -163,15 +163,13 @@ def _check_same(value: Any, back: Any, place: _Place) -> None:
         for name in names:
             mine, theirs = getattr(value, name, _MISSING), getattr(back, name, _MISSING)
             # Most fields are settled here, without a call.
-            if (own := type(mine)) is type(theirs) and (own in _EXACT or (own is float and mine)) and mine == theirs:
-                continue
-            _check_same(mine, theirs, (place, back, name))
+            is_plain = (own := type(mine)) is type(theirs) and (own in _EXACT or (own is float and mine))
+            if not (is_plain and mine == theirs):
+                _check_same(mine, theirs, (place, back, name))
         if all_attributes is None or not all_attributes.issuperset(getattr(value, "__dict__", ())):
             _check_attributes(value, back, place)
     elif isinstance(value, _COLLECTIONS):
-        _check_items(value, back, place)
-        if kind not in _COLLECTIONS:
-            _check_attributes(value, back, place)
+        _check_collection(value, back, place)
     elif not _is_same_leaf(value, back):
         raise _changed(value, back, place)
 
@@ -196,6 +194,12 @@ def _check_conversion(value: Any, back: Any, place: _Place) -> None:
 def _generic_origin(record: Any) -> Any:
     """Pydantic makes a class of `Page[int]`, whose instances equal those of `Page`."""
     return getattr(record, "__pydantic_generic_metadata__", {}).get("origin") or type(record)
+
+
+def _check_collection(value: Any, back: Any, place: _Place) -> None:
+    _check_items(value, back, place)
+    if type(value) not in _COLLECTIONS:
+        _check_attributes(value, back, place)
 
 
 def _check_items(value: Any, back: Any, place: _Place) -> None:

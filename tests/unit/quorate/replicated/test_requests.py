@@ -291,21 +291,22 @@ def overflow(self, draw) -> str:
     return "old"
 
 
+@pytest.mark.parametrize("item", [0, 1], ids=["on the cache", "after a fetch"])
 @pytest.mark.parametrize("is_batched", [False, True])
 @pytest.mark.parametrize("method", [claim, look, insist, overflow])
-async def test_a_wrong_guess_changes_no_outcome(shop, method, is_batched) -> None:
+async def test_a_wrong_guess_changes_no_outcome(shop, method, is_batched, item) -> None:
     """The method has made up new keys so far, and now comes upon one that exists."""
     draw = Draws()
 
-    def counted(self):
-        self.made += is_batched and method is claim
-        return method(self, draw) if self.made >= 0 else None
+    def counted(self, item):
+        assert self.items[item] + self.made >= 0
+        return method(self, draw)
 
-    first = await asyncio.gather(shop.change.aio(counted), return_exceptions=True)
+    first = await asyncio.gather(shop.change.aio(counted, 0), return_exceptions=True)
     assert type(first[0]) is {claim: str, look: type(None), insist: LookupError, overflow: TooLarge}[method]
     draw.fixed = "taken"
     before = [shop.change.aio(lambda self: setattr(self, "made", 5))] if is_batched else []
-    assert (await asyncio.gather(*before, shop.change.aio(counted)))[-1] == "old"
+    assert (await asyncio.gather(*before, shop.change.aio(counted, item)))[-1] == "old"
     assert await shop.ask.aio(lambda self: self.names["taken"]) == "old"
 
 

@@ -1,7 +1,7 @@
 """Shows what calls cost: as spans, as warnings, and as counts in a test.
 
-Spans and warnings name a method and a field, which are the program's own words. They never hold a row's key, an
-instance's name or an argument.
+A warning names a method and a field, which are the program's own words. A span also names the key that its call lost
+over. Neither holds an argument or a value.
 """
 
 from __future__ import annotations
@@ -136,8 +136,10 @@ def _attributes(call: Call) -> dict[str, str | int]:
         "quorate.commits": call.commits,
         "quorate.losses": call.losses,
     }
+    if call.contested:
+        attributes["quorate.contested.key"] = call.contested
     if field := _field_of(call.contested):
-        attributes["quorate.contested"] = field
+        attributes["quorate.contested.field"] = field
     return attributes
 
 

@@ -249,7 +249,7 @@ print(json.dumps([json.loads(span.to_json()) for span in spans.get_finished_span
 
 
 def test_each_call_has_a_span_under_its_own_caller(servers: Servers) -> None:
-    """Tasks and threads share requests, and each call has those that it waited for. No span holds a key."""
+    """Tasks and threads share requests, and each call has those that it waited for. Only a loser names a key."""
     command = [sys.executable, "-c", TRACED, *servers.addresses, SECRET]
     printed = subprocess.run(command, capture_output=True, text=True, check=True, cwd=ROOT).stdout
     spans = json.loads(printed)
@@ -271,5 +271,6 @@ def test_each_call_has_a_span_under_its_own_caller(servers: Servers) -> None:
         errors.append(said.get("error.type", ""))
     assert sorted(errors) == [""] * 16 + ["ValueError"]
     (loser,) = (span["attributes"] for span in spans if span["name"] == "quorate Desk.lose_once")
-    assert (loser["quorate.losses"], loser["quorate.contested"]) == (1, "desk.seats")
-    assert SECRET not in printed
+    assert (loser["quorate.losses"], loser["quorate.contested.field"]) == (1, "desk.seats")
+    assert loser.pop("quorate.contested.key").endswith("/seats/" + SECRET)
+    assert SECRET not in json.dumps(spans)

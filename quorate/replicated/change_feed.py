@@ -6,7 +6,8 @@ They share long polls (quorate/watch.py), and an index finds the readers of a ch
 2. A poll that keeps bringing changes which nobody has read is split: each watched key or range gets a poll of its own.
    Only a field with more than `FIELD_POLLS_MAX` of them keeps one poll for all.
 3. Such a poll pauses while it brings only unread changes, so that they come in batches.
-4. A reader comes with the revision of its run, which the poll may have passed. So a poll remembers its latest keys.
+4. A reader comes with the revision of its run, which the poll may have passed. So a poll remembers its latest keys,
+   and goes back if those are too few. A reader that is far behind gets polls of its own, and holds up no other.
 
 All of this runs on the client's loop.
 """
@@ -36,8 +37,8 @@ UNREAD_MAX: Final = 16
 """A poll is split after so many changes that nobody has read."""
 GATHER_S: Final = 0.025
 RECENT_KEYS_MAX: Final = 1_024
-REWIND_MAX: Final = 1_024
-"""A poll goes back by so many revisions for a reader. One that is later runs again, and holds up no other."""
+REWIND_MAX: Final = 4_096
+"""A shared poll goes back by at most so many revisions for a new reader."""
 LINGER_S: Final = 5.0
 """A poll outlasts its readers by up to this long, since they come back after their next run."""
 
@@ -75,18 +76,23 @@ class _Place(NamedTuple):
 
 async def until_changed(client: Client, read: Transaction, revision: int) -> None:
     """Return once something that a run has read may have changed after its revision."""
-    reader, feeds = _Reader(read, revision), feeds_of(client)
+    reader, feeds = _Reader(read, revision), dict[str, _Feed]()
     try:
         for target in _targets(read):
             if scope := _scope(client, target.key):
                 if scope not in feeds:
-                    feeds[scope] = _Feed(client, scope)
+                    feeds[scope] = _feed_for(client, scope, revision)
                 feeds[scope].add(_Place(revision, target, reader))
         if error := await reader.woken:
             raise copy(error)
     finally:
         for target, poll in reader.polls.items():
             poll.remove(target, reader)
+
+
+def _feed_for(client: Client, scope: str, revision: int) -> _Feed:
+    shared: _Feed = feeds_of(client).setdefault(scope, _Feed(client, scope))
+    return _Feed(client, scope) if shared.is_far_ahead_of(revision) else shared
 
 
 def _targets(read: Transaction) -> set[_Target]:
@@ -120,13 +126,17 @@ def _field(target: _Target) -> list[str]:
 
 
 class _Feed:
-    """The polls of one scope. It is among its client's feeds until they have ended."""
+    """The polls of one scope. The shared one is among its client's feeds until they have ended."""
 
     def __init__(self, client: Client, scope: str) -> None:
         self.client, self._scope = client, scope
         self._polls: list[_Poll] = []
         self._is_split = False
         self._sweep: asyncio.TimerHandle | None = None
+
+    def is_far_ahead_of(self, revision: int) -> bool:
+        """Whether a poll might have to go back too far for a reader with this revision."""
+        return any(poll.recent_after > revision + REWIND_MAX for poll in self._polls)
 
     def add(self, place: _Place) -> None:
         """Find a poll for a reader, or make one."""
@@ -201,8 +211,8 @@ class _Poll:
         self._revision = after
         """No reader has missed a change up to here."""
         self._recent: OrderedDict[str, int] = OrderedDict()
-        """The revision of each key that has changed after `_recent_after`, the latest last."""
-        self._recent_after = after
+        """The revision of each key that has changed after `recent_after`, the latest last."""
+        self.recent_after = after
         self._task: asyncio.Task[None] | None = spawn(self._feed.client, self._follow())
         self._task.add_done_callback(self._ended)
 
@@ -220,10 +230,10 @@ class _Poll:
     def add(self, place: _Place) -> None:
         """Take a reader, and wake it if it has missed a change already."""
         revision, target, reader = place
-        if self._recent_after - REWIND_MAX <= revision < self._recent_after:
+        if revision < self.recent_after:
             self._cancel()
             self._start(revision)
-        elif revision < self._recent_after or self._has_missed(place):
+        elif self._has_missed(place):
             reader.wake()
         if target not in self.readers and target.is_prefix:
             self._prefix_lengths[len(target.key)] += 1
@@ -284,7 +294,7 @@ class _Poll:
             self._recent[change.key] = change.revision
             self._recent.move_to_end(change.key)
             if len(self._recent) > RECENT_KEYS_MAX:
-                self._recent_after = self._recent.popitem(last=False)[1]
+                self.recent_after = self._recent.popitem(last=False)[1]
         return unread
 
     def _readers_of(self, key: str) -> Iterator[_Reader]:

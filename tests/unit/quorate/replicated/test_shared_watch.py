@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import threading
 from collections import Counter
@@ -360,6 +361,24 @@ def test_a_loop_in_a_singleton_ends_with_its_lock_and_the_others_go_on(blocking_
     assert (seen, next(outside)) == ([Seat([0]), Seat([1]), LeaseLost], Seat([2]))
 
 
+@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork:DeprecationWarning")
+def test_a_forked_child_goes_on_with_a_loop_whose_answer_was_shared(blocking_hall: Hall) -> None:
+    loops = [iter(blocking_hall.seat.watch(0)) for _ in range(2)]
+    for value in (0, 1):
+        Context().run(blocking_hall.set, {0: value})
+        assert [*map(next, loops)] == [Seat([value])] * 2
+
+    if not (child := os.fork()):
+        try:
+            os._exit(next(loops[0]).numbers[0])
+        finally:
+            os._exit(1)
+    Context().run(blocking_hall.set, {0: 2})
+
+    assert [*map(next, loops)] == [Seat([2])] * 2
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 2
+
+
 # --- requests ---------------------------------------------------------------------------------------------------------
 
 
@@ -387,6 +406,25 @@ async def test_watches_stop_hearing_what_none_has_read(hall: Hall, client: Count
 
     await all_see(loops[:1], Seat([1]))
     assert (client.received, client.waiting <= 2) == (1, True)
+
+
+@pytest.mark.parametrize(("rewind_max", "polls"), [(0, 2), (1_000, 1)])
+async def test_a_loop_that_is_behind_the_poll_runs_only_for_a_change_of_its_rows(
+    hall: Hall, client: Counting, monkeypatch: pytest.MonkeyPatch, rewind_max: int, polls: int
+) -> None:
+    monkeypatch.setattr(change_feed, "REWIND_MAX", rewind_max)
+    late = aiter(hall.seat.watch(0))
+    await anext(late)
+    await hall.upload.aio(0)
+    await begun(hall.seat.watch(1))
+    await until(lambda: client.waiting)
+    earlier = client.polls
+
+    second = asyncio.ensure_future(anext(late))
+    await until(lambda: client.polls > earlier and client.waiting == polls)
+    await hall.set.aio({0: 1})
+
+    assert await second == Seat([1])
 
 
 async def test_all_loops_read_again_after_a_compaction(hall: Hall, client: Counting) -> None:

@@ -112,11 +112,6 @@ class Applier:
         self.answers: list[Answer] = []
 
     @property
-    def machine(self) -> StateMachine:
-        """The state machine itself."""
-        return self._machine
-
-    @property
     def time_ms(self) -> int:
         """The log's time, as far as it is applied."""
         return 0 if self._timed is None else self._timed.time_ms
@@ -233,7 +228,7 @@ class Applier:
         return answers
 
     def _use(self, machine: StateMachine) -> None:
-        self._machine = machine
+        self.machine = machine
         self.revokes = Revokes(machine)
         self.checksums = ResultChecksums()
         self._timed = machine if isinstance(machine, Timed) else None
@@ -246,7 +241,7 @@ class Applier:
             return
         key, body = query
         try:
-            answer = attestation + self._machine.read(body)
+            answer = attestation + self.machine.read(body)
         except Exception as error:
             _log.exception("a query failed")
             self.answers.append((key, "failed", machine_error_text(error).encode()))
@@ -270,8 +265,8 @@ class Applier:
 
     def enter(self, level: int) -> None:
         """Apply what follows as a cluster of this level does."""
-        if isinstance(self._machine, Levelled):
-            self._machine.at_cluster_level(level)
+        if isinstance(self.machine, Levelled):
+            self.machine.at_cluster_level(level)
 
     def _begin(self, data: bytes, index: int) -> list[bytes]:
         """Take an entry's time and level; returns its commands."""
@@ -288,17 +283,17 @@ class Applier:
 
     def _configure(self, entry: Beginning) -> None:
         self.enter(entry.level)
-        if isinstance(self._machine, SessionMachine):
+        if isinstance(self.machine, SessionMachine):
             if entry.lease_seed:
-                self._machine.seed_lease_ids(entry.lease_seed)
+                self.machine.seed_lease_ids(entry.lease_seed)
             if entry.recovered_us is not None:
-                self._machine.recovered(entry.recovered_us)
+                self.machine.recovered(entry.recovered_us)
 
     def _apply_one(self, command: bytes, index: int, position: int) -> tuple[str, bytes]:
         try:
-            if self._failing and (index, position) in self._failing and isinstance(self._machine, SessionMachine):
-                return "ok", self._machine.fail(command)
-            return "ok", self._machine.apply(command)
+            if self._failing and (index, position) in self._failing and isinstance(self.machine, SessionMachine):
+                return "ok", self.machine.fail(command)
+            return "ok", self.machine.apply(command)
         except CommandError as error:
             # Its cause: its own text is for the client, and may quote the command.
             _log.error("a command of entry %d failed", index, exc_info=error.__cause__)

@@ -93,6 +93,8 @@ def decode_commands(data: bytes) -> list[bytes]:
 
 def batches(proposals: Sequence[tuple[int, bytes]]) -> list[Sequence[tuple[int, bytes]]]:
     """Cut proposals into entries: as many commands as fit."""
+    if len(proposals) == 1:
+        return [proposals]
     found: list[Sequence[tuple[int, bytes]]] = []
     start = size = 0
     for position, (_, command) in enumerate(proposals):

@@ -24,7 +24,7 @@ _READS = "actors/raft/core/test_follower_reads.py"
 @MUTATIONS.row(18, story="actors/raft/core/test_guard_clients.py::test_row_18_failing_command_is_an_answer")
 def a_failing_command_stops_the_server() -> Patch:
     """an exception of the state machine is let through (the simulated store raises none)"""
-    return patch.object(Applier, "_apply_one", lambda self, command, index: ("ok", self._machine.apply(command)))
+    return patch.object(Applier, "_apply_one", lambda self, command, *_: ("ok", self.machine.apply(command)))
 
 
 @MUTATIONS.row(19, seed=132)

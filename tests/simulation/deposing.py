@@ -5,7 +5,7 @@ that serve.  Here its followers are also told that its process is dead.  They el
 old leader still answers clients from its old state.
 
 In every second round the successor is cut off too, as soon as it is elected.  It then leads without knowing what is
-committed.
+committed. In the other rounds one follower of five voters stays with the old leader, and asks it for indexes.
 """
 
 from __future__ import annotations
@@ -64,10 +64,11 @@ class DeposingRun(Simulation):
 
     def _depose(self, leader: Process, *, cuts_successor: bool) -> None:
         others = [process for process in self.processes.values() if process is not leader]
+        minority = [leader, others.pop()] if len(others) == 4 and not cuts_successor else [leader]
         applied = leader.server.applied
         self._wait(lambda: leader.server.applied > applied)  # it has answered a write; the others learn that later
         self.trace.note(self.clock.now, f"fault: {leader.id} is cut off and taken for dead")
-        cuts = [self._cut_off(leader)]
+        cuts = [self._cut_off(*minority)]
         self.clock.run_until(self.clock.now + IN_FLIGHT_S)
         for other in others:
             other.peer_gone(leader.id)
@@ -80,8 +81,9 @@ class DeposingRun(Simulation):
         for links in cuts:
             self.network.mend(links)
 
-    def _cut_off(self, one: Process) -> set[tuple[str, str]]:
-        links = {link for other in self.processes if other != one.id for link in ((one.id, other), (other, one.id))}
+    def _cut_off(self, *some: Process) -> set[tuple[str, str]]:
+        ids = {one.id for one in some}
+        links = {(one, other) for one in self.processes for other in self.processes if (one in ids) != (other in ids)}
         self.network.cut(links)
         return links
 

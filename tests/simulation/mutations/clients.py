@@ -100,7 +100,7 @@ def a_leaders_attestation_confirms_a_read() -> Patch:
     return patch.object(client_attested, "is_confirmed", lambda leader, attestations: True)
 
 
-@MUTATIONS.row(20, scenario="deposing", seed=2)
+@MUTATIONS.row(20, scenario="deposing", seed=3)
 def a_new_leader_attests_at_once() -> Patch:
     """a leader answers attested reads before an entry of its term is committed"""
 
@@ -126,15 +126,15 @@ def a_minority_confirms_a_read() -> Patch:
     return patch.object(Reads, "_finish_round", finish)
 
 
-@MUTATIONS.row(20, story=f"{_READS}::test_a_request_needs_a_round_unless_its_sender_makes_a_majority")
+@MUTATIONS.row(20, scenario="deposing", seed=7)
 def any_followers_request_confirms_a_read() -> Patch:
-    """a standby, or one follower of five voters, gets an index without a round (few runs leave it a deposed leader)"""
+    """a standby, or one follower of five voters, gets an index without a round"""
     return patch.object(
         Reads, "_needs_no_round", lambda self, peer: self._leader.is_established and not self._state.configuration.seal
     )
 
 
-@MUTATIONS.row(20, scenario="deposing")
+@MUTATIONS.row(20, scenario="deposing", seed=8)
 def a_new_leader_gives_an_index_at_once() -> Patch:
     """a follower gets an index before an entry of the leader's term is committed"""
     return patch.object(Reads, "_needs_no_round", lambda self, peer: self._state.is_quorum([peer]))

@@ -35,6 +35,7 @@ TOO_LARGE = {
     "unknown fields": ("propose", [encode(["put", "k", b"", 0, [[]] * 100_000])]),
     "operations between puts": ("propose", [put("a", b""), EMPTY_OPERATIONS, put("b", b"")]),
     "keys in short commands": ("propose", [encode(["put_many", [""] * 30_000, []])] * 9),
+    "keys that are only announced": ("read", [b"\x94\xaafetch_list\xdd\x7f\xff\xff\xff" + bytes(4_000), "stale"]),
     "arguments": ("join", {"peers": ["ab"] * 100_000}),
 }
 

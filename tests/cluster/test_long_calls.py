@@ -1,0 +1,113 @@
+"""Long queries and local reads with real servers: limited rights, a change of leader, and the last release."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from quorate import ClientError, Replicated, SyncClient, Table, command, query
+from storage.kv import protocol as kv
+from tests.cluster.harness import generate
+from tests.support.cluster import Cluster
+from tests.support.command import PROGRAM
+from tests.support.server import Server
+from tests.support.waiting import wait_until
+from transport.protocol import LOCAL
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+ROWS = 10_000
+
+
+class Log(Replicated, name="log"):
+    """Rows to scan."""
+
+    rows: Table[int, int]
+
+    @command
+    def fill(self, first: int) -> None:
+        self.rows.update(dict.fromkeys(range(first, first + 2_500), 1))
+
+    @query
+    def total(self, visit: Callable[[int], object]) -> int:
+        return sum(visit(key) or value for key, value in self.rows.items())
+
+
+def start(cluster: Cluster, folder: Path, count: int) -> Path:
+    """Start servers that keep 4,096 changes; returns a key file for the log's instances alone."""
+    cluster.key = generate(folder / "cluster.key")
+    for _ in range(count):
+        cluster.add("--history-size", "8MiB").start()
+    cluster.agree()
+    rights = "--role", "write", "--prefix", "replicated/log/"
+    return generate(folder / "log.key", "--client-of", str(cluster.key), *rights)
+
+
+def filled(client: SyncClient, instance: str) -> Log:
+    """An instance with ROWS rows."""
+    log = Log.on(client, instance)
+    for first in range(0, ROWS, 2_500):
+        log.fill(first)
+    return log
+
+
+def test_a_long_query_outlasts_its_leader_and_the_history(cluster: Cluster, tmp_path: Path) -> None:
+    """It is not started over."""
+    key, visits = start(cluster, tmp_path, 3), list[int]()
+    addresses = [server.address for server in cluster.servers]
+    with SyncClient(*addresses, key=key, timeout_s=30) as client, ThreadPoolExecutor(1) as pool:
+        log = filled(client, "scanned")
+
+        def visit(row: int) -> None:
+            visits.append(row)
+            if row == 5_000:
+                cluster.leader().kill()
+            elif row == 8_000:
+                pool.submit(filled, client, "elsewhere").result()
+
+        assert log.total(visit) == ROWS
+    assert visits.count(5_000) == 1
+
+
+def test_a_long_query_ends_on_the_last_release(cluster: Cluster, tmp_path: Path, previous: tuple[str, str]) -> None:
+    """Its servers refuse to keep a view, and do so otherwise for a limited key."""
+    cluster.program = previous
+    key = start(cluster, tmp_path, 1)
+    for file in (key, cluster.key):
+        with SyncClient(cluster.servers[0].address, key=file, timeout_s=30) as client:
+            assert filled(client, "scanned").total(lambda _: None) == ROWS
+
+
+def read_locally(server: Server) -> bytes | None:
+    """The value of "seat"; None if the server refuses."""
+    with suppress(ClientError):
+        found = kv.decode_result(server.ask("read", [kv.get("seat"), LOCAL])[0])
+        return found.value if isinstance(found, kv.Found) else b""
+    return None
+
+
+def test_a_follower_reads_beside_the_last_release(cluster: Cluster, previous: tuple[str, str]) -> None:
+    """Either release leads. Only this one serves local reads, and only while it hears a leader."""
+    for program in (previous, previous, PROGRAM):
+        cluster.program = program
+        cluster.add().start()
+    cluster.agree()
+    old, _, new = cluster.servers
+
+    for leader, value in ((old, b"ann"), (new, b"bob")):
+        if cluster.leader() is not leader:
+            assert cluster.leader().cli("raft", "transfer", leader.name).code == 0
+            cluster.agree()
+        leader.put("seat", value)
+        assert {server.get("seat") for server in cluster.servers} == {value}
+        wait_until("a local read", lambda value=value: read_locally(new) == value)
+        assert read_locally(old) is None
+
+    for server in cluster.servers[:2]:
+        server.kill()
+    wait_until("a refusal", lambda: read_locally(new) is None)
+    assert new.get_stale("seat").answer == b"bob"

@@ -102,6 +102,24 @@ SECTIONS: Final = {
             "further ones read the history, and start over if that is compacted",
         ),
         Limit(
+            "changes that a server undoes to open such a view at a past revision",
+            _count,
+            "storage.kv.read_views UNDONE_CHANGES_MAX",
+            "the call reads the history",
+        ),
+        Limit(
+            "revisions that a server keeps frozen for ranges and lists",
+            _count,
+            "storage.kv.read_views VIEWS_MAX",
+            "the one that was read least recently is dropped",
+        ),
+        Limit(
+            "frozen revisions beside which a list gets a view",
+            _count,
+            "storage.kv.read_views LIST_VIEWS_MAX",
+            "its later pages read the history",
+        ),
+        Limit(
             "clients whose rate a server remembers",
             _count,
             "actors.gateway.admission.rate_limit CLIENTS_MAX",

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from itertools import accumulate, islice
+from collections.abc import Iterable
+from itertools import accumulate, chain, islice
 from typing import Final
 
 from storage.kv.commit_protocol import (
@@ -56,22 +57,26 @@ def fetch(keys: Keyspace, query: Fetch, view: SortedMap | None = None) -> Fetche
         records = keys.records_at(raw, revision) if view is None else view.get_all(raw)
         room -= sum(map(len, filter(None, records)))
         if room <= 0:
-            sizes = accumulate(len(record or b"") for record in records)
-            del records[bisect_left([*sizes], LIST_BYTES_MAX) + 1 :]
+            del records[_fitting((len(record or b"") for record in records), LIST_BYTES_MAX) :]
         answer.rows.extend(rows_of(records))
     for start, end, reverse, limit in query.pages:
         if room <= 0:
             break
         span = key_bytes(start), key_bytes(end)
         pairs = keys.page_pairs(span, revision, reverse=reverse) if view is None else view.pairs(*span, reverse=reverse)
-        page = []
-        for pair in islice(pairs, min(max(limit, 1), LIST_BYTES_MAX)):
-            page.append(pair)
-            room -= _ROW_BYTES + len(pair[0]) + len(pair[1])
-            if room <= 0:
-                break
-        answer.pages.append((text_rows(page), next(pairs, None) is not None))
+        page = [*islice(pairs, max(1, min(limit, room // _ROW_BYTES)))]
+        size, has_more = _ROW_BYTES * len(page) + sum(map(len, chain.from_iterable(page))), any(islice(pairs, 1))
+        if size > room:
+            fit = _fitting((_ROW_BYTES + len(key) + len(record) for key, record in page), room)
+            page, has_more = page[:fit], has_more or fit < len(page)
+        answer.pages.append((text_rows(page), has_more))
+        room -= size
     return answer
+
+
+def _fitting(sizes: Iterable[int], room: int) -> int:
+    """How many rows of these sizes go into an answer. The last one may pass the limit."""
+    return bisect_left([*accumulate(sizes)], room) + 1
 
 
 def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Retry | Failed:

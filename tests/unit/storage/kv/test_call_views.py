@@ -135,3 +135,19 @@ def test_a_view_needs_the_rights_of_its_fetches() -> None:
     """Each is checked, and closing needs none."""
     assert [*keys_in(whole(1))] == ["t/a", "t/c", "t/", "t/"]
     assert [*keys_in(CloseView(7))] == []
+
+
+@pytest.mark.parametrize("limit", [2, 3, 4, 1 << 62])
+def test_a_large_answer_ends_with_the_row_that_fills_it(store: KeyValueStore, limit: int) -> None:
+    """The page says that more follow, and no further page is begun."""
+    keys = ["u/a", "u/b", "u/c"]
+    for key in keys:
+        store.apply(kv.put(key, bytes(kv.LIST_BYTES_MAX // 2)))
+    page = "u/", "u0", False, limit
+
+    rows, pages = ask(store, Fetch(keys, [page], [])), ask(store, Fetch([], [page, page], []))
+
+    assert isinstance(rows, Fetched)
+    assert (len(rows.rows), rows.pages) == (2, [])
+    assert isinstance(pages, Fetched)
+    assert [(len(found), more) for found, more in pages.pages] == [(2, True)]

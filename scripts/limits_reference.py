@@ -219,6 +219,13 @@ SECTIONS: Final = {
         Limit("rows that a command writes", _count, "storage.kv.commit_protocol ROWS_WRITTEN_MAX", "refused"),
         Limit("ranges and lengths that a command reads", _count, "storage.kv.commit_protocol RANGES_MAX", "refused"),
         Limit("calls in one commit", _count, "quorate.replicated.lanes BATCH_CALLS_MAX", "the others wait"),
+        Limit("a batch's hold on the next one", _time, "quorate.replicated.lanes LEASE_MAX_S", "both run at once"),
+        Limit(
+            "long calls of an instance that an event loop begins at once",
+            _count,
+            "quorate.replicated.lanes LONG_CALLS_MAX",
+            "the others wait, for up to half their time",
+        ),
         Limit(
             "instances whose rows a client caches",
             _count,

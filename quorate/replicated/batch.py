@@ -95,12 +95,12 @@ class Batch:
         for call in self._calls:
             if call.ending is None:
                 call.is_sent = False
-        if len(calls) == 1 and calls[0].trail.give_up_guessing():
+        if len(self._calls) == len(calls) == 1 and calls[0].trail.give_up_guessing():
             await self.settle()
-        elif len(calls) == 1:
+        elif len(self._calls) == len(calls) == 1:
             calls[0].end(error=error)
-        elif calls:
-            for half in (calls[: len(calls) // 2], calls[len(calls) // 2 :]):
+        else:
+            for half in filter(None, (calls[: len(calls) // 2], calls[len(calls) // 2 :])):
                 await Batch(self._link, self._cache, half).settle()
 
     async def _attempt(self) -> None:
@@ -160,7 +160,12 @@ class Batch:
         stopped: dict[Call, Question | None] = {}
         chained: Question | None = None
         calls = iter(waiting)
+        # A call that is alone makes only the requests that its method asks for, so no refusal is due to a forecast.
+        may_foresee = len(self._calls) > 1
         for call in calls:
+            if may_foresee and call.foresee(self._snapshot, pending):
+                stopped[call] = None
+                continue
             if not call.is_over and self._run(call, pending):
                 call.transaction.keep()
                 done.append(call)

@@ -10,13 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import Enum, auto
 from time import monotonic, perf_counter
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from quorate.errors import Conflict, LeaseLost
 from quorate.replicated.guesses import Trail
+from quorate.replicated.prefetch import Habits, Opening
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending, Restart, Transaction
 from storage.kv.protocol import shown
@@ -48,6 +49,9 @@ class Invocation(Generic[T]):
     run: Callable[[Transaction], T]
     label: str
     is_query: bool
+    habits: Habits = field(default_factory=Habits)
+    scope: str = ""
+    arguments: tuple[Any, ...] = ()
 
     def __call__(self, transaction: Transaction) -> T:
         """Run the method once."""
@@ -117,13 +121,16 @@ class Call:
     span: Span | None = None
     contested = ""
     """A key over which it lost, if that is known."""
+    _foreseen: tuple[Opening, str] | None = None
 
     def __init__(
         self, method: Callable[[Transaction], Any], guard: Guard | None, timeout_s: float, clock: Clock
     ) -> None:
         self.method, self.guard, self.timeout_s = method, guard, timeout_s
+        self._run = method
         if isinstance(method, Invocation):
             self.label, self.is_query = method.label, method.is_query
+            self._run = method.run
         self.began = monotonic()
         self._clock, self._limit = clock, clock.now() + timeout_s
         self.trail = Trail()
@@ -157,6 +164,22 @@ class Call:
 
     # --- for its batch ------------------------------------------------------------------------------------------------
 
+    def foresee(self, snapshot: Snapshot, pending: Pending) -> bool:
+        """Before the first run: miss the row at which that run would stop. False if it has to run."""
+        method = self.method
+        if self.runs or self._foreseen or not isinstance(method, Invocation):
+            return False
+        opening = method.habits.opening
+        # A run that reads several rows of the table has to show which.
+        if opening is None or not opening.holds or opening.keys in method.habits.scattered:
+            return False
+        key = opening.key(method.scope, method.arguments)
+        if key is None or snapshot.knows(key) or key in pending.writes:
+            return False
+        snapshot.missed.append(key)
+        self._foreseen = opening, key
+        return True
+
     def run(self, snapshot: Snapshot, pending: Pending) -> bool:
         """Run the method once; False if it has ended or missed a row, even if it caught the Restart."""
         if held := self.trail.resume(snapshot):
@@ -173,7 +196,7 @@ class Call:
                 transaction.get(self.guard.key)
                 if not 0 < self.guard.revision == snapshot.row(self.guard.key)[1]:
                     raise LeaseLost("the lock of this call is not held any more; nothing was written")
-            self.value = self.context.copy().run(self.method, transaction)
+            self.value = self.context.copy().run(self._run, transaction)
         except Restart:
             return self.trail.stop(transaction)
         except BaseException as error:
@@ -190,6 +213,8 @@ class Call:
             self.running_s += perf_counter() - began
         if len(snapshot.missed) != misses:
             return self.trail.stop(transaction)
+        if self._foreseen and self._foreseen[1] not in transaction.read and not transaction.saw_pending:
+            self._foreseen[0].holds &= self.error is not None  # A bad argument says nothing about other calls.
         return self.trail.confirm(transaction, self.value, self.error)
 
     def end(self, revision: int = 0, error: BaseException | Leave | None = None) -> None:

@@ -163,7 +163,7 @@ class LoopLane(_Lane):
     def join(self, client: Client | SyncClient, call: Call) -> asyncio.Future[None]:
         """Queue a call; the future is done when it has an ending. Its task then takes it out of `open_calls`."""
         ended: asyncio.Future[None] = self._loop.create_future()
-        call.wake = lambda: ended.done() or ended.set_result(None)
+        call.wake = lambda: None if ended.done() else ended.set_result(None)
         self.open_calls[call] = None
         self._waiting.append(call)
         if self._free:

@@ -82,6 +82,10 @@ class LoopLink(Link):
         super().__init__(async_client(client), calls)
         self._is_on_own_loop = self._client is not client
 
+    def _timeout_s(self) -> float:
+        """The calls of a loop have one clock, so the youngest has the most time."""
+        return max(_REQUEST_MIN_S, next((call.time_left for call in reversed(self._calls) if not call.is_over), 0))
+
     async def _send(self, request: _Request, body: bytes, timeout_s: float, /) -> Any:
         if not self._is_on_own_loop:
             return await request(body, timeout_s=timeout_s)

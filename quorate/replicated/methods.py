@@ -46,7 +46,7 @@ class Method(Generic[P, R]):
             raise TypeError(f"{self.label} cannot yield, since its transaction ends with the call; return a list")
         self.function: Callable[..., R] = function
         update_wrapper(self, function)
-        self._habits = Habits()
+        self.habits = Habits()
 
     def __call__(self, state: Any, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Serves `Base.method(self, ...)`."""
@@ -56,7 +56,7 @@ class Method(Generic[P, R]):
         """Run the method once, on a `self` of its own."""
         backend = handle._quorate_backend
         arguments = (*args, *kwargs.values()) if kwargs else args
-        rows = Rows(transaction, backend.prefix, self.label if self.is_query else None, self._habits, arguments)
+        rows = Rows(transaction, backend.prefix, self.label if self.is_query else None, self.habits, arguments)
         state = object.__new__(type(handle))
         state.__dict__.update(
             _quorate_rows=rows, _quorate_backend=backend, _quorate_attributes=handle._quorate_attributes
@@ -184,7 +184,8 @@ class BoundMethod(Generic[P, R]):
                 "a method can call only methods of `self`, and without .aio"
             )
         method = self._method
-        return Invocation(partial(method.run, self._object, args, kwargs), method.label, method.is_query)
+        run, arguments = partial(method.run, self._object, args, kwargs), (*args, *kwargs.values()) if kwargs else args
+        return Invocation(run, method.label, method.is_query, method.habits, self._backend.prefix, arguments)
 
     def _is_from_signal_handler(self) -> bool:
         """A store in memory runs one call at a time, so it cannot serve a handler in the midst of a method."""

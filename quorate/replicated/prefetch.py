@@ -32,6 +32,23 @@ _KEY_PARTS: Final = (str, int, UUID, date)
 _PLAIN_PARTS: Final = frozenset({str, int, UUID})
 
 
+class Opening:
+    """The row that a method reads first, if an argument is its key. A batch can fetch it before the first run."""
+
+    def __init__(self, table: str, keys: KeyCodec, position: int) -> None:
+        self._table, self.keys, self._position = table, keys, position
+        self.holds = True
+        """False once a call has done without that row."""
+
+    def key(self, scope: str, arguments: tuple[Any, ...]) -> str | None:
+        """The stored key for these arguments, if it is surely a valid one."""
+        try:
+            key = scope + self._table + self.keys.encode(arguments[self._position])
+        except (IndexError, TypeError, ValueError):
+            return None
+        return key if len(key) <= KEY_BYTES_MAX and key.isascii() else None
+
+
 class Habits:
     """What the calls of one method have shown in this process."""
 
@@ -42,6 +59,7 @@ class Habits:
         """Whether its runs must be able to tell which record has which (unknown_fields.py)."""
         self.trusts: dict[Hashable, Trust] = defaultdict(Trust)
         """For each table, and each line of code that tests for one of its keys."""
+        self.opening: Opening | None = None
 
 
 class Prefetch:
@@ -50,6 +68,7 @@ class Prefetch:
     def __init__(
         self,
         run: Transaction,
+        scope: str,
         habits: Habits,
         arguments: tuple[Any, ...],
         rows: dict[str, Any],
@@ -57,6 +76,7 @@ class Prefetch:
     ) -> None:
         assert run.guesses, "only a run on a client's snapshot lacks rows"
         self._run, self._guesses, self._habits = run, run.guesses, habits
+        self._scope = scope
         self._arguments, self._rows, self._scanned = arguments, rows, scanned
         self._columns: dict[Hashable, list[Any]] = {}
         self._rows_sorted = self._paged_sorted = 0
@@ -84,6 +104,8 @@ class Prefetch:
     def expect_beside(self, key: Any, prefix: str, keys: KeyCodec) -> None:
         """Have the fetch of a key bring those that the method is likely to read after it."""
         run = self._run
+        if self._habits.opening is None and not (run.read or run.read_spans or run.counted):
+            self._note_opening(key, prefix, keys)
         if keys not in self._habits.scattered:
             if not (run.read and any(read.startswith(prefix) for read in run.read)):
                 return
@@ -91,6 +113,11 @@ class Prefetch:
         limit = min(_KEYS_MIN + _GROWTH * len(run.read), _KEYS_MAX)
         lacking = filter(run.lacks, _stored(self._beside(key, prefix, keys), prefix, keys))
         self._guesses.snapshot.expect(islice(lacking, limit))
+
+    def _note_opening(self, key: Any, prefix: str, keys: KeyCodec) -> None:
+        positions = [at for at, argument in enumerate(self._arguments) if argument is key]
+        if len(positions) == 1 and type(key) in _PLAIN_PARTS:
+            self._habits.opening = Opening(prefix.removeprefix(self._scope), keys, positions[0])
 
     def _beside(self, key: Any, prefix: str, keys: KeyCodec) -> Iterable[Any]:
         if places := self._places(key):

@@ -82,7 +82,9 @@ class Rows:
     def prefetch(self) -> Prefetch:
         """What the run knows about the keys that it may read next."""
         if self._prefetch is None:
-            self._prefetch = Prefetch(self.reader(), self._habits, self._arguments, self._rows, self._scanned)
+            self._prefetch = Prefetch(
+                self.reader(), self.prefix, self._habits, self._arguments, self._rows, self._scanned
+            )
         return self._prefetch
 
     def note_scan(self, prefix: str, keys: KeyCodec | None, codec: ValueCodec) -> None:

@@ -16,6 +16,7 @@ import pytest
 
 from quorate import Client, Conflict, NoLeader, OutcomeUnknown, SyncClient
 from quorate.replicated import call as calls
+from quorate.replicated.lanes import ThreadLane
 from quorate.replicated.runner import runner_of
 from quorate.replicated.transaction import Transaction
 from quorate.testing import Servers
@@ -187,6 +188,35 @@ def test_a_method_that_hangs_holds_up_no_other_call_for_good(client: SyncClient)
         finally:
             may_end.set()
         stuck.result()
+
+
+def test_a_call_leaves_a_batch_in_which_a_method_hangs(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It goes on alone after half its time, and is applied once."""
+    key, now = uuid4().hex, [1e12]
+    has_begun, may_start, may_end = threading.Event(), threading.Event(), threading.Event()
+    monkeypatch.setattr(calls, "monotonic", lambda: now[0])
+
+    def hang(_: Transaction) -> None:
+        if not may_end.is_set():
+            now[0] += 16
+        may_end.wait()
+
+    with SyncClient(address, timeout_s=30) as client, ThreadPoolExecutor(3) as pool:
+        try:
+            pool.submit(run, client, lambda _: (has_begun.set(), may_start.wait()))
+            has_begun.wait()
+            waiting = runner_of(client)._lanes.lane(ThreadLane, "", None, False)._waiting
+            quick = pool.submit(run, client, lambda tx: tx.add(key, 1))
+            stuck = pool.submit(run, client, hang)
+            while len(waiting) < 2:
+                may_start.wait(0.001)
+            may_start.set()
+            quick.result()
+        finally:
+            may_start.set()
+            may_end.set()
+        stuck.result()
+        assert run(client, lambda tx: tx.get(key)) == b"1"
 
 
 async def test_the_timeout_bounds_the_sum_of_waits(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -428,3 +428,22 @@ def test_get_many_is_the_same_in_memory_in_a_cluster_and_in_a_stale_query(monkey
         monkeypatch.setattr(Client, "read_stale", lambda *args, **how: (next(requests), read_stale(*args, **how))[1])
         assert typed.amounts.stale([*late[1_100:], "zz"]).answer == dict.fromkeys(late[1_100:], 1)
         assert next(requests) == 1
+
+
+async def test_a_batch_fetches_the_first_row_of_each_call_before_it_runs(shop, client) -> None:
+    """Once a call has shown which argument is the key. A row that it would not have read cannot make it fail."""
+    runs = []
+
+    def take(self, name):
+        runs.append(name)
+        if name.endswith("secret") or name in self.names:
+            return False
+        self.names[name] = "new"
+        return True
+
+    await shop.change.aio(take, "first")
+    runs.clear()
+    client.fetches, names = 0, ["a", "b", "a", "taken"]
+    assert await asyncio.gather(*(shop.change.aio(take, name) for name in names)) == [True, True, False, False]
+    assert (sorted({*runs}), runs.count("b"), client.fetches) == (["a", "b", "taken"], 1, 1)
+    assert await asyncio.gather(shop.change.aio(take, "c"), shop.change.aio(take, "secret")) == [True, False]

@@ -129,7 +129,7 @@ class SharingClient(SyncClient):
     """
 
     def __init__(self, shared: SyncClient, sharers: WeakSet[SharingClient]) -> None:
-        vars(self).update(vars(shared), _current=None)
+        vars(self).update(vars(shared), _current=None, _spare=None)
         self._shared = shared
         self._sharers = sharers
         self.__enter__()

@@ -201,12 +201,12 @@ class Call:
             return self.trail.stop(transaction)
         except BaseException as error:
             # A method's own exception may rest on an old row. It is validated, and dropped if the run is repeated.
+            self.error = error
             if is_from_signal(error):
                 raise
             if is_thrown_in(error):
                 self.end(error=error)
                 return False
-            self.error = error
             transaction.writes.clear()
         finally:
             self._clock.resume()

@@ -218,8 +218,11 @@ def _release(lock: threading.Lock) -> None:
 
 
 def _blame(calls: list[Call], error: BaseException) -> bool:
-    """End the first open call with an error of its driver, so that the error is neither lost nor met for ever."""
-    for call in calls:
+    """End one call with an error of its driver, so that the error is neither lost nor met for ever.
+
+    It is the call whose method was running, or else the first.
+    """
+    for call in sorted(calls, key=lambda call: call.error is not error):
         if not call.is_over:
             call.end(error=error)
             return True

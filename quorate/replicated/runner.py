@@ -13,7 +13,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, suppress
 from contextvars import copy_context
-from functools import lru_cache, partial
+from functools import lru_cache
 from math import inf
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
@@ -42,13 +42,14 @@ class _Lanes:
 
     def __init__(self, connection: object, timeout_s: float) -> None:
         self.connection = connection
+
+        def new_lane(kind: type[ThreadLane | LoopLane], scope: str, home: Any) -> Any:
+            return kind(scope, timeout_s, home)
+
         # A lane that is dropped finishes its calls all the same.
-        self.lane: Callable[..., Any] = lru_cache(2 * CACHED_INSTANCES_MAX)(partial(_new_lane, timeout_s))
-
-
-def _new_lane(timeout_s: float, kind: type[ThreadLane | LoopLane], scope: str, home: Any, _is_query: bool) -> Any:
-    """Queries have a lane of their own: they need a fetch that commands can do without, and wait for no commit."""
-    return kind(scope, timeout_s, home)
+        self.of_commands = lru_cache(CACHED_INSTANCES_MAX)(new_lane)
+        self.of_queries = lru_cache(CACHED_INSTANCES_MAX)(new_lane)
+        """Queries have lanes of their own: they need a fetch that commands can do without, and wait for no commit."""
 
 
 _lanes: WeakKeyDictionary[Client | SyncClient, _Lanes] = WeakKeyDictionary()
@@ -79,7 +80,8 @@ class Runner:
         if not isinstance(client, SyncClient):
             raise TypeError("a Client does not block: write `await method.aio(...)`, or use a SyncClient")
         call = Call(method, guard, timeout_of(client), Clock())
-        lane: ThreadLane = self._lanes.lane(ThreadLane, scope, hub_of_caller(), call.is_query)
+        lane_of = self._lanes.of_queries if call.is_query else self._lanes.of_commands
+        lane: ThreadLane = lane_of(ThreadLane, scope, hub_of_caller())
         with Meter(call) as meter:
             try:
                 lane.settle(client, call)
@@ -96,8 +98,9 @@ class Runner:
         self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None
     ) -> Outcome[T]:
         """Call a method from a task. A call that is cancelled after its commit was sent may still take effect."""
-        client, is_query = self._client, getattr(method, "is_query", False)
-        lane: LoopLane = self._lanes.lane(LoopLane, scope, asyncio.get_running_loop(), is_query)
+        client = self._client
+        lane_of = self._lanes.of_queries if getattr(method, "is_query", False) else self._lanes.of_commands
+        lane: LoopLane = lane_of(LoopLane, scope, asyncio.get_running_loop())
         call = first = Call(method, guard, timeout_of(client), lane.clock)
         with Meter(call) as meter:
             try:

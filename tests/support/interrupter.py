@@ -170,7 +170,12 @@ def interrupt_caller(client: SyncClient, line: int, rng: Random, *, is_first: bo
         hooks["main"] = lambda: mates.extend(start_mates(trial, ledger, "a", "exits", "b"))
     else:
         has_begun = threading.Event()
-        hooks["first"] = lambda: (has_begun.set(), time.sleep(0.005))
+
+        def hold_lane() -> None:
+            has_begun.set()
+            time.sleep(0.005)
+
+        hooks["first"] = hold_lane
         mates += start_mates(trial, ledger, "first")
         has_begun.wait()
         mates += start_mates(trial, ledger, "a", "exits", "b")
@@ -193,9 +198,10 @@ def interrupt_driver(client: SyncClient, line: int, rng: Random) -> bool:
     mates = [gevent.spawn(trial.call, ledger, name) for name in ("first", "a", "exits", "b")]
     callers = [*mates, gevent.getcurrent()]
     with trial.armed(lambda: isinstance(gevent.getcurrent(), gevent.Greenlet) and gevent.getcurrent() not in callers):
-        for wait in (lambda: gevent.joinall(mates), lambda: gevent.sleep(0.002)) * 2:
+        for _ in range(2):
             try:
-                wait()
+                gevent.joinall(mates)
+                gevent.sleep(0.002)
             except INTERRUPTS as error:
                 caught.append(error)
     trial.call(ledger, "next")

@@ -54,6 +54,11 @@ def run(client: SyncClient, method: Method) -> Any:
     return runner_of(client).run(method).value
 
 
+def steps(*parts: Method) -> Method:
+    """A method that does these in order, and returns the last one's result."""
+    return lambda tx: [part(tx) for part in parts][-1]
+
+
 class Slow(Client):
     """A client of a store in memory. Its requests take `request_s` by a clock of its own, or wait for `gate`."""
 
@@ -137,17 +142,32 @@ def test_a_time_limit_is_not_dropped_with_a_run_on_old_rows(client: SyncClient, 
             signal.raise_signal(signal.SIGUSR1)
 
     on_signal(ring)
-    run(client, lambda tx: (tx.get(key), tx.put(key, b"old")))
+    run(client, steps(lambda tx: tx.get(key), lambda tx: tx.put(key, b"old")))
     client.kv.put(key, "new")
     with pytest.raises(TimeoutError):
         run(client, method)
+
+
+async def test_a_signal_ends_the_task_whose_method_was_running(on_signal: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As it would without batches. The calls before and after it are committed."""
+    client = Slow(monkeypatch)
+
+    def ring(*_: object) -> None:
+        raise TimeoutError
+
+    on_signal(ring)
+    methods: list[Method] = [lambda tx: tx.add("n", 1)] * 2
+    methods.insert(1, lambda _: signal.raise_signal(signal.SIGUSR1))
+    got = await asyncio.gather(*map(client.run, methods), return_exceptions=True)
+    assert [*map(type, got)] == [type(None), TimeoutError, type(None)]
+    assert await client.run(lambda tx: tx.get("n")) == b"2"
 
 
 def test_a_handler_can_call_in_the_midst_of_a_method(client: SyncClient, on_signal: Any) -> None:
     """The method itself cannot."""
     key = uuid4().hex
     on_signal(lambda *_: run(client, lambda tx: tx.add(key, 1)))
-    run(client, lambda tx: (signal.raise_signal(signal.SIGUSR1), tx.add(key, 1)))
+    run(client, steps(lambda _: signal.raise_signal(signal.SIGUSR1), lambda tx: tx.add(key, 1)))
     assert run(client, lambda tx: tx.get(key)) == b"2"
     with pytest.raises(RuntimeError, match="another transaction"):
         run(client, lambda _: run(client, lambda tx: tx.add(key, 1)))
@@ -166,7 +186,7 @@ def test_a_caller_runs_no_method_but_its_own(client: SyncClient) -> None:
     key = uuid4().hex
 
     def call(_: int) -> tuple[int, int]:
-        return threading.get_ident(), run(client, lambda tx: (tx.add(key, 1), threading.get_ident())[1])
+        return threading.get_ident(), run(client, steps(lambda tx: tx.add(key, 1), lambda _: threading.get_ident()))
 
     with ThreadPoolExecutor(8) as pool:
         pairs = list(pool.map(call, range(200)))
@@ -181,7 +201,7 @@ def test_a_method_that_hangs_holds_up_no_other_call_for_good(client: SyncClient)
     """The next call takes over the lane."""
     has_begun, may_end = threading.Event(), threading.Event()
     with ThreadPoolExecutor(1) as pool:
-        stuck = pool.submit(run, client, lambda tx: (has_begun.set(), may_end.wait(), tx.put(uuid4().hex, b"")))
+        stuck = pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_end.wait()))
         try:
             has_begun.wait()
             run(client, lambda tx: tx.put(uuid4().hex, b""))
@@ -203,9 +223,9 @@ def test_a_call_leaves_a_batch_in_which_a_method_hangs(address: str, monkeypatch
 
     with SyncClient(address, timeout_s=30) as client, ThreadPoolExecutor(3) as pool:
         try:
-            pool.submit(run, client, lambda _: (has_begun.set(), may_start.wait()))
+            pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_start.wait()))
             has_begun.wait()
-            waiting = runner_of(client)._lanes.lane(ThreadLane, "", None, False)._waiting
+            waiting = runner_of(client)._lanes.of_commands(ThreadLane, "", None)._waiting
             quick = pool.submit(run, client, lambda tx: tx.add(key, 1))
             stuck = pool.submit(run, client, hang)
             while len(waiting) < 2:
@@ -224,7 +244,7 @@ async def test_the_timeout_bounds_the_sum_of_waits(monkeypatch: pytest.MonkeyPat
     client = Slow(monkeypatch, request_s=0.4)
     began = client.now
     with pytest.raises(NoLeader):
-        await client.run(lambda tx: tx.get(f"{tx.get(str(tx.get(str(tx.get('a')) + 'b')) + 'c')}d"))
+        await client.run(lambda tx: [tx.get(key) for key in "abcd"])
     assert client.now - began == pytest.approx(1, abs=0.01)
 
 
@@ -239,7 +259,7 @@ async def test_the_timeout_does_not_bound_running(monkeypatch: pytest.MonkeyPatc
     def long(tx: Transaction) -> None:
         key = "start"
         for _ in range(200):
-            key = f"{tx.get(key)}{uuid4().hex}"
+            key = f"{tx.get(key)!r}{uuid4().hex}"
         tx.add("n", 1)
 
     await asyncio.gather(*map(client.run, [slow] * 3))

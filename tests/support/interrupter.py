@@ -129,8 +129,8 @@ def throw() -> None:
 def throw_from_outside() -> None:
     """As libraries do that end a thread at a time limit."""
     thread = ctypes.c_ulong(original("_thread", "get_ident")())
-    ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(Interrupt))
-    while True:  # It comes when the thread next gets the GIL.
+    while True:  # Python 3.11 gives it to a thread that this one has just started, if that has not run yet.
+        ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, ctypes.py_object(Interrupt))
         original("time", "sleep")(0)
 
 

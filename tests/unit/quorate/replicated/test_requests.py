@@ -446,4 +446,4 @@ async def test_a_batch_fetches_the_first_row_of_each_call_before_it_runs(shop, c
     client.fetches, names = 0, ["a", "b", "a", "taken"]
     assert await asyncio.gather(*(shop.change.aio(take, name) for name in names)) == [True, True, False, False]
     assert (sorted({*runs}), runs.count("b"), client.fetches) == (["a", "b", "taken"], 1, 1)
-    assert await asyncio.gather(shop.change.aio(take, "c"), shop.change.aio(take, "secret")) == [True, False]
+    assert await asyncio.gather(*(shop.change.aio(take, name) for name in ("c", "secret"))) == [True, False]

@@ -378,8 +378,10 @@ def _found(encoded: bytes) -> Found | None:
 
 def check_key(key: str) -> None:
     """Check a key or a prefix.  Raises TypeError, BadRequest or TooLarge."""
-    _check_utf8(key)
-    refuse(length_error(key))
+    if type(key) is not str or not key.isascii():
+        _check_utf8(key)
+    if error := length_error(key):
+        raise exception_of(error)
 
 
 def check_ttl(ttl_s: float) -> None:

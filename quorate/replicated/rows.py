@@ -172,7 +172,7 @@ class Rows:
             row.before, row.was_deleted = old.before, old.was_deleted or old.value is ABSENT
             row.displaced = old.displaced or []
             row.displaced.append(old.value)
-        elif type(value) not in SCALARS:
+        elif type(value) not in SCALARS and not self._transaction.has_found_absent(key):
             self._unread.add(key)
         self._rows[key] = self._assigned[key] = row
         if old is not None and old.value is ABSENT:

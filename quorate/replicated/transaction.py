@@ -164,6 +164,10 @@ class Transaction:
             return True
         return self.get(key) is not None
 
+    def has_found_absent(self, key: str) -> bool:
+        """Whether it has read that a key is absent, and nothing has been written there."""
+        return self.read.get(key, b"") is None and key not in self.writes and key not in self.pending.writes
+
     def lacks(self, key: str) -> bool:
         """Whether a client's snapshot would have to fetch this key for `get`."""
         if self.guesses is None or self.guesses.snapshot.knows(key) or key in self.read:

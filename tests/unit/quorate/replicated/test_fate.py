@@ -103,7 +103,7 @@ class Slow(Client):
     ],
 )
 def test_calls_survive_an_interrupt_at_any_line(kind: str, stride: int, address: str, seed: int) -> None:
-    """Each ends with its own outcome and in time, and the next call works. test_gevent.py has the greenlets."""
+    """Each ends with its own outcome and in time, and the next call works. Greenlets: tests/recipes/test_gevent.py."""
     command = [sys.executable, "-m", "tests.support.interrupter", kind, address, str(seed), str(stride)]
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=850, check=False)
     assert done.returncode == 0, done.stderr

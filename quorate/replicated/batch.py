@@ -64,6 +64,9 @@ class Batch:
     def settle_long(self) -> None:
         """As `settle`, over a link that blocks: a method waits for each row, and is not restarted."""
         self._snapshot.on_miss = self._fetch_now
+        for call in self._calls:
+            if call.runs:  # The first fetch brings all rows that the call has found so far.
+                self._snapshot.expect(call.transaction.read)
         try:
             run_at_once(self.settle())
         finally:

@@ -41,7 +41,7 @@ class Cause(StrEnum):
     )
     FETCHES = "it fetches its rows in many steps: read them with get_many(keys) or one range(), or read fewer in a call"
     METHOD = (
-        "its own code took {running_s:.1f} s, and other calls of the instance may wait for it: "
+        "its own code took {running_s:.1f} s in all runs, and other calls of the instance may wait for it: "
         "move slow work out of the method"
     )
     WAITING = "it waited for the cluster or for other calls: see `quorate status`, and look for a slow method"

@@ -592,8 +592,10 @@ class Client:
         self._calls.lost(address, "the server left the cluster")
 
 
-def _checked_s(timeout_s: float) -> float:
+def _checked_s(timeout_s: float | None) -> float:
     """Return the timeout, or raise ValueError if it is out of range."""
+    if timeout_s is None:
+        raise TypeError("timeout_s is seconds, not None: no call waits for ever, so give a large number")
     if not 0 < timeout_s <= TIMEOUT_MAX_S:
         raise ValueError(f"timeout_s is seconds, more than 0 and at most {TIMEOUT_MAX_S:.0e}, not {timeout_s!r}")
     return timeout_s

@@ -144,6 +144,15 @@ def test_the_manuals_shop_takes_the_requests_that_it_says() -> None:
     assert count.requests == 1
 
 
+@pytest.mark.parametrize("steps", [16, 17, 40])
+def test_a_chain_takes_one_fetch_for_each_row_also_once_it_is_long(steps: int) -> None:
+    """A long call begins anew, and does not fetch its earlier rows one by one again."""
+    shop = filled(None)
+    with count_requests() as count:
+        assert shop.walk(steps) == steps
+    assert steps <= count.fetches <= steps + 1
+
+
 def test_a_call_of_many_fetches_warns_once(client: SyncClient, warnings: Callable[[], list[str]]) -> None:
     """Cheap calls say nothing."""
     shop = filled(client)

@@ -109,7 +109,8 @@ class Batch:
     async def _attempt(self) -> None:
         began = monotonic()
         self._fetch_error = None
-        is_current = self._contention.begin_attempt()
+        # A method that waits for its rows cannot move to another revision, so it must not begin on cached ones.
+        is_current = self._contention.begin_attempt() and not self._snapshot.on_miss
         self._fetcher.begin_attempt(self._open_calls(), is_current=is_current)
         if self._must_refresh and not is_current:
             await self._fetcher.fetch(self._open_calls())

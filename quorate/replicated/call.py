@@ -184,6 +184,7 @@ class Call:
         """Run the method once; False if it has ended or missed a row, even if it caught the Restart."""
         if held := self.trail.resume(snapshot):
             self.transaction, self.value, self.error = held
+            self.transaction.pending = pending  # The batch may have dropped the runs that it began among.
             return self.trail.confirm(*held)
         misses = len(snapshot.missed)
         self.transaction = transaction = self.trail.begin(snapshot, pending)

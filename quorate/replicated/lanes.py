@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from quorate.client import Client
 from quorate.replicated.batch import Batch
-from quorate.replicated.call import Call, Clock
+from quorate.replicated.call import Call, Clock, Leave
 from quorate.replicated.fetcher import Cache
 from quorate.replicated.links import BlockingLink, LoopLink
 from quorate.sync_client import SyncClient, run_at_once
@@ -126,9 +126,13 @@ class ThreadLane(_Lane):
         if self._waiting and (cache := self._take()):
             try:
                 _thread.start_new_thread(self._drive, (client, cache))
-            except RuntimeError as error:  # No thread is to be had, as at exit. The calls will go on alone.
+            except RuntimeError as error:  # No thread is to be had, as at exit. The calls go on alone.
                 if is_from_signal(error):
                     raise
+                self._give_back(cache, is_whole=False)
+                with suppress(IndexError):
+                    while True:
+                        self._waiting.popleft().end(error=Leave.ALONE)
 
     def _drive(self, client: SyncClient, cache: Cache) -> None:
         calls: list[Call] = []

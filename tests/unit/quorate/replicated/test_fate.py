@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
@@ -16,6 +17,7 @@ import pytest
 
 from quorate import Client, Conflict, NoLeader, OutcomeUnknown, SyncClient
 from quorate.replicated import call as calls
+from quorate.replicated import lanes
 from quorate.replicated.lanes import ThreadLane
 from quorate.replicated.runner import runner_of
 from quorate.replicated.transaction import Transaction
@@ -306,3 +308,27 @@ async def test_calls_leave_the_default_pool_to_the_program(client: SyncClient) -
     finally:
         may_end.set()
         await busy
+
+
+def test_a_call_goes_on_at_once_if_no_thread_can_start(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python refuses new threads at exit, and so does a system at its limit. The call must not wait half its time."""
+
+    def refuse(*_: object) -> None:
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+
+    monkeypatch.setattr(lanes, "_thread", SimpleNamespace(start_new_thread=refuse))
+    monkeypatch.setattr(calls, "monotonic", lambda: 1e12)
+    has_begun, may_end = threading.Event(), threading.Event()
+    with SyncClient(address, timeout_s=30) as client, ThreadPoolExecutor(2) as pool:
+        try:
+            pool.submit(run, client, steps(lambda _: has_begun.set(), lambda _: may_end.wait()))
+            has_begun.wait()
+            second = pool.submit(run, client, lambda _: "done")
+            waiting = runner_of(client)._lanes.of_commands(ThreadLane, "", None)._waiting
+            while not waiting:
+                may_end.wait(0.001)
+            may_end.set()
+            assert second.result(10) == "done"
+        finally:
+            may_end.set()
+            monkeypatch.setattr(calls, "monotonic", lambda: 2e12)

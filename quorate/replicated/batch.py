@@ -244,7 +244,7 @@ class Batch:
         if not isinstance(result, Retry):
             for call in calls:
                 call.end(result.revision)
-            snapshot.committed((key for run in runs for key in run.read_keys), runs[0].pending, result.revision)
+            snapshot.committed((key for run in runs for key in run.read), runs[0].pending, result.revision)
             self._fetcher.committed(runs[0].pending, result.revision)
             return
         for call in calls:

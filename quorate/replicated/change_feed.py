@@ -98,7 +98,7 @@ def _feed_for(client: Client, scope: str, revision: int) -> _Feed:
 def _targets(read: Transaction) -> set[_Target]:
     spans = {(key_bytes(start), key_bytes(end)) for start, end in read.read_spans + read.counted if start < end}
     prefixes = {_Target(key_text(_whole_characters(shared_prefix(span))), True) for span in spans}
-    return prefixes | {_Target(key, False) for key in read.read_keys}
+    return prefixes | {_Target(key, False) for key in read.read}
 
 
 def _whole_characters(prefix: bytes) -> bytes:

@@ -220,7 +220,7 @@ def _note_contested(calls: list[Call], contested: list[Range]) -> None:
 
 def _contested_key(call: Call, contested: list[Range]) -> str:
     run = call.transaction
-    reads = [*map(_range_of, [*run.read_keys, *run.guessed]), *run.read_spans, *run.counted]
+    reads = [*map(_range_of, [*run.read, *run.guessed]), *run.read_spans, *run.counted]
     for spans in (reads, map(_range_of, run.writes)):
         if keys := {span[0] for span in spans if overlaps(contested, *span)}:
             return call.contested if call.contested in keys else min(keys)

@@ -60,7 +60,7 @@ class Guesses:
 
     def past_of(self, run: Transaction) -> _Past | None:
         """None if it depends on other calls of the batch."""
-        ranges = run.read_spans + run.counted
+        ranges = [*run.read_spans, *run.counted]
         return None if run.saw_pending else ([*run.read.values()], ranges, self.revision if ranges else None)
 
     def is_trusted(self, run: Transaction, trust: Trust, keys: Sequence[str]) -> bool:

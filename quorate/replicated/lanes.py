@@ -17,6 +17,7 @@ from collections import deque
 from contextlib import suppress
 from itertools import islice
 from time import monotonic
+from types import MethodType
 from typing import Any, Final
 
 from quorate.client import Client
@@ -167,7 +168,7 @@ class LoopLane(_Lane):
     def join(self, client: Client | SyncClient, call: Call) -> asyncio.Future[None]:
         """Queue a call; the future is done when it has an ending. Its task then takes it out of `open_calls`."""
         ended: asyncio.Future[None] = self._loop.create_future()
-        call.wake = lambda: None if ended.done() else ended.set_result(None)
+        call.wake = MethodType(_resolve, ended)  # one object, where a closure has three
         self.open_calls[call] = None
         self._waiting.append(call)
         if self._free:
@@ -219,6 +220,11 @@ class LoopLane(_Lane):
 def _release(lock: threading.Lock) -> None:
     if lock.locked():
         lock.release()
+
+
+def _resolve(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
 
 
 def _blame(calls: list[Call], error: BaseException) -> bool:

@@ -68,7 +68,7 @@ class _News:
             await watcher.until_changed()
         while True:
             answer = await watcher.next_answer()
-            heads = self._heads | answer.outcome.transaction.heads
+            heads = {**self._heads, **answer.outcome.transaction.heads}
             if has_written or heads != self._heads or self._value != answer.outcome.value:
                 self._heads = heads
                 return answer

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, tee
 from operator import itemgetter
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
 from quorate.key_value import check_key, checked_put, exception_of, refuse
@@ -33,6 +34,9 @@ _PAGED_ROW_BYTES: Final = 256
 """About what a row takes in memory beside its value."""
 _PAGED_SPANS_MAX: Final = 4
 _UNKNOWN: Final[Any] = object()
+_NO_KEYS: Final[Any] = frozenset()
+_NO_RANGES: Final[Any] = ()
+_NO_ITEMS: Final[Any] = MappingProxyType({})
 _PROVISIONAL: Final = "\U0010ffff" + secrets.token_hex(7) + "-"
 """Marks the key of an appended row until the store names it. It is random, so that no stored key is the same,
 and has as many bytes as the revision that takes its place."""
@@ -113,6 +117,21 @@ class Transaction:
     guesses: given if the source is a client's snapshot, for which each missing key costs a request.
     """
 
+    # Most runs need none of these containers, so each is made on demand. A batch keeps all of its runs, and their
+    # empty containers alone would keep the garbage collector busy.
+    guessed: set[str] = _NO_KEYS
+    """The keys that it has set, and taken to be new. The method has not seen that."""
+    read_spans: list[Range] = _NO_RANGES
+    counted: list[Range] = _NO_RANGES
+    scanned: set[str] = _NO_KEYS
+    """The source's keys in `read_spans`, until they are too many for a commit."""
+    heads: dict[str, str] = _NO_ITEMS
+    """The key of the item that it has seen at the head of a queue, by the queue's prefix."""
+    _cursors: dict[tuple[str, str, bool], _Candidates] = _NO_ITEMS
+    """Scans that are past the deleted rows at their start. Without them, draining a queue takes quadratic time."""
+    _flips: dict[str, list[int]] = _NO_ITEMS
+    """When each key was deleted, or set after that. Time is the number of scans that have begun."""
+
     def __init__(self, source: Source, pending: Pending | None = None, guesses: Guesses | None = None) -> None:
         self._source = source
         self.pending = pending or Pending()
@@ -120,22 +139,9 @@ class Transaction:
         self.writes: dict[str, Write] = {}
         self.read: dict[str, bytes | None] = {}
         """The single keys that it has read or guessed, with their values."""
-        self.read_keys = self.read.keys()
-        self.guessed: set[str] = set()
-        """The keys that it has set, and taken to be new. The method has not seen that."""
         self.pages: Pages | None = None
-        self.read_spans: list[Range] = []
-        self.counted: list[Range] = []
-        self.scanned: set[str] = set()
-        """The source's keys in `read_spans`, until they are too many for a commit."""
-        self.heads: dict[str, str] = {}
-        """The key of the item that it has seen at the head of a queue, by the queue's prefix."""
         self.saw_pending = False
         """Whether it may have read a write of an earlier transaction."""
-        self._cursors: dict[tuple[str, str, bool], _Candidates] = {}
-        """Scans that are past the deleted rows at their start. Without them, draining a queue takes quadratic time."""
-        self._flips: dict[str, list[int]] = {}
-        """When each key was deleted, or set after that. Time is the number of scans that have begun."""
 
     @property
     def has_writes(self) -> bool:
@@ -144,7 +150,7 @@ class Transaction:
 
     def has_read(self, key: str) -> bool:
         """Whether a change of this key could change what it has read."""
-        return key in self.read_keys or any(start <= key < end for start, end in self.read_spans + self.counted)
+        return key in self.read or any(start <= key < end for start, end in self.read_spans + self.counted)
 
     def get(self, key: str) -> bytes | None:
         """The value of a key, or None."""
@@ -187,6 +193,7 @@ class Transaction:
         makes up another key in each run.
         """
         if self.guesses:
+            self.guessed = self.guessed or set()
             self.guessed.update(self.guesses.snapshot.guess_absent([*filter(self.lacks, keys)]))
         return {key: self.get(key) for key in keys if key not in self.guessed}
 
@@ -200,6 +207,7 @@ class Transaction:
         for bound in (start, end):
             if len(bound) > _SHORT_KEY:
                 check_key(bound.removesuffix("\0"))
+        self._begin_ranges()
         rows = self._candidates(start, end, wanted, reverse=reverse)
         spans, scanned, writes = self.read_spans, self.scanned, self.writes
         appended, earlier_writes = self.pending.appended, self.pending.writes
@@ -226,6 +234,7 @@ class Transaction:
         """How many rows a range has."""
         if start >= end:
             return 0
+        self._begin_ranges()
         written = self._written_in(start, end)
         stored = written.difference(self.pending.appended, self.scanned)
         if self.guesses:
@@ -243,7 +252,7 @@ class Transaction:
         """The keys that it has written under a prefix, and that a client's snapshot would have to fetch for `count`."""
         if self.guesses is None:
             return []
-        unread = self.writes.keys() - self.read_keys - self.scanned
+        unread = self.writes.keys() - self.read.keys() - self.scanned
         knows = self.guesses.snapshot.knows
         return [key for key in unread if key.startswith(prefix) and not knows(key) and not self._has_stored(key)]
 
@@ -274,15 +283,20 @@ class Transaction:
 
     def discard_writes(self) -> None:
         """Let a method begin again. What it has read still counts."""
-        for state in (self.writes, self.heads, self._cursors, self._flips):
-            state.clear()
-        self.guessed.clear()
+        for state in (self.writes, self.heads, self._cursors, self._flips, self.guessed):
+            if state:
+                state.clear()
 
     def keep(self) -> None:
         """Add its writes to the pending ones."""
         self.pending.writes.update(self.writes)
-        if self.guesses:
+        if self.guesses and self.guesses.shown:
             self.pending.absent.update(self.guesses.shown)
+
+    def _begin_ranges(self) -> None:
+        if self.read_spans is _NO_RANGES:
+            self.read_spans, self.counted, self.scanned = [], [], set()
+            self.heads, self._cursors, self._flips = {}, {}, {}
 
     def _has_stored(self, key: str) -> bool:
         """Whether `_read` needs no source."""
@@ -376,9 +390,10 @@ def encode_commit(runs: Sequence[Transaction], source: Source, revision: int, ti
         for key, stored in run.read.items():
             (absent if stored is None else present).add(key)
         absent |= run.guessed
-        scanned |= run.scanned
-        spans += run.read_spans
-        counted.update(run.counted)
+        if run.read_spans or run.counted:
+            scanned |= run.scanned
+            spans += run.read_spans
+            counted.update(run.counted)
     commit.present.extend(present - scanned)
     commit.absent.extend(absent)
     if spans:

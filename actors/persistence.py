@@ -236,10 +236,14 @@ class PersistenceActor(Actor):
         self.context.excuse()
         began = self.context.now()
         try:
-            self._raft.prepare_write(write)()
+            commit = self._raft.prepare_write(write)
+            prepared = self.context.now()
+            commit()
         except StorageError as error:
             self._fail(error)
-        self._took("raft.db", began, self.context.now(), is_of_log=True)
+        ended = self.context.now()
+        self._latency.note(ended, ended - prepared)
+        self._took("raft.db", began, ended)
 
     @handles(SnapshotStage)
     def stage_chunks(self, msg: SnapshotStage, sender: Sender) -> None:
@@ -453,10 +457,11 @@ class PersistenceActor(Actor):
         if self._full is not None:
             raise WriteError(str(self._full))
         now = self.context.now
-        began = ended = now()
+        began = taken_up = ended = now()
 
         def timed() -> None:
-            nonlocal ended
+            nonlocal taken_up, ended
+            taken_up = now()
             commit()
             ended = now()  # here, since a busy loop hears of it later
 
@@ -465,14 +470,15 @@ class PersistenceActor(Actor):
             yield timed
         except StorageError as error:
             self._fail(error)
-        self._took(file, began, ended, is_of_log=is_of_log)
+        if is_of_log:
+            # The commit alone. If the way to the thread counted, it would keep a fast disk's writes there.
+            self._latency.note(ended, ended - taken_up)
+        self._took(file, began, ended)
 
-    def _took(self, file: str, began: float, ended: float, *, is_of_log: bool) -> None:
+    def _took(self, file: str, began: float, ended: float) -> None:
         elapsed_s = ended - began
         if file:
             self._commits[file].add(elapsed_s)
-        if is_of_log:
-            self._latency.note(ended, elapsed_s)
         if elapsed_s >= STALL_S:
             self._latency.stalled(ended)
             what = f"a commit of {file}" if file else "tidying the files"

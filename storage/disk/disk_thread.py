@@ -44,7 +44,7 @@ class CommitLatency:
         )
 
     def note(self, ended_at: float, elapsed_s: float) -> None:
-        """Record how long a write of the log took."""
+        """Record how long a write of the log took to commit, which is all that the thread can spare the loop."""
         self._ended_at = ended_at
         if elapsed_s >= SLOW_S:
             self._slow_score = min(self._slow_score + 1, _SLOW_SCORE_MAX)

@@ -10,14 +10,17 @@ import pytest
 
 from actors.persistence import PersistenceStatusRequest
 from storage.disk.keyring_file import KeyringWrite
+from storage.disk.raft_db import RaftDb
 from storage.disk.raft_messages import (
     HardState,
+    RaftWrite,
     SnapshotPiece,
     SnapshotRead,
     SnapshotSave,
     SnapshotStage,
 )
 from storage.disk.serf_db import SerfLoad, SerfWrite, SerfWritten
+from storage.disk.sqlite_file import Commit
 from tests.unit.actors.harness import House, house, members
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.storage.disk.fakes import FULL, SYNC_FAILED
@@ -169,6 +172,41 @@ async def test_only_a_stream_of_writes_to_a_fast_disk_stays_on_the_loop(tmp_path
         assert await stream(built, 2, 0.0002, first=21) == 1, "the first after a pause"
         assert await stream(built, 1, 0.3, first=23) == 0, "the stall that nothing foretold"
         assert await stream(built, 20, 0.0002, first=24) == 20
+
+
+@story
+async def test_a_slow_preparation_does_not_send_a_fast_disk_to_the_thread(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The statements of a large batch run on the loop either way, so the thread would only add its cost."""
+    prepare_write = RaftDb.prepare_write
+
+    def prepare_slowly(db: RaftDb, write: RaftWrite) -> Commit:
+        built.stage.loop.advance(0.002)
+        return prepare_write(db, write)
+
+    async with house(tmp_path) as built:
+        monkeypatch.setattr(RaftDb, "prepare_write", prepare_slowly)
+        assert await stream(built, 30, 0.0002) == 3
+        assert await stream(built, 30, 0.002, first=31) == 21, "slow commits still go there"
+
+
+@story
+async def test_a_late_thread_does_not_make_a_fast_disk_look_slow(tmp_path: Path) -> None:
+    """A busy loop keeps the thread waiting. If that counted, the writes would never come back to the loop."""
+    async with house(tmp_path) as built:
+        built.thread.is_held = True
+        for sequence in range(1, 11):
+            built.write(sequence, hard_state=TERM, append=entries(sequence + 1, sequence + 1))
+            await built.settle(0.002)
+            built.thread.end_call()
+            await built.settle(0.001)
+        before = built.thread.calls
+        built.write(11, append=entries(12, 12))
+        answers, calls = await built.settle(0.001), built.thread.calls - before
+        built.thread.let_go()
+
+        assert (answers, calls) == ([(1, 11, "")], 0)
 
 
 @story

@@ -135,7 +135,6 @@ class Call:
         self._clock, self._limit = clock, clock.now() + timeout_s
         self.trail = Trail()
         self.context = copy_context()
-        self.context.run(is_in_method.set, True)
 
     @property
     def time_left(self) -> float:
@@ -190,6 +189,8 @@ class Call:
         self.transaction = transaction = self.trail.begin(snapshot, pending)
         self.error = None
         self.runs += 1
+        context = self.context.copy()
+        context.run(is_in_method.set, True)
         began = perf_counter()
         try:
             self._clock.stopped_at = monotonic()
@@ -197,7 +198,7 @@ class Call:
                 transaction.get(self.guard.key)
                 if not 0 < self.guard.revision == snapshot.row(self.guard.key)[1]:
                     raise LeaseLost("the lock of this call is not held any more; nothing was written")
-            self.value = self.context.copy().run(self._run, transaction)
+            self.value = context.run(self._run, transaction)
         except Restart:
             return self.trail.stop(transaction)
         except BaseException as error:

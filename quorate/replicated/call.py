@@ -244,7 +244,8 @@ class Call:
             why = f"other writers kept changing or reserving {self.contested_rows}, and may be slow or paused"
             error = Conflict(f"{what}: {why}. Read fewer rows, or try again; nothing was written", 0)
         else:
-            error = NoLeader(f"{what} on the cluster or on earlier calls: try again; nothing was written")
+            advice = "try again, with fewer calls at once or a larger timeout_s"
+            error = NoLeader(f"{what} on the cluster or on earlier calls: {advice}; nothing was written")
         self.end(error=error)
 
     # --- for its caller -----------------------------------------------------------------------------------------------

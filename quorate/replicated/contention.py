@@ -3,7 +3,8 @@
 The store tells a loser when its reservation begins (storage/kv/reservations.py). That time leaves each rival a run of
 commits, which a rival may not need. So the loser looks at the queue while it waits, the more often the nearer it is to
 the head. At the head it goes on as soon as the contested rows stand still. An attempt that comes too early only loses.
-A client that makes single calls expects the same of its rivals, and goes on as soon as it is at the head.
+A client that makes single calls expects the same of its rivals, and goes on as soon as it is at the head. So does
+one that sees the queue shrink: busy rivals would have queued again after their runs.
 """
 
 from __future__ import annotations
@@ -33,6 +34,10 @@ _STEP_MIN_S: Final = 0.004
 _STEPS_FOR_RUN: Final = 3
 _STEPS_FOR_CALL: Final = 1.25
 """How many commits' time a loser sleeps for each rival ahead: one that may have a run, and one that cannot."""
+_SINGLE_CALL_SHARE: Final = 1 / 3
+"""The store leaves time for several commits before a reservation. A client that expects no runs asks for less."""
+_LEAVERS: Final = 2
+"""A queue that has lost so many is draining. A handover alone changes its length by one."""
 _WATCHED: Final = 32
 """How many of its keys and ranges a loser looks at, once no more than _NEAR rivals are ahead."""
 _NEAR: Final = 2
@@ -65,18 +70,20 @@ class Contender:
         self._committed_at = monotonic()
         self.commit_s = min(took_s, 1.25 * self.commit_s) if self.commit_s else min(took_s, _HOLD_MS / 1_000)
 
-    def ticket(self, hold_ms: int) -> Ticket:
+    def ticket(self, hold_ms: int, *, is_eager: bool = False) -> Ticket:
         """What asks for a reservation of this length, or gives one up if that is 0."""
-        return Ticket(self.reservations_key, self.owner, hold_ms, round(1_000 * self.commit_s))
+        commit_s = self.commit_s * _SINGLE_CALL_SHARE if is_eager else self.commit_s
+        return Ticket(self.reservations_key, self.owner, hold_ms, round(1_000 * commit_s))
 
-    def place(self, calls: list[Call], stored: bytes) -> tuple[int, list[Range]]:
-        """How many rivals of these calls are ahead in the stored queue, and what is contested."""
+    def place(self, calls: list[Call], stored: bytes) -> tuple[int, int, list[Range]]:
+        """How many rivals of these calls are ahead in the stored queue, how many are in it, and what is contested."""
         queue = Reservations.decoded(stored)
         own = [span for one in queue if one.owner == self.owner for span in one.ranges]
         wanted = joined([*own, *(_range_of(key) for call in calls for key in call.transaction.writes)])
         ahead = takewhile(lambda one: one.owner != self.owner, queue)
         shared = [[span for span in one.ranges if overlaps(wanted, *span)] for one in ahead]
-        return sum(map(bool, shared)), joined(chain(own, *shared))
+        queued = sum(any(overlaps(wanted, *span) for span in one.ranges) for one in queue if one.owner != self.owner)
+        return sum(map(bool, shared)), queued, joined(chain(own, *shared))
 
 
 class Contention:
@@ -106,7 +113,7 @@ class Contention:
     def ticket(self, took_s: float) -> Ticket:
         """The ticket of a commit whose calls took so long to run."""
         hold_ms = (_HOLD_MS << min(self._losses, _LOSSES)) + int(2_000 * (took_s + 3 * self._contender.commit_s))
-        return self._contender.ticket(hold_ms)
+        return self._contender.ticket(hold_ms, is_eager=self._is_eager)
 
     def release(self) -> Ticket:
         """The ticket that gives the reservation up."""
@@ -164,8 +171,9 @@ class Contention:
         questions = [*snapshot.used, *snapshot.guessed] if wait.rivals <= _NEAR else []
         query = fetch_of([self._contender.reservations_key, *questions[:_WATCHED]], None)
         look = decoded(await self._link.read(ForStore(encode(query))), Fetched)
-        rivals, contested = self._contender.place(calls, look.rows[0][0] or b"")
+        rivals, queued, contested = self._contender.place(calls, look.rows[0][0] or b"")
         _note_contested(calls, contested)
+        wait.note_queue(queued)
         if not wait.note_look(rivals, (look.rows[1:], look.pages, look.counts)):
             return False
         snapshot.learn(query, look)
@@ -181,6 +189,7 @@ class _Wait:
         self._step_s, self._due, self._is_eager = step_s, due, is_eager
         self.rivals = int(is_blocked or is_eager)
         """How many are ahead of it. It is a guess until the first look."""
+        self._most_queued = 0
         self._seen: object = None
         self._changed_at = monotonic()
 
@@ -196,6 +205,11 @@ class _Wait:
         # Only an attempt renews its reservation, and finds out that a rival's has run out.
         left_s += _HOLD_MS / 2_000
         return min(pause_s, left_s), left_s <= pause_s
+
+    def note_queue(self, queued: int) -> None:
+        """Take in how many rivals the queue has, ahead and behind."""
+        self._most_queued = max(self._most_queued, queued)
+        self._is_eager |= queued <= self._most_queued - _LEAVERS
 
     def note_look(self, rivals: int, rows: object) -> bool:
         """Take in what a look has shown; returns whether the rows are free."""

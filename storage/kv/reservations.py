@@ -220,7 +220,7 @@ class Reservations(SpanReservations):
         commit_ms = self._ticket.commit_ms
         run_ms = min(max(_APART_MS, _RUN_COMMITS * commit_ms), _CYCLE_MS // len(rivals))
         apart_ms = max(run_ms, _HANDOVER_COMMITS * commit_ms)
-        return min(max(rivals), self._keys.time_ms + len(rivals) * apart_ms) + apart_ms
+        return min(max(rivals) + apart_ms, self._keys.time_ms + len(rivals) * apart_ms)
 
 
 def _fewer(ranges: list[Range]) -> list[Range]:

@@ -126,6 +126,8 @@ class World:
         self.store.at_cluster_level(level)
         self.reads = self.commits = 0
         self.applied_at = 0.0
+        self.hop_s = HOP_S
+        """It is longer while the hosts are busy."""
         for name, module in [*sys.modules.items()]:
             if name.startswith("quorate.replicated.") and getattr(module, "monotonic", None) in (time.monotonic, now):
                 monkeypatch.setattr(module, "monotonic", now)
@@ -136,7 +138,7 @@ class World:
 
     def delay_s(self, hops: int) -> float:
         """The time of so many hops. A few take much longer than most."""
-        return sum(HOP_S * (0.85 + self.rng.expovariate(1 / 0.15)) for _ in range(hops))
+        return sum(self.hop_s * (0.85 + self.rng.expovariate(1 / 0.15)) for _ in range(hops))
 
 
 def now() -> float:

@@ -60,6 +60,32 @@ async def test_busy_processes_share_a_row_evenly(
     assert value_of_a(world) == sum(counts[:: len({*rows})])
 
 
+@story
+async def test_a_slow_start_does_not_lengthen_later_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Processes that start together keep their host busy, so their first commits say little about later ones."""
+    world = World(monkeypatch, 1)
+    processes = world.processes(8)
+    world.hop_s = 6 * HOP_S
+    await asyncio.gather(*(one.repeat(bump("a"), 0.1) for one in processes))
+    await asyncio.sleep(0.02)
+    world.hop_s = HOP_S
+    for one in processes:
+        one.took_s.clear()
+    await asyncio.gather(*(one.repeat(bump("a"), 0.5) for one in processes))
+    assert max(max(one.took_s) for one in processes) < 0.35
+
+
+@story
+async def test_a_queue_drains_quickly_once_its_processes_are_done(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each makes one last call, and nobody needs the time that was left for its run."""
+    world, late_s = World(monkeypatch, 1), []
+    for _ in range(4):
+        end = now() + 0.5
+        await contend(world, [bump("a")] * 8, 0.5)
+        late_s.append(now() - end)
+    assert sum(late_s) / len(late_s) < 0.115
+
+
 @pytest.mark.parametrize("level", [3, 4])
 @story
 async def test_single_calls_do_not_wait_for_runs_that_never_come(level: int, monkeypatch: pytest.MonkeyPatch) -> None:

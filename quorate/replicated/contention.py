@@ -10,6 +10,7 @@ one that sees the queue shrink: busy rivals would have queued again after their 
 from __future__ import annotations
 
 import secrets
+from collections import deque
 from itertools import chain, takewhile
 from math import inf
 from time import monotonic
@@ -34,6 +35,7 @@ _STEP_MIN_S: Final = 0.004
 _STEPS_FOR_RUN: Final = 3
 _STEPS_FOR_CALL: Final = 1.25
 """How many commits' time a loser sleeps for each rival ahead: one that may have a run, and one that cannot."""
+_COMMITS_TIMED: Final = 32
 _SINGLE_CALL_SHARE: Final = 1 / 3
 """The store leaves time for several commits before a reservation. A client that expects no runs asks for less."""
 _LEAVERS: Final = 2
@@ -54,6 +56,7 @@ class Contender:
         self.is_in_run = False
         """Whether it has waited for its rows, and committed without a break or a loss since."""
         self._committed_at = -inf
+        self._recent_s: deque[float] = deque(maxlen=_COMMITS_TIMED)
 
     @property
     def step_s(self) -> float:
@@ -69,10 +72,12 @@ class Contender:
         """Follow the duration of commits. One that waited for an election counts little."""
         self._committed_at = monotonic()
         self.commit_s = min(took_s, 1.25 * self.commit_s) if self.commit_s else min(took_s, _HOLD_MS / 1_000)
+        self._recent_s.append(self.commit_s)
 
     def ticket(self, hold_ms: int, *, is_eager: bool = False) -> Ticket:
         """What asks for a reservation of this length, or gives one up if that is 0."""
-        commit_s = self.commit_s * _SINGLE_CALL_SHARE if is_eager else self.commit_s
+        # The store spaces a whole queue by this time, so a busy moment must not count.
+        commit_s = min(self._recent_s, default=0) * (_SINGLE_CALL_SHARE if is_eager else 1)
         return Ticket(self.reservations_key, self.owner, hold_ms, round(1_000 * commit_s))
 
     def place(self, calls: list[Call], stored: bytes) -> tuple[int, int, list[Range]]:

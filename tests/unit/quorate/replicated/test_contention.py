@@ -76,6 +76,16 @@ async def test_a_slow_start_does_not_lengthen_later_waits(monkeypatch: pytest.Mo
 
 
 @story
+async def test_a_busy_moment_does_not_lengthen_later_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Commits take three times as long for a while."""
+    world, loop = World(monkeypatch, 1), asyncio.get_running_loop()
+    loop.call_later(0.5, setattr, world, "hop_s", 3 * HOP_S)
+    loop.call_later(1.5, setattr, world, "hop_s", HOP_S)
+    _, slowest_s, _ = await contend(world, [bump("a")] * 8, 2)
+    assert slowest_s < 0.35
+
+
+@story
 async def test_a_queue_drains_quickly_once_its_processes_are_done(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each makes one last call, and nobody needs the time that was left for its run."""
     world, late_s = World(monkeypatch, 1), []

@@ -91,6 +91,10 @@ class Clock:
             self._stood_s += monotonic() - self.stopped_at
             self.stopped_at = 0.0
 
+    def set_back(self, earlier: float) -> None:
+        """Leave out the time since an earlier reading."""
+        self._stood_s += self.now() - earlier
+
 
 class Call:
     """One call of a method, and what its latest run came to."""

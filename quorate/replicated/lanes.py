@@ -26,7 +26,7 @@ from quorate.replicated.call import Call, Clock, Leave
 from quorate.replicated.fetcher import Cache
 from quorate.replicated.links import BlockingLink, LoopLink
 from quorate.sync_client import SyncClient, run_at_once
-from transport.client.errors import OutcomeUnknown
+from transport.client.errors import ClientError, OutcomeUnknown
 from transport.util.interrupts import is_from_signal
 
 BATCH_CALLS_MAX: Final = 256
@@ -186,8 +186,13 @@ class LoopLane(_Lane):
         calls: list[Call] = []
         try:
             while self._next_batch(cache, calls := []):
+                began = self.clock.now()
                 await Batch(LoopLink(client, calls), cache, calls).settle()
+                is_busy = len(calls) == BATCH_CALLS_MAX and not isinstance(calls[-1].ending, ClientError)
                 await asyncio.sleep(0)  # lets the callers that were just answered join the next batch
+                if is_busy and self._cache is cache:
+                    # The lane works at full speed. A large `gather` must not fail for its own length.
+                    self.clock.set_back(began)
             self._give_back(cache, is_whole=True)
         except GeneratorExit:
             raise  # The loop has gone, and its tasks cannot be woken.

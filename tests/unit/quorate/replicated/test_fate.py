@@ -250,6 +250,15 @@ async def test_the_timeout_bounds_the_sum_of_waits(monkeypatch: pytest.MonkeyPat
     assert client.now - began == pytest.approx(1, abs=0.01)
 
 
+async def test_a_large_gather_may_take_longer_than_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its queue keeps moving, and no call waits for anything but the program's own work."""
+    client, count = Slow(monkeypatch, request_s=0.2), 8 * lanes.BATCH_CALLS_MAX
+    began = client.now
+    await asyncio.gather(*(client.run(lambda tx: tx.add("n", 1)) for _ in range(count)))
+    assert client.now - began > 1
+    assert await client.run(lambda tx: tx.get("n")) == b"%d" % count
+
+
 async def test_the_timeout_does_not_bound_running(monkeypatch: pytest.MonkeyPatch) -> None:
     """Neither that of slow methods on one loop, nor the fetches of a long one."""
     client = Slow(monkeypatch, request_s=0.02)

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial
-from typing import Final, Self
+from typing import Final, ParamSpec, Self, TypeVar
 
 from quorate.client import Client
 from quorate.errors import LeaseLost
@@ -28,7 +28,10 @@ from quorate.sync_client import SyncClient
 from transport.client.errors import ClientError, Unreachable
 from transport.telemetry.logs import logger
 from transport.util.forks import is_uwsgi_master
-from transport.util.greenlets import thread_starter
+from transport.util.greenlets import hub_of_caller, thread_starter
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 RESTART_S: Final = 1.0
 
@@ -53,6 +56,7 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
 
     Commands of replicated objects that `work` calls take effect only while this process holds the lock.  When it loses
     the lock or stops, a coroutine is cancelled, and a function gets LeaseLost from its next call of such an object.
+    Work with threads of its own uses `singleton.fenced` and `singleton.wait_until_lost`.
     """
 
     def __init__(
@@ -103,6 +107,36 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
         with suppress(Unreachable):  # closing the client has ended it
             if ended := self._end():
                 wait_for(ended)
+
+    @staticmethod
+    def wait_until_lost(timeout_s: float | None = None) -> bool:
+        """In the work: block until this process loses the lock or stops, and return True.  The work should then end.
+
+        It returns False if the lock is still held after `timeout_s`.  A coroutine is cancelled instead, and needs none.
+        """
+        fence = _own_fence("wait_until_lost")
+        if timeout_s is not None and (not isinstance(timeout_s, int | float) or not timeout_s >= 0):
+            raise ValueError(f"timeout_s is a number of seconds, 0 or more, or None, not {timeout_s!r:.80}")
+        if asyncio._get_running_loop() is not None and hub_of_caller() is None:
+            raise RuntimeError(
+                "wait_until_lost would block the event loop: a coroutine is cancelled when the lock is lost, "
+                "so write `await asyncio.Event().wait()`"
+            )
+        return fence.wait_until_over(timeout_s)
+
+    @staticmethod
+    def fenced(function: Callable[P, R]) -> Callable[P, R]:
+        """In the work: wrap a function or a coroutine function that another thread will call, such as a scheduled job.
+
+        Its commands take effect only while this run of the work holds the lock.  After that it raises LeaseLost, and
+        does not begin.
+        """
+        fence = _own_fence("fenced")
+        if not callable(function):
+            raise TypeError(f"fenced takes a function, not {type(function).__name__}: write `job`, not `job()`")
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError("fenced takes a function without `yield`: wrap the function that iterates over it")
+        return fence.around(function)
 
     def _begin(self, home: asyncio.AbstractEventLoop | None) -> None:
         if self._pid == os.getpid():
@@ -197,6 +231,13 @@ class _Run:
         if self._fence.is_over:
             self._task.cancel()
         await self._task
+
+
+def _own_fence(name: str) -> Fence:
+    fence = FENCE.get()
+    if fence is None:
+        raise RuntimeError(f"singleton.{name} belongs to a singleton's work: call it there, or in a fenced function")
+    return fence
 
 
 def _check_work(work: Callable[[], object]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -104,6 +105,39 @@ def test_jobs_go_on_at_another_machine(cluster: Cluster, tmp_path: Path, machine
         wait_for_the_time_to_live(client)
         assert leader(client, "jobs", machines)[1] != name
         wait_until("jobs run again", lambda: recipe.log.count("report at") > ran)
+
+
+@pytest.mark.recipes
+def test_a_paused_scheduler_does_not_go_on(cluster: Cluster, tmp_path: Path, machines: list[Machine]) -> None:
+    """APScheduler under `singleton`.  Its process stands still until another has the lock, and later gets it back."""
+    one = cluster.add()
+    one.start()
+    changes = {
+        "7946": str(one.port),
+        "ttl_s=10": f"ttl_s={TTL_S}",
+        "import threading": "import os, threading",
+        'print("report",': 'print(f"by {os.getsid(0)}:",',
+        "scheduler.shutdown()": 'scheduler.shutdown(); print(f"{os.getsid(0)} has shut down")',
+    }
+    recipe = Recipe("Work with threads of its own", tmp_path / "reports", changes, "replicated.md")
+    ((line, _),) = recipe.lines
+
+    def runners() -> list[str]:
+        """Who has made each report, in the order of their commits."""
+        return [who for who, _ in sorted(re.findall(r"by (\d+): (\d+)", recipe.log), key=lambda one: int(one[1]))]
+
+    machines.append(Machine(recipe, line))
+    first = wait_until("jobs run", runners)[0]
+    machines.append(Machine(recipe, line))
+    machines[0].signal(signal.SIGSTOP)
+    second = wait_until("the other takes over", lambda: {*runners()} - {first}).pop()
+    machines[0].signal(signal.SIGCONT)
+    wait_until("the first is told", lambda: f"{first} has shut down" in recipe.log)
+    wait_until("the second goes on", lambda: runners().count(second) >= 3)
+    assert first not in runners()[runners().index(second) :]
+
+    machines[1].signal(signal.SIGKILL)
+    wait_until("the first has the jobs again", lambda: runners()[-1] == first)
 
 
 @pytest.mark.beat

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
 
@@ -84,6 +86,60 @@ def test_the_store_refuses_work_that_has_not_noticed_its_loss(quorate_servers: S
             assert bank.balances(1) == [1]
 
 
+def test_work_is_told_of_its_loss_and_its_jobs_in_other_threads_are_fenced(
+    quorate_servers: Servers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(singletons, "RESTART_S", 0)
+    jobs: SimpleQueue[Callable[[Callable[[], object]], object]] = SimpleQueue()
+    answers: SimpleQueue[bool] = SimpleQueue()
+
+    def work() -> None:
+        answers.put(singleton.wait_until_lost(0.01))
+        jobs.put(singleton.fenced(lambda step: step()))
+        answers.put(singleton.wait_until_lost())
+
+    def lose_and_write() -> None:
+        client.kv.revoke(int(client.kv.list("lock/jobs/").items[0].key.rpartition("/")[2], 16))
+        bank.set({1: 2})
+
+    with SyncClient(*quorate_servers.addresses, timeout_s=30) as client, ThreadPoolExecutor(1) as pool:
+        bank = Bank.on(client, "jobs")
+        with singleton(client, "jobs", work, ttl_s=4):
+            first = jobs.get(timeout=30)
+            assert not answers.get(timeout=30)
+            pool.submit(first, partial(bank.set, {1: 1})).result()
+            with pytest.raises(LeaseLost):
+                pool.submit(first, lose_and_write).result()
+            assert pool.submit(bank.balances, 1).result() == [1], "the fence does not stay on the thread"
+            assert answers.get(timeout=30)
+
+            assert jobs.get(timeout=30)(lambda: "runs") == "runs"
+            with pytest.raises(LeaseLost):
+                first(pytest.fail)
+        assert [answers.get_nowait(), answers.get_nowait()] == [False, True]
+
+
+def test_a_fenced_coroutine_cannot_write_from_another_loop_without_the_lock(quorate_servers: Servers) -> None:
+    results: SimpleQueue[object] = SimpleQueue()
+
+    async def job() -> None:
+        client.kv.delete(client.kv.list("lock/loops/").items[0].key)
+        await bank.set.aio({1: 1})
+
+    async def work() -> None:
+        with pytest.raises(RuntimeError, match="would block the event loop"):
+            singleton.wait_until_lost()
+        fenced = singleton.fenced(job)
+        assert asyncio.iscoroutinefunction(fenced)
+        with ThreadPoolExecutor(1) as pool:
+            results.put(type(pool.submit(asyncio.run, fenced()).exception()))
+
+    with SyncClient(*quorate_servers.addresses, timeout_s=30) as client:
+        bank = Bank.on(client, "loops")
+        with singleton(client, "loops", work):
+            assert results.get(timeout=30) is LeaseLost
+
+
 def test_mistakes_are_raised_to_the_caller(quorate_servers: Servers) -> None:
     client = Client(*quorate_servers.addresses)
 
@@ -95,3 +151,7 @@ def test_mistakes_are_raised_to_the_caller(quorate_servers: Servers) -> None:
         singleton(client, "job", dict, ttl_s=0)
     with pytest.raises(TypeError, match="async with"):
         singleton(client, "job", dict).start()
+    with pytest.raises(RuntimeError, match="belongs to a singleton's work"):
+        singleton.fenced(dict)
+    with pytest.raises(RuntimeError, match="belongs to a singleton's work"):
+        singleton.wait_until_lost()

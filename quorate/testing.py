@@ -1,4 +1,6 @@
-"""Real servers for the tests of a program that uses Quorate, in the process of the test.
+"""For the tests of a program that uses Quorate.
+
+`MemoryClient` needs no server, and has a clock that the test moves.  Real servers run in the process of the test:
 
     from quorate.testing import quorate_servers
 
@@ -26,15 +28,17 @@ from pathlib import Path
 from shutil import rmtree
 from tempfile import mkdtemp
 from types import TracebackType
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
-from actors.config import VOTERS_MAX_DEFAULT, NodeConfig
-from actors.server.node import Node
 from quorate.client import Client
 from quorate.machine_check import check_state_machine as check_state_machine
+from quorate.memory import MemoryClient as MemoryClient
 from quorate.replicated.costs import RequestCount as RequestCount
 from quorate.replicated.costs import count_requests as count_requests
 from storage.state_machine import StateMachine
+
+if TYPE_CHECKING:
+    from actors.config import NodeConfig
 
 LOOK_S: Final = 0.01
 READY_S: Final = 60.0
@@ -88,6 +92,8 @@ class Servers:
             ready.set_exception(error)
 
     async def _serve(self, folder: Path, ready: Future[None]) -> None:
+        from actors.server.node import Node  # Servers need Linux, and the rest of this module does not.
+
         nodes = [Node(self._config(folder, address), self._machine) for address in self.addresses]
         try:
             await asyncio.gather(*(node.start() for node in nodes))
@@ -100,6 +106,8 @@ class Servers:
             await asyncio.gather(*(node.stop() for node in nodes))
 
     def _config(self, folder: Path, address: str) -> NodeConfig:
+        from actors.config import VOTERS_MAX_DEFAULT, NodeConfig
+
         others = [other for other in self.addresses if other != address]
         return NodeConfig(
             folder / address.rpartition(":")[2],

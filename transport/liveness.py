@@ -8,10 +8,8 @@ over processes, by bytes.
 
 from __future__ import annotations
 
-import fcntl
 import socket as net
 import struct
-import termios
 from typing import Final
 
 import zmq
@@ -105,17 +103,20 @@ class Stall:
 
 def bytes_queued(fd: int) -> int:
     """How many bytes the kernel holds that the other end has not acknowledged; 0 if unknown."""
-    return _length_of(fd, termios.TIOCOUTQ)
+    return _length_of(fd, "TIOCOUTQ")
 
 
 def bytes_read(fd: int) -> int:
     """How many bytes this process has read from a connection; 0 if unknown."""
-    return max(0, bytes_moved(fd)[1] - _length_of(fd, termios.FIONREAD))
+    return max(0, bytes_moved(fd)[1] - _length_of(fd, "FIONREAD"))
 
 
-def _length_of(fd: int, queue: int) -> int:
+def _length_of(fd: int, queue: str) -> int:
+    import fcntl  # Not at the top: the client in memory also works on Windows, which has neither.
+    import termios
+
     try:
-        return int(struct.unpack("i", fcntl.ioctl(fd, queue, bytes(4)))[0])
+        return int(struct.unpack("i", fcntl.ioctl(fd, getattr(termios, queue), bytes(4)))[0])
     except (OSError, ValueError):
         return 0
 

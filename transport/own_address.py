@@ -6,7 +6,6 @@ The kernel's routes say which address it would use towards a peer.  Asking them 
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import socket as net
 import sys
 from collections.abc import Iterable, Sequence
@@ -115,6 +114,8 @@ def _one_family(hosts: Iterable[str]) -> list[str]:
 
 
 def _ipv4_hosts() -> list[str]:
+    import fcntl  # Not at the top: the client in memory also works on Windows, which lacks it.
+
     hosts = []
     with suppress(OSError), net.socket(net.AF_INET, net.SOCK_DGRAM) as probe:
         for _, name in net.if_nameindex():

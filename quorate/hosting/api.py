@@ -18,9 +18,12 @@ from attrs import asdict, evolve
 from actors.config import ConfigError, NodeConfig
 from quorate.client import Client
 from quorate.hosting.advice import as_variables
+from quorate.hosting.django_tests import store_of_tests
 from quorate.hosting.guest import Guest, find_run, local_address
 from quorate.hosting.worker import Worker
 from quorate.internals import HostedClient, SharingClient, async_client, hosted_sync_client
+from quorate.memory import AsyncMemoryClient, client_of
+from quorate.memory_store import MemoryStore
 from quorate.settings.environment import PREFIX
 from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
@@ -39,7 +42,8 @@ def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s:
     this process ends.
 
     Processes with the same data directory share the server.  It is restarted if it dies, and stops after the last one.
-    Under `quorate run` they use the server of `run`.
+    Under `quorate run` they use the server of `run`.  Under Django's tests no server starts: the client is a
+    `quorate.testing.MemoryClient`, and each test finds it empty.
 
     config: the server's settings, or a TOML file of them.  The QUORATE_… variables of `quorate start` win over both.
     timeout_s: how long each call of the client may take.
@@ -58,12 +62,15 @@ class Hosted:
         self._config = config
         self._timeout_s = timeout_s
         self._worker: Worker | Guest | None = None
+        self._is_in_memory = False
 
     def start(self) -> SyncClient:
         """Keep the server until this process ends; returns a client.  Use it where no `with` fits, as in Flask.
 
         Each further `start()` with the same settings shares the first one's connections.  Each client is closed alone.
         """
+        if memory := self._memory():
+            return client_of(memory)
         variables = {name: value for name, value in os.environ.items() if name.startswith(PREFIX)}
         settings = (self._config, self._timeout_s, variables, os.path.realpath("/proc/self/cwd"))
         started = next((one for one in _started if one.settings == settings), None)
@@ -77,9 +84,12 @@ class Hosted:
 
     def is_ready(self) -> bool:
         """Whether this host's server is in a cluster with a quorum, and has caught up.  It never waits."""
-        return self._worker is not None and self._worker.is_ready()
+        return self._is_in_memory or (self._worker is not None and self._worker.is_ready())
 
     def __enter__(self) -> SyncClient:
+        if memory := self._memory():
+            self._stack = ExitStack()
+            return self._stack.enter_context(client_of(memory))
         worker = self._make_worker()
         with ExitStack() as stack:
             stack.callback(_run, self._leave())
@@ -95,6 +105,9 @@ class Hosted:
         self._stack.close()
 
     async def __aenter__(self) -> Client:
+        if memory := self._memory():
+            self._async_stack = AsyncExitStack()
+            return await self._async_stack.enter_async_context(AsyncMemoryClient(memory))
         worker = self._make_worker()
         async with AsyncExitStack() as stack:
             stack.push_async_callback(_run_async, self._leave())
@@ -107,6 +120,11 @@ class Hosted:
 
     async def __aexit__(self, *_error: object) -> None:
         await self._async_stack.aclose()
+
+    def _memory(self) -> MemoryStore | None:
+        memory = store_of_tests()
+        self._is_in_memory = memory is not None
+        return memory
 
     def _make_worker(self) -> Worker | Guest:
         if self._worker is not None:

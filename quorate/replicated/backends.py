@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from asyncio import CancelledError, get_running_loop, sleep
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -13,20 +12,21 @@ from typing import Any, Final, TypeVar
 from weakref import ref
 
 from quorate.client import Client
+from quorate.errors import LeaseLost
 from quorate.internals import async_client
+from quorate.memory import AsyncMemoryClient, MemoryClient, is_lost_in, memory_of
 from quorate.replicated.call import Outcome
 from quorate.replicated.change_feed import until_changed
 from quorate.replicated.client_loop import submit
 from quorate.replicated.costs import is_counted
-from quorate.replicated.fence import current_guard
+from quorate.replicated.fence import FENCE, current_guard
 from quorate.replicated.runner import run_in_store, runner_of
 from quorate.replicated.stale import read_stale, read_stale_async
 from quorate.replicated.store_source import StoreSource
 from quorate.replicated.transaction import Transaction
 from quorate.sync_client import SyncClient
-from storage.kv.keys import key_text
-from storage.kv.store import KeyValueStore
-from transport.client.errors import OutcomeUnknown
+from transport.client.blocking import CLOSED
+from transport.client.errors import OutcomeUnknown, Unreachable
 from transport.protocol import Stale
 
 R = TypeVar("R")
@@ -51,8 +51,8 @@ class LoopBody:
 _BODIES: Final[ContextVar[tuple[ref[LoopBody], ...]]] = ContextVar("quorate_loop_bodies", default=())
 
 
-class ClusterBackend:
-    """Runs calls through a client."""
+class _Backend:
+    """The client and the prefix of an instance."""
 
     def __init__(self, client: Client | SyncClient, prefix: str) -> None:
         if not isinstance(client, Client | SyncClient):
@@ -65,10 +65,22 @@ class ClusterBackend:
         """Whether the client can still make calls."""
         return self.client.is_open
 
+    def next_change(self, outcome: Outcome[Any]) -> Future[None]:
+        """A future that is done once something that a query has read may have changed."""
+        client = async_client(self.client)
+        return submit(client, partial(until_changed, client, outcome.transaction, outcome.revision))
+
+    def _check_blocking(self, instead: str) -> None:
+        if isinstance(self.client, Client):
+            raise TypeError(f"a Client cannot block; write {instead}, or use a SyncClient")
+
+
+class ClusterBackend(_Backend):
+    """Runs calls through a client."""
+
     def run(self, call: Callable[[Transaction], R]) -> Outcome[R]:
         """Run a call and wait for it."""
-        if isinstance(self.client, Client):
-            raise TypeError("a Client cannot block; write `await method.aio(...)` or `async for`, or use a SyncClient")
+        self._check_blocking("`await method.aio(...)` or `async for`")
         try:
             return _noted(runner_of(self.client).run(call, self.prefix, current_guard()))
         except OutcomeUnknown:
@@ -85,8 +97,7 @@ class ClusterBackend:
 
     def stale(self, query: Callable[[Transaction], R]) -> Stale[R]:
         """Run a query on the local copy."""
-        if isinstance(self.client, Client):
-            raise TypeError("a Client cannot block; write `await method.stale_aio(...)`, or use a SyncClient")
+        self._check_blocking("`await method.stale_aio(...)`")
         current_guard()
         return read_stale(async_client(self.client), self.prefix, query)
 
@@ -95,76 +106,60 @@ class ClusterBackend:
         current_guard()
         return await read_stale_async(async_client(self.client), self.prefix, query)
 
-    def next_change(self, outcome: Outcome[Any]) -> Future[None]:
-        """A future that is done once something that a query has read may have changed."""
-        client = async_client(self.client)
-        return submit(client, partial(until_changed, client, outcome.transaction, outcome.revision))
 
+class MemoryBackend(_Backend):
+    """Runs calls one at a time on the store of a client in memory, for tests."""
 
-class MemoryBackend:
-    """Runs calls one at a time on the servers' own state machine, for tests."""
-
-    is_open = True
-
-    def __init__(self, prefix: str) -> None:
-        self.prefix = prefix
-        self.source = StoreSource(KeyValueStore())
-        self._lock = threading.Lock()
-        self._watches: dict[Future[None], Outcome[Any]] = {}
+    def __init__(self, client: MemoryClient | AsyncMemoryClient, prefix: str) -> None:
+        super().__init__(client, prefix)
+        self._memory = memory_of(client)
+        self.source = StoreSource(self._memory.store)
 
     def run(self, call: Callable[[Transaction], R]) -> Outcome[R]:
         """Run a call twice, as after a conflict.  While its requests are counted, run it as a client does."""
-        if not is_counted():
-            return self._run_twice(call)
-        with self._lock:
-            outcome = run_in_store(self.source.store, call, self.prefix)
-            self._wake_watches()
-            return _noted(outcome)
+        self._check_blocking("`await method.aio(...)` or `async for`")
+        return self._run(call, is_counted())
 
-    def _run_twice(self, call: Callable[[Transaction], R]) -> Outcome[R]:
-        """Only the second run counts."""
-        with self._lock:
-            with suppress(Exception):
+    def _run(self, call: Callable[[Transaction], R], as_client: bool) -> Outcome[R]:
+        if not self.is_open:
+            raise Unreachable(CLOSED)
+        with self._memory.access() as store:
+            self._check_fence()
+            if as_client:
+                return _noted(run_in_store(store, call, self.prefix))
+            with suppress(Exception):  # Only the second run counts.
                 copy_context().run(call, Transaction(self.source))
             transaction = Transaction(self.source)
-            outcome = Outcome(copy_context().run(call, transaction), self.source.commit(transaction), transaction)
-            self._wake_watches()
-            return _noted(outcome)
+            return _noted(Outcome(copy_context().run(call, transaction), self.source.commit(transaction), transaction))
+
+    def _check_fence(self) -> None:
+        """An object of `in_memory()` may serve a singleton of a real client, whose lock is in another store."""
+        guard, fence = current_guard(), FENCE.get()
+        if guard and fence and is_lost_in(self._memory, fence.lock):
+            raise LeaseLost("the lock of this call is not held any more; nothing was written")
 
     async def run_async(self, call: Callable[[Transaction], R]) -> Outcome[R]:
         """The same as `run`, but other tasks go first, as with a cluster.  A loop that polls would starve them."""
         with suppress(RuntimeError):  # Another library than asyncio drives the test.
             get_running_loop()
             await sleep(0)
-        return self.run(call)
+        return self._run(call, is_counted())
 
     def stale(self, query: Callable[[Transaction], R]) -> Stale[R]:
         """The present answer."""
-        return Stale(self._run_twice(query).value, 0.0)
+        self._check_blocking("`await method.stale_aio(...)`")
+        return Stale(self._run(query, as_client=False).value, 0.0)
 
     async def stale_async(self, query: Callable[[Transaction], R]) -> Stale[R]:
         """The same as `stale`."""
-        return self.stale(query)
+        return Stale(self._run(query, as_client=False).value, 0.0)
 
-    def next_change(self, outcome: Outcome[Any]) -> Future[None]:
-        """A future that is done once something that a query has read may have changed."""
-        future: Future[None] = Future()
-        with self._lock:
-            self._watches[future] = outcome
-            self._wake_watches()
-        return future
 
-    def _wake_watches(self) -> None:
-        store = self.source.store
-        history = store.keyspace.history
-        for future, outcome in list(self._watches.items()):
-            keys = (key_text(change.key) for change in history.after(outcome.revision))
-            if future.cancelled() or outcome.revision < history.floor or any(map(outcome.transaction.has_read, keys)):
-                del self._watches[future]
-                if future.set_running_or_notify_cancel():
-                    future.set_result(None)
-            else:
-                self._watches[future] = outcome._replace(revision=store.revision)
+def backend_for(client: Client | SyncClient, prefix: str) -> Backend:
+    """Where a client's calls to the instance with this prefix go."""
+    if isinstance(client, MemoryClient | AsyncMemoryClient):
+        return MemoryBackend(client, prefix)
+    return ClusterBackend(client, prefix)
 
 
 def _noted(outcome: Outcome[R]) -> Outcome[R]:

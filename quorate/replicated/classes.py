@@ -14,7 +14,8 @@ from difflib import get_close_matches
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, get_args, get_origin, get_type_hints
 
 from quorate.client import Client
-from quorate.replicated.backends import Backend, ClusterBackend, MemoryBackend
+from quorate.memory import client_in_real_time
+from quorate.replicated.backends import Backend, MemoryBackend, backend_for
 from quorate.replicated.fields import Field, make_field
 from quorate.replicated.layout import instance_prefix, path_segment
 from quorate.replicated.methods import Method
@@ -67,12 +68,12 @@ class Replicated:
 
         instance: any text, such as a tenant's name.  Each instance has its own state.
         """
-        return _handle(cls, ClusterBackend(client, _prefix(cls, instance)))
+        return _handle(cls, backend_for(client, _prefix(cls, instance)))
 
     @classmethod
     def in_memory(cls) -> Self:
         """An empty object for tests, without servers.  Each call runs its method twice, to expose side effects."""
-        return _handle(cls, MemoryBackend(_prefix(cls, "default")))
+        return _handle(cls, MemoryBackend(client_in_real_time(), _prefix(cls, "default")))
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} at {vars(self)['_quorate_backend'].prefix}>"

@@ -86,10 +86,9 @@ class ClientThread(Generic[C]):
     """A client on its loop, in one process."""
 
     def __init__(self, client: C) -> None:
-        check_free(_LOOP_DESCRIPTORS)
         self.pid = os.getpid()
         self.client = client
-        self.loop = RestingLoop(lambda: bool(self._tasks)) if is_uwsgi_master() else EnteredLoop()
+        self.loop = self._make_loop()
         self._tasks: dict[Answer[None], asyncio.Task[None]] = {}
         """The tasks created by `start`, by the answer that each completes at its end."""
         self._is_last = False
@@ -101,6 +100,10 @@ class ClientThread(Generic[C]):
         except BaseException:
             self.end()
             raise
+
+    def _make_loop(self) -> EnteredLoop:
+        check_free(_LOOP_DESCRIPTORS)
+        return RestingLoop(lambda: bool(self._tasks)) if is_uwsgi_master() else EnteredLoop()
 
     def end(self) -> None:
         """Close the client soon.  The garbage collector may call this, so it does not wait."""
@@ -263,13 +266,16 @@ class BlockingClient(Generic[C]):
                 if not self.is_open:
                     raise Unreachable(CLOSED)
                 if self._current is None or self._current.loop.is_closed():
-                    self._current = ClientThread(self._make())
+                    self._current = self._start_thread()
                     weakref.finalize(self, self._current.end).atexit = False
                 return self._current
         except BaseException:
             with suppress(RuntimeError):  # as in EnteredLoop.enter
                 self._opening.release()
             raise
+
+    def _start_thread(self) -> ClientThread[C]:
+        return ClientThread(self._make())
 
     # --- calls --------------------------------------------------------------------------------------------------------
 

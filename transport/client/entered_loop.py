@@ -48,9 +48,12 @@ class EnteredLoop(asyncio.SelectorEventLoop):
         self._is_ending = False
         self._running = original("_thread", "allocate_lock")()
         """Held as long as the loop runs."""
-        super().__init__(_make_selector(self))
+        super().__init__(self._make_selector())
         # In debug mode it would refuse what a thread schedules that has entered.
         self.set_debug(False)
+
+    def _make_selector(self) -> Any:
+        return _epoll_selector(self)
 
     def start(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run the loop on a thread of its own until `end`.  last: the cleanup to run then."""
@@ -146,6 +149,28 @@ class EnteredLoop(asyncio.SelectorEventLoop):
         if self._is_waiting:
             self.call_soon_threadsafe(_nothing)
         return handle
+
+
+class SocketlessLoop(EnteredLoop):
+    """A loop for tasks and timers only, on any platform.  It waits for a lock, and so needs no descriptor."""
+
+    def _make_selector(self) -> Any:
+        self._alarm = alarm = original("_thread", "allocate_lock")()
+
+        def select(timeout: float | None) -> list[object]:
+            self.wait(lambda seconds: alarm.acquire(timeout=-1 if seconds is None else seconds), timeout)
+            return []
+
+        return SimpleNamespace(select=select, close=_nothing)
+
+    def _make_self_pipe(self) -> None:
+        """The alarm takes its place."""
+
+    _close_self_pipe = _make_self_pipe
+
+    def _write_to_self(self) -> None:
+        with suppress(RuntimeError):  # it is ringing already
+            self._alarm.release()
 
 
 class RestingLoop(EnteredLoop):
@@ -264,7 +289,7 @@ def _resume_loops() -> None:
             loop._resume()
 
 
-def _make_selector(loop: EnteredLoop) -> Any:
+def _epoll_selector(loop: EnteredLoop) -> Any:
     epoll: type[Any] = original("selectors", "EpollSelector")
 
     class Selector(epoll):  # type: ignore[misc]

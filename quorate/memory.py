@@ -1,0 +1,248 @@
+"""`MemoryClient`, a client for tests whose store is in this process (memory_store.py).
+
+Only the transport differs from a real client's.  Locks, watches, singletons and consumers run their usual code, on a
+loop that needs no socket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Any, NoReturn
+
+import msgspec
+
+from quorate.client import Client
+from quorate.key_value import KeyValue, check_ttl, result_of
+from quorate.lease import Lease
+from quorate.lock import Lock
+from quorate.memory_store import MemoryStore
+from quorate.sync_client import SyncClient
+from storage.kv.protocol import Changes, Leased, Watch, decode_query, decode_result, encode, grant, revoke
+from transport.client.blocking import CLOSED, ClientThread
+from transport.client.entered_loop import EnteredLoop, SocketlessLoop
+from transport.client.errors import BadRequest, ClientError, Unreachable
+from transport.client.requests import COMMANDS, SESSION_COMMANDS, WATCH, Call, checked_body
+from transport.protocol import LINEARIZABLE, STALE, Stale
+from transport.util.text import shortened
+
+
+class MemoryClient(SyncClient):
+    """A `SyncClient` for tests, with an empty store of its own and no server.
+
+        client = MemoryClient()
+        site = Site.on(client)
+        site.log_in("ann")
+        client.advance(3600)
+
+    `on`, `consume`, `singleton`, `kv`, locks and leases work as with a cluster.  Each call of a replicated object runs
+    its method twice, to expose side effects.  Its clock stands still until the test moves it.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._use(MemoryStore())
+
+    def _use(self, memory: MemoryStore) -> None:
+        self._memory = memory
+        self._make = partial(AsyncMemoryClient, memory)
+
+    def advance(self, seconds: float) -> None:
+        """Move the clock at once: rows expire, and delayed items and retries become due.
+
+        Running consumers keep their claims, and singletons their locks.  `time.time()` does not move.
+        """
+        with self._memory.access(_checked_ms(seconds)):
+            pass
+
+    def clear(self) -> None:
+        """Remove all data.  Consumers, singletons and watches go on."""
+        self._memory.clear()
+
+    def async_client(self) -> Client:
+        """A `Client` of the same store, for code that awaits `client.kv`.  Use it in an `async with`."""
+        return self._make()
+
+    def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
+        """Apply a command to the store; returns its result."""
+        result: bytes = self._ask(COMMANDS, command, timeout_s)
+        return result
+
+    def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
+        """The store's answer to a query."""
+        result: bytes = self._ask(LINEARIZABLE, query, timeout_s)
+        return result
+
+    def read_stale(self, query: bytes, *, timeout_s: float | None = None) -> Stale[bytes]:
+        """The same as `read`, with an age of 0."""
+        result: Stale[bytes] = self._ask(STALE, query, timeout_s)
+        return result
+
+    def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
+        """Raises BadRequest: operations such as "raft.peers" need servers."""
+        return self._thread().ask(op, arguments, timeout_s)
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a MemoryClient cannot go to another process, since its store is in this one: use Servers")
+
+    def _ask(self, op: str, body: bytes, _timeout_s: float | None) -> Any:
+        """Not by way of the loop, which may be waiting for a method of this thread to end."""
+        if not self.is_open:
+            raise Unreachable(CLOSED)
+        return _answer(self._memory, op, checked_body(op, body))
+
+    def _start_thread(self) -> ClientThread[Client]:
+        return _Thread(self._make())
+
+
+class _Thread(ClientThread[Client]):
+    def _make_loop(self) -> EnteredLoop:
+        return SocketlessLoop()
+
+
+class AsyncMemoryClient(Client):
+    """A `Client` whose requests go to a store in this process."""
+
+    def __init__(self, memory: MemoryStore) -> None:
+        self._memory = memory
+        super().__init__()
+
+    def lease(self, ttl_s: float = 10.0) -> Lease:
+        """A lease that no move of the clock ends."""
+        return Lease(_Holder(self), ttl_s)
+
+    def lock(self, name: str, *, ttl_s: float = 10.0, value: bytes | str = b"", timeout_s: float | None = None) -> Lock:
+        """A lock that no move of the clock ends."""
+        lock = super().lock(name, ttl_s=ttl_s, value=value, timeout_s=timeout_s)
+        lock._lease = self.lease(ttl_s)
+        return lock
+
+    async def close(self) -> None:
+        """End its locks and leases.  Watches that still wait raise Unreachable."""
+        self._forget_closed_loop()
+        self.is_open = False
+        self._memory.listeners.discard(self._hear)
+        for call in self._polls:
+            if not call.promise.done():
+                call.promise.set_exception(Unreachable(CLOSED))
+        self._polls.clear()
+        with self._memory.access() as store:
+            while self._leases:
+                self._memory.held_leases.discard(lease := self._leases.pop())
+                store.apply(revoke(lease))
+        await super().close()
+
+    def forked(self) -> None:
+        """In a child: this client may be connected anew."""
+        self._reset()
+
+    def _reset(self) -> None:
+        super()._reset()
+        self._polls: dict[Call, Watch] = {}
+        self._leases: set[int] = set()
+
+    def _open(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._forget_closed_loop()
+        self._loop, self._up, self.is_open = loop, asyncio.Event(), True
+        self._up.set()
+        self._memory.listeners.add(self._hear)
+
+    def _mend(self) -> None:
+        """No request is ever half sent."""
+
+    def _begin(self, call: Call) -> None:
+        if call.op == WATCH:
+            query = decode_query(msgspec.msgpack.decode(call.body))
+            assert isinstance(query, Watch)
+            self._polls[call] = query
+            self._hear()
+        else:
+            # Later, so that a task which asks in a loop lets the others run.
+            self._loop.call_soon(self._carry_out, call)
+
+    def _carry_out(self, call: Call) -> None:
+        if not call.promise.done():
+            try:
+                call.promise.set_result(_answer(self._memory, call.op, call.body))
+            except ClientError as error:
+                call.promise.set_exception(error)
+
+    def _hear(self) -> None:
+        """The store has changed.  Any thread may call this."""
+        if self._polls:
+            with suppress(RuntimeError):  # the loop has ended
+                self._loop.call_soon_threadsafe(self._answer_polls)
+
+    def _answer_polls(self) -> None:
+        with self._memory.access() as store:
+            for call, query in [*self._polls.items()]:
+                answer = store.read(encode(query))
+                result = decode_result(answer)
+                if not call.promise.done() and isinstance(result, Changes) and not result.changes:
+                    self._polls[call] = msgspec.structs.replace(query, after=result.revision)
+                    continue
+                del self._polls[call]
+                if not call.promise.done():
+                    call.promise.set_result(answer)
+
+
+class _Holder(KeyValue):
+    """Grants the leases that the program holds."""
+
+    def __init__(self, client: AsyncMemoryClient) -> None:
+        super().__init__(client)
+        self._client = client
+
+    async def grant(self, ttl_s: float, *, timeout_s: float | None = None) -> int:
+        check_ttl(ttl_s)
+        client = self._client
+        if not client.is_open:
+            raise Unreachable(CLOSED)
+        with client._memory.access() as store:
+            lease = result_of(store.apply(grant(round(ttl_s * 1000))), Leased).lease
+            client._memory.held_leases.add(lease)
+        client._leases.add(lease)
+        return lease
+
+
+def client_of(memory: MemoryStore) -> MemoryClient:
+    """A further client of a store."""
+    client = MemoryClient()
+    client._use(memory)
+    return client
+
+
+def client_in_real_time() -> MemoryClient:
+    """A client for `in_memory()`, whose caller has no way to move a clock."""
+    return client_of(MemoryStore(is_in_real_time=True))
+
+
+def memory_of(client: MemoryClient | AsyncMemoryClient) -> MemoryStore:
+    """A client's store."""
+    return client._memory
+
+
+def is_lost_in(memory: MemoryStore, lock: Lock) -> bool:
+    """Whether a lock is one of this store's, and has ended there."""
+    client = lock._kv._machine
+    is_here = isinstance(client, AsyncMemoryClient) and client._memory is memory
+    return is_here and memory.revision_of(lock.key) != lock.token
+
+
+def _answer(memory: MemoryStore, op: str, body: bytes) -> bytes | Stale[bytes]:
+    with memory.access() as store:
+        if op in (COMMANDS, SESSION_COMMANDS):
+            return store.apply(body)
+        if op == LINEARIZABLE:
+            return store.read(body)
+        if op == STALE:
+            return Stale(store.read(body), 0.0)
+    raise BadRequest(f"a MemoryClient has no servers to answer {shortened(op)}: use quorate.testing.Servers")
+
+
+def _checked_ms(seconds: float) -> int:
+    if not 0 <= seconds < inf:
+        raise ValueError(f"the clock moves ahead by a number of seconds, 0 or more, not {seconds!r}")
+    return round(seconds * 1000)

@@ -37,7 +37,7 @@ SECTIONS: Final = {
     "Transactions": "Compare Op Put Delete Get Answered",
     "Results": "Found Page Stale Update Change Leased",
     "Servers and state machines": "Node NodeConfig Status Member StateMachine Timed frozen_view",
-    "Tests": "quorate_servers Servers count_requests RequestCount check_state_machine",
+    "Tests": "MemoryClient quorate_servers Servers count_requests RequestCount check_state_machine",
     "Errors": (
         "QuorateError ClientError Unreachable TurnedAway NoLeader Diverged ClusterReplaced OutcomeUnknown "
         "SessionExpired RequestFailed Overloaded Refused BadRequest TooLarge NotFound Conflict Compacted StoreFull "
@@ -47,6 +47,7 @@ SECTIONS: Final = {
 OTHER_HOMES: Final = {
     "BoundMethod": "quorate.replicated.methods",
     "BoundQuery": "quorate.replicated.methods",
+    "MemoryClient": "quorate.testing",
     "RequestCount": "quorate.testing",
     "Servers": "quorate.testing",
     "check_state_machine": "quorate.testing",

@@ -120,6 +120,7 @@ NOT_OF_STORE: Final = b"the backup is of another app than the key-value store"
 
 # --- since 0.4.0: results of commands ---------------------------------------------------------------------------------
 
+BAD_EXPIRY: Final = "a row expires in 1 to {} ms, or with 0 never"
 NO_KEY_FITS: Final = "cannot append after key {}: no key fits there; delete it"
 
 # --- since 0.2.0: etcd's errors, which its clients and Quorate recognize by their texts -------------------------------

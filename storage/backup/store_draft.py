@@ -25,6 +25,7 @@ from storage.kv.keyspace import Keyspace
 from storage.kv.leases import LEASES_MAX
 from storage.kv.records import is_whole, leases_in, next_record, revision_of, value_of
 from storage.kv.sorted_map import SortedMap
+from storage.kv.timers import RecordMap
 from transport import frozen_texts
 from transport.util.decoding import decoder
 
@@ -54,7 +55,7 @@ class Draft:
         """The draft has the store's writes up to here."""
         self._backup = SortedMap()
         self._last_key = b""
-        self._records = SortedMap() if self._replaces else store.records.copy()
+        self._records = RecordMap() if self._replaces else store.records.copy()
         self._size = 0 if self._replaces else store.size
         self._unvisited = iter([*store.leases.of_key] if self._replaces else ())
         """Leased keys of the store that are yet to be copied."""

@@ -6,6 +6,7 @@
 - commit_protocol.py, commits.py, reservations.py: the transactions of replicated classes, and their conflicts
 - keyspace.py, sorted_map.py, keys.py: the state, the map that holds it, and keys as bytes and as text
 - records.py: the binary format of a key's value, revisions and lease
+- timers.py: keys with a deadline in real time
 - history.py, history_block.py: the latest changes
 - tombstones.py, read_views.py: what watches and paged reads need beyond those
 - leases.py, lease_rights.py: leases, and what a client with limited rights may do with them

@@ -109,6 +109,13 @@ class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unkn
         return [one[:2] for one in self.scans + self.counts]
 
 
+class TimedCommit(Commit, tag="commit_timed", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A commit with what level 4 has brought. A cluster below that level refuses it as an unknown command."""
+
+    expiries: dict[str, int] = {}
+    """For keys that it writes: in how many milliseconds each ends; 0: never. Other keys keep their deadlines."""
+
+
 class Retry(Struct, tag="retry", array_like=True, frozen=True):
     """A commit has lost, and none of its writes was made. is_blocked: it came during another client's reservation."""
 

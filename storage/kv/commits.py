@@ -21,6 +21,7 @@ from storage.kv.commit_protocol import (
     Fetched,
     Range,
     Retry,
+    TimedCommit,
     Write,
     appended_key,
 )
@@ -30,6 +31,7 @@ from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put
 from storage.kv.records import revision_of, rows_of, text_rows, value_of
 from storage.kv.reservations import Reservations, SpanReservations
 from storage.kv.sorted_map import SortedMap
+from storage.kv.timers import EXPIRY_MAX_MS, View
 from transport import frozen_texts
 
 _INTEGER: Final = re.compile(rb"-?[0-9]{1,19}\n?")
@@ -40,13 +42,13 @@ _PAST_COUNTS: Final = 16
 _NUMBER_CHARS: Final = len(appended_key("", 0, 0))
 
 
-def fetch(keys: Keyspace, query: Fetch, view: SortedMap | None = None) -> Fetched | Failed:
+def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | Failed:
     """The answer at a revision that the history knows, or of which this is the frozen view."""
     if len(query.keys) > ROWS_READ_MAX or len(query.pages) + len(query.counts) > RANGES_MAX:
         return Failed("too_large", f"a fetch may ask for {ROWS_READ_MAX} keys and {RANGES_MAX} ranges: split it")
     revision = keys.revision if query.revision is None else query.revision
     if view is None and revision in (keys.revision, 0):
-        view = keys.records if revision else SortedMap()  # to the keyspace, 0 means the present
+        view = keys.visible if revision else SortedMap()  # to the keyspace, 0 means the present
     answer = Fetched([], [], [], revision)
     for start, end in query.counts if view is not None else query.counts[:_PAST_COUNTS]:
         span = key_bytes(start), key_bytes(end)
@@ -99,7 +101,7 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Ret
         return Retry(reservations.book(lost, _reads(commit), blocker), is_blocked=blocker is not None)
     if lost:
         return Retry()
-    if error := _write(keys, writes, revision):
+    if error := _write(keys, writes, revision, commit.expiries if isinstance(commit, TimedCommit) else {}):
         return error
     if reservations:
         reservations.leave(revision)
@@ -145,7 +147,7 @@ def _stem_after(last: bytes, prefix: str, revision: int) -> str | None:
     return None
 
 
-def _write(keys: Keyspace, writes: dict[str, Write], revision: int) -> Failed | None:
+def _write(keys: Keyspace, writes: dict[str, Write], revision: int, expiries: dict[str, int]) -> Failed | None:
     values: dict[bytes, bytes] = {}
     for key, write in writes.items():
         if write is None:
@@ -161,6 +163,10 @@ def _write(keys: Keyspace, writes: dict[str, Write], revision: int) -> Failed | 
         if error := put_error(key, value):
             return error
         values[raw] = value
+    for key, in_ms in expiries.items():
+        raw = key_bytes(key)
+        if raw in values:
+            keys.put(revision, raw, values.pop(raw), deadline=in_ms and keys.wall_ms + in_ms)
     if values:
         keys.put_all([revision] * len(values), [*values], [*values.values()])
     for key, write in writes.items():
@@ -187,6 +193,8 @@ def commit_error(commit: Commit) -> Failed | None:
         return _over_limit(frozen_texts.READ_ROWS_LIMIT.format(ROWS_READ_MAX))
     if len(commit.scans) + len(commit.counts) > RANGES_MAX:
         return _over_limit(frozen_texts.READ_RANGES_LIMIT.format(RANGES_MAX))
+    if isinstance(commit, TimedCommit) and not all(0 <= in_ms <= EXPIRY_MAX_MS for in_ms in commit.expiries.values()):
+        return Failed("bad_request", frozen_texts.BAD_EXPIRY.format(EXPIRY_MAX_MS))
     if commit.ticket and commit.ticket.key in commit.writes:
         return Failed("bad_request", frozen_texts.WRITES_RESERVATION)
     return put_error(commit.ticket.key, b"") if commit.ticket else None
@@ -211,7 +219,7 @@ def _can_validate(keys: Keyspace, commit: Commit) -> bool:
 
 
 def _changed(keys: Keyspace, commit: Commit) -> list[Range]:
-    revision, records = commit.revision, keys.records
+    revision, records = commit.revision, keys.visible
     changed = [key for key in commit.present if not 0 < revision_of(records.get(key_bytes(key))) <= revision]
     changed += [key for key in commit.absent if records.get(key_bytes(key))]
     lost = [(key, key + "\0") for key in changed]

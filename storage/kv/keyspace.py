@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
-from itertools import chain, islice
+from itertools import chain, groupby, islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
@@ -16,8 +16,18 @@ from storage.kv.keys import Span, is_one_key, is_text
 from storage.kv.leases import Lease, Leases
 from storage.kv.protocol import OLD_VALUE_BYTES_MAX
 from storage.kv.read_views import CALL_VIEWS_MAX, UNDONE_CHANGES_MAX
-from storage.kv.records import first_head, is_lock, key_value, next_record, put_records, record_of, revision_of
-from storage.kv.sorted_map import SortedMap
+from storage.kv.records import (
+    deadline_of,
+    first_head,
+    is_lock,
+    key_value,
+    next_record,
+    put_records,
+    record_of,
+    revision_of,
+    with_deadline,
+)
+from storage.kv.timers import EXPIRED_KEYS_MAX, Cuts, RecordMap, View, unless_overdue, view_of
 
 CHECKED_KEYS_MAX = 262_144
 """How many keys are looked at to tell that a watch has missed nothing."""
@@ -40,7 +50,8 @@ class Keyspace:
     """The keys with their records, their latest changes, and the leases."""
 
     revision: int = 0
-    records: SortedMap = field(factory=SortedMap)
+    records: RecordMap = field(factory=RecordMap)
+    """All records, also of overdue keys. Reads use `visible`."""
     history: History = field(factory=History)
     leases: Leases = field(factory=Leases)
     compacted: int = -1
@@ -60,6 +71,16 @@ class Keyspace:
     """Whether a key of level 1 is not its text (keys.py). Snapshots of that level are in the order of the texts."""
     loaded_bytes: int = 0
     """The size before the first change that was added to the history."""
+    wall_ms: int = 0
+    """The leader's clock at the last entry, in milliseconds since 1970; 0 below level 4."""
+    overdue_ms: int = 0
+    """The wall time while overdue keys are left over (timers.py), else 0."""
+    cuts: Cuts = field(factory=Cuts)
+
+    @property
+    def visible(self) -> View:
+        """The present records, without those of overdue keys."""
+        return view_of(self.records, self.overdue_ms) if self.overdue_ms else self.records
 
     @property
     def size(self) -> int:
@@ -71,8 +92,11 @@ class Keyspace:
         """About how many bytes of keys, records and history a snapshot would have."""
         return self.size + sum(block.size for block in self.history.frozen(self.size)[1] if self.finishes_steps)
 
-    def put(self, revision: int, key: bytes, value: bytes, lease: int = 0) -> None:
-        """Set a key, at the store's revision or the next."""
+    def put(self, revision: int, key: bytes, value: bytes, lease: int = 0, deadline: int | None = None) -> None:
+        """Set a key, at the store's revision or the next. It must not be overdue: `settle` comes first.
+
+        deadline: a wall time after the present one, 0 for none, or None to keep the key's.
+        """
         block = self.records.block_for(key)
         before = block.get(key)
         if not self.has_versions:
@@ -83,6 +107,8 @@ class Keyspace:
         else:
             record = next_record(before, revision, value, lease, wide=self.has_wide_records)
         block[key] = record
+        if deadline is not None:
+            self.records.put(key, record := with_deadline(record, deadline))
         self.revision = revision
         self.history.add(revision, key, before, record)
         if lease or key in self.leases.of_key:
@@ -101,7 +127,12 @@ class Keyspace:
         self.leases.detach_all(keys)
 
     def remove(self, revision: int, key: bytes) -> bool:
-        """Remove a key, at the store's revision or the next; False if it is not there."""
+        """Remove a key, at the store's revision or the next; False if it is not there, or overdue."""
+        if self.overdue_ms and self.visible.get(key) is None:
+            return False
+        return self._remove(revision, key)
+
+    def _remove(self, revision: int, key: bytes) -> bool:
         before = self.records.delete(key)
         if before is None:
             return False
@@ -109,6 +140,37 @@ class Keyspace:
         self.history.add(revision, key, before, None)
         self.leases.detach(key)
         return True
+
+    def advance_wall(self, wall_ms: int) -> None:
+        """Set the wall time, and take a step in removing the overdue keys."""
+        self.wall_ms = wall_ms = max(wall_ms, self.overdue_ms)
+        first = self.records.next_deadline()
+        if first is not None and first <= wall_ms:
+            self._expire_all(self.records.due(wall_ms, EXPIRED_KEYS_MAX))
+            self._note_overdue()
+
+    def settle(self, keys: Iterable[bytes]) -> None:
+        """Expire those of these keys that are overdue, at a revision of their own, so that they can be written."""
+        overdue = [key for key in dict.fromkeys(keys) if 0 < deadline_of(self.records.get(key)) <= self.overdue_ms]
+        if overdue:
+            self._expire_all(overdue)
+            self._note_overdue()
+
+    def _expire_all(self, keys: Sequence[bytes]) -> None:
+        revision = self.revision + 1
+        for key in keys:
+            self.expire(revision, key)
+
+    def expire(self, revision: int, key: bytes) -> None:
+        """End a key that is due."""
+        self._remove(revision, key)
+
+    def _note_overdue(self) -> None:
+        first = self.records.next_deadline()
+        overdue_ms = self.wall_ms if first is not None and first <= self.wall_ms else 0
+        if overdue_ms != self.overdue_ms:
+            self.overdue_ms = overdue_ms
+            self.cuts.add(self.revision, overdue_ms, self.history.floor)
 
     def load(self, revision: int, kvs: Sequence[KeyValue]) -> None:
         """Take over keys of another store as they are. How they came about is unknown, so the history begins anew."""
@@ -118,9 +180,10 @@ class Keyspace:
                 self.history.add(revision, kv.key, self.records.put(kv.key, record), record)
                 self.leases.attach(kv.key, kv.lease)
             else:
-                self.remove(revision, kv.key)
+                self._remove(revision, kv.key)
         self.revision = self.compacted = revision
         self.loaded_bytes, self.history = self.size, History(revision, retention=self.history.retention)
+        self._note_overdue()
 
     def begin_epoch(self, wall_us: int, reached: int = 0) -> None:
         """Go on above every revision of a lost epoch, with the past compacted and with other lease ids.
@@ -156,10 +219,14 @@ class Keyspace:
     def record(self, key: bytes, revision: int = 0) -> bytes | None:
         """A key's record at a revision that the history knows; 0: now."""
         record = self.records.get(key)
-        return self.history.then(key, revision, record) if 0 < revision < self.revision else record
+        if 0 < revision < self.revision:
+            return unless_overdue(self.history.then(key, revision, record), self.cuts.at(revision))
+        return unless_overdue(record, self.overdue_ms) if self.overdue_ms else record
 
     def records_at(self, keys: Sequence[bytes], revision: int) -> list[bytes | None]:
         """The records of keys at a past revision that the history knows."""
+        if self.cuts.at(revision):
+            return [self.record(key, revision) for key in keys]
         then = self.history.then
         return [then(key, revision, now) for key, now in zip(keys, self.records.get_all(keys), strict=True)]
 
@@ -168,9 +235,11 @@ class Keyspace:
         if is_one_key(span):
             record = self.record(span[0], revision)
             return iter(() if record is None else ((span[0], record),))
-        pairs = self.records.pairs(*span, reverse=reverse)
         if not 0 < revision < self.revision:
-            return pairs
+            return self.visible.pairs(*span, reverse=reverse)
+        if cut_ms := self.cuts.at(revision):
+            return self._unexpired_pairs(span, revision, cut_ms, reverse=reverse)
+        pairs = self.records.pairs(*span, reverse=reverse)
         if self.history.is_surely_unchanged(span, revision):
             return pairs
         gone = self.history.removed(span, revision, reverse=reverse)
@@ -178,6 +247,16 @@ class Keyspace:
         both = merge(pairs, removed, key=itemgetter(0), reverse=reverse)
         then = ((key, self.history.then(key, revision, record)) for key, record in both)
         return ((key, record) for key, record in then if record is not None)
+
+    def _unexpired_pairs(
+        self, span: Span, revision: int, cut_ms: int, *, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """`pairs` at a past revision at which keys were left over."""
+        changed = {one.key for one in self.history.within(span, revision) if unless_overdue(one.before, cut_ms)}
+        present = map(itemgetter(0), view_of(self.records, cut_ms).pairs(*span, reverse=reverse))
+        for key, _ in groupby(merge(present, sorted(changed, reverse=reverse), reverse=reverse)):
+            if record := self.record(key, revision):
+                yield key, record
 
     def page_pairs(self, span: Span, revision: int, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """As `pairs`, but from the frozen view of the revision if there is one."""
@@ -188,11 +267,11 @@ class Keyspace:
     def note_page(self, revision: int, *, is_first: bool, has_next: bool) -> None:
         """Keep a frozen view from the first page of a read of the present until its last page."""
         if is_first and has_next and (revision <= 0 or revision == self.revision or revision in self.history.views):
-            self.history.views.open(max(revision, 0) or self.revision, self.records)
+            self.history.views.open(max(revision, 0) or self.revision, self.records, self.overdue_ms)
         elif not is_first and not has_next:
             self.history.views.close(revision)
 
-    def call_view(self, reader: int, revision: int) -> SortedMap | None:
+    def call_view(self, reader: int, revision: int) -> View | None:
         """A long call's frozen view of a revision, which is opened if need be; None if it cannot have one."""
         views = self.history.call_views
         if (view := views.read(reader, revision)) is not None:
@@ -203,12 +282,13 @@ class Keyspace:
         changes = [*islice(self.history.after(revision), UNDONE_CHANGES_MAX + 1)]
         if len(changes) > UNDONE_CHANGES_MAX:
             return None
-        view = self.records.copy()
+        records = self.records.copy()
         for change in reversed(changes):
             if change.before is None:
-                view.delete(change.key)
+                records.delete(change.key)
             else:
-                view.put(change.key, change.before)
+                records.put(change.key, change.before)
+        view = view_of(records, self.cuts.at(revision))
         views.open(reader, revision, view)
         return view
 
@@ -230,7 +310,15 @@ class Keyspace:
         """How many keys `pairs` would yield, without visiting each."""
         if is_one_key(span):
             return int(self.record(span[0], revision) is not None)
-        return self.records.count(*span) - (self.history.growth(span, revision) if revision > 0 else 0)
+        if revision <= 0:
+            return self.visible.count(*span)
+        if not (cut_ms := self.cuts.at(revision)):
+            return self.records.count(*span) - self.history.growth(span, revision)
+        growth = sum(
+            bool(unless_overdue(one.after, cut_ms)) - bool(unless_overdue(one.before, cut_ms))
+            for one in self.history.within(span, revision)
+        )
+        return view_of(self.records, cut_ms).count(*span) - growth
 
     def key_value(self, key: bytes, record: bytes, *, with_value: bool = True) -> KeyValue:
         """A key as etcd shows it, also with a lease of level 1, which is not in its record."""

@@ -15,7 +15,7 @@ from typing import Any, Final, Literal, TypeAlias, Union, get_args
 import msgspec
 
 from storage.kv import etcd_protocol as etcd
-from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, Retry, ViewFetch
+from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, Retry, TimedCommit, ViewFetch
 from storage.kv.keys import KEY_BYTES_MAX as KEY_BYTES_MAX
 from storage.kv.keys import Span, key_bytes, prefix_span, span_of
 from storage.kv.leases import Rights
@@ -319,11 +319,14 @@ class Failed(msgspec.Struct, tag="failed", array_like=True, frozen=True, gc=Fals
         return self.message.endswith(frozen_texts.AT_TAG)
 
 
-Command: TypeAlias = Put | PutMany | Delete | Cas | PutIf | DeleteIf | Txn | Grant | Renew | Revoke | Commit
+Command: TypeAlias = (
+    Put | PutMany | Delete | Cas | PutIf | DeleteIf | Txn | Grant | Renew | Revoke | Commit | TimedCommit
+)
 COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     1: (Put, PutMany, Delete, Cas, PutIf, DeleteIf, Txn, Grant, Renew, Revoke),
     2: get_args(etcd.Command),
     3: (Limited, Commit),
+    4: (TimedCommit,),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (storage/levels.py)."""
 Query: TypeAlias = Get | List | ListDown | Watch | ChangesIn | LeaseOf | Fetch | ViewFetch | CloseView

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from attrs import define
 
-from storage.kv.sorted_map import SortedMap
+from storage.kv.timers import RecordMap, View, view_of
 
 VIEWS_MAX = 40
 """The limit on open views.  One more evicts the least recently read."""
@@ -23,7 +23,7 @@ UNREAD_MS = 15_000
 
 @define
 class _View:
-    records: SortedMap
+    records: View
     readers: int = 0
     read_ms: int | None = None
     """None until the next entry: in an idle cluster the log's time is that of the last one, however old."""
@@ -46,16 +46,16 @@ class ReadViews:
     def __contains__(self, revision: int) -> bool:
         return revision in self._views
 
-    def open(self, revision: int, records: SortedMap) -> None:
-        """Keep the present records for one more reader."""
-        view = self._views.pop(revision) if revision in self._views else _View(records.copy())
+    def open(self, revision: int, records: RecordMap, overdue_ms: int = 0) -> None:
+        """Keep the present records for one more reader. overdue_ms: as the keyspace has it."""
+        view = self._views.pop(revision) if revision in self._views else _View(view_of(records.copy(), overdue_ms))
         self._views[revision] = view
         view.readers += 1
         view.read_ms = None
         if len(self._views) > VIEWS_MAX:
             del self._views[next(iter(self._views))]
 
-    def read(self, revision: int) -> SortedMap:
+    def read(self, revision: int) -> View:
         """The records of an open view."""
         view = self._views[revision] = self._views.pop(revision)
         view.read_ms = None
@@ -82,11 +82,11 @@ class CallViews:
     def __len__(self) -> int:
         return len(self._views)
 
-    def open(self, reader: int, revision: int, records: SortedMap) -> None:
+    def open(self, reader: int, revision: int, records: View) -> None:
         """Keep these records, which nothing else changes."""
         self._views[reader] = revision, _View(records)
 
-    def read(self, reader: int, revision: int) -> SortedMap | None:
+    def read(self, reader: int, revision: int) -> View | None:
         """The records of a reader's view, if it has one of this revision."""
         frozen_at, view = self._views.get(reader, (0, None))
         if view is None or frozen_at != revision:

@@ -1,12 +1,13 @@
-"""The binary format of a key's value, revisions and lease.
+"""The binary format of a key's value, revisions, lease and deadline.
 
 The store keeps one bytes object for a key, which the garbage collector never looks at.
-This record is a head and the value. The head has one of four forms, told apart by its first byte:
+This record is a head and the value. The head has one of five forms, told apart by its first byte:
 
     first    8 bytes   revision: the key has version 1, so it was created at this revision
     short   13 bytes   0x80, revision, create_revision, version: without a lease, and while each fits into 32 bits
     wide    21 bytes   0x82, the same with revisions of 64 bits, as after a restore; from level 3 on
     full    33 bytes   0x81, revision, create_revision, version, lease
+    timed   41 bytes   0x83, the same and the deadline, in milliseconds since 1970 (timers.py); from level 4 on
 
 Level 1 (storage/levels.py) writes only the first form. So its data needs no rewrite, and all servers agree on the
 versions.
@@ -29,20 +30,23 @@ _FIRST: Final = Struct(">Q")
 _SHORT: Final = Struct("<BIII")
 _FULL: Final = Struct("<BQQQq")
 _WIDE: Final = Struct("<BQQI")
+_TIMED: Final = Struct("<BQQQqQ")
+_DEADLINE: Final = Struct("<Q")
 _IS_SHORT: Final = 0x80
 _IS_FULL: Final = 0x81
 _IS_WIDE: Final = 0x82
+IS_TIMED: Final = 0x83
 _SHORT_MAX: Final = (1 << 32) - 1
-_HEAD_BYTES: Final = (_FIRST.size,) * _IS_SHORT + (_SHORT.size, _FULL.size, _WIDE.size)
+_HEAD_BYTES: Final = (_FIRST.size,) * _IS_SHORT + (_SHORT.size, _FULL.size, _WIDE.size, _TIMED.size)
 """The length of a record's head, indexed by the record's first byte."""
-_READ_REVISION: Final = tuple(Struct(form).unpack_from for form in (">Q",) * _IS_SHORT + ("<xI", "<xQ", "<xQ"))
+_READ_REVISION: Final = tuple(Struct(form).unpack_from for form in (">Q",) * _IS_SHORT + ("<xI", "<xQ", "<xQ", "<xQ"))
 
 first_head = _FIRST.pack
 """The head of a new key without a lease, made of its revision."""
 
 
 def next_record(before: bytes | None, revision: int, value: bytes, lease: int = 0, *, wide: bool = False) -> bytes:
-    """A key's record after a put. wide: whether that form may be used."""
+    """A key's record after a put, which keeps its deadline. wide: whether that form may be used."""
     if before is None:
         if not lease:
             return first_head(revision) + value
@@ -53,6 +57,9 @@ def next_record(before: bytes | None, revision: int, value: bytes, lease: int = 
         _, _, created, version = _WIDE.unpack_from(before)
     elif before[0] == _IS_FULL:
         _, _, created, version, _ = _FULL.unpack_from(before)
+    elif before[0] == IS_TIMED:
+        _, _, created, version, _, deadline = _TIMED.unpack_from(before)
+        return _TIMED.pack(IS_TIMED, revision, created, version + 1, lease, deadline) + value
     else:
         created, version = _FIRST.unpack_from(before)[0], 1
     if not lease:
@@ -63,6 +70,24 @@ def next_record(before: bytes | None, revision: int, value: bytes, lease: int = 
         except error:
             pass  # a number has more than 32 bits
     return _FULL.pack(_IS_FULL, revision, created, version + 1, lease) + value
+
+
+def with_deadline(record: bytes, deadline: int) -> bytes:
+    """The same record with this deadline; 0: without one."""
+    if deadline == deadline_of(record):
+        return record
+    return record_of(key_value(b"", record), deadline)
+
+
+def deadline_of(record: bytes | None) -> int:
+    """When a key ends, in milliseconds since 1970; 0 for never, and for no record."""
+    return _DEADLINE.unpack_from(record, _FULL.size)[0] if record and record[0] == IS_TIMED else 0
+
+
+def deadlines_in(records: Iterable[bytes]) -> list[int]:
+    """The deadlines of the records that have one."""
+    read, offset = _DEADLINE.unpack_from, _FULL.size
+    return [read(record, offset)[0] for record in records if record[0] == IS_TIMED]
 
 
 def put_records(
@@ -92,9 +117,11 @@ def put_records(
     return olds, news
 
 
-def record_of(kv: KeyValue) -> bytes:
+def record_of(kv: KeyValue, deadline: int = 0) -> bytes:
     """The record of a key from another store."""
     numbers = kv.mod_revision, kv.create_revision, kv.version
+    if deadline:
+        return _TIMED.pack(IS_TIMED, *numbers, kv.lease, deadline) + kv.value
     if kv.lease or max(numbers) >> 32:
         return _FULL.pack(_IS_FULL, *numbers, kv.lease) + kv.value
     return _SHORT.pack(_IS_SHORT, *numbers) + kv.value
@@ -103,7 +130,8 @@ def record_of(kv: KeyValue) -> bytes:
 def leases_in(keys: Sequence[bytes], records: Sequence[bytes]) -> dict[bytes, int]:
     """The lease of each key whose record names one. Raises ValueError unless each key has a record."""
     pairs = zip(keys, records, strict=True)
-    return {key: lease for key, record in pairs if record[0] == _IS_FULL and (lease := _FULL.unpack_from(record)[-1])}
+    full = _IS_FULL, IS_TIMED
+    return {key: lease for key, record in pairs if record[0] in full and (lease := _FULL.unpack_from(record)[-1])}
 
 
 def is_lock(key: bytes, lease: int) -> bool:
@@ -113,7 +141,9 @@ def is_lock(key: bytes, lease: int) -> bool:
 
 def is_whole(record: bytes) -> bool:
     """Whether these bytes have a whole head."""
-    return bool(record) and record[0] <= _IS_WIDE and len(record) >= _HEAD_BYTES[record[0]]
+    if record and record[0] <= _IS_WIDE:
+        return len(record) >= _HEAD_BYTES[record[0]]
+    return len(record) >= _TIMED.size and 0 < deadline_of(record) <= REVISION_MAX
 
 
 def value_of(record: bytes) -> bytes:

@@ -11,6 +11,7 @@ Layout:
 
 That is QKV4. Level 3 writes QKV5, which has blocks in place of single changes (history_snapshot.py). Its rest has that
 of QKV4, the deletes in progress, the history's floor and tombstones, and the owners of leases.
+QKV6 is QKV5 with the wall time and its past (timers.py) in the rest. A store writes it once it has a wall time.
 Level 1 (storage/levels.py) writes QKV3, which has each key as its text (keys.py), and no compaction.
 """
 
@@ -31,12 +32,13 @@ from storage.kv.keys import all_key_bytes, key_bytes, key_text
 from storage.kv.keyspace import Keyspace, Sweep
 from storage.kv.leases import LeaseRow, Leases, OwnerRow
 from storage.kv.records import is_whole
-from storage.kv.sorted_map import SortedMap
+from storage.kv.timers import Cuts, RecordMap
 from storage.kv.tombstones import Tombstones
 from transport.util.decoding import Decode, decoder
 
 _MAGIC = b"QKV4"
 _THIRD_MAGIC = b"QKV5"
+_TIMED_MAGIC = b"QKV6"
 _FIRST_MAGIC = b"QKV3"
 _HEADER = Struct(">4sQQI")
 _LENGTHS = Struct(">II")
@@ -45,10 +47,12 @@ _REST = Struct(">I")
 
 _Rest = tuple[int, int, list[LeaseRow], int]
 _ThirdRest = tuple[_Rest, list[Sweep], tuple[int, Tombstones] | None, list[OwnerRow]]
+_Times = tuple[int, int, list[tuple[int, int]]]
 _FirstRest = tuple[int, int, list[tuple[int, int, int, list[str]]]]
 
 _decode_rest: Decode[_Rest] = decoder(_Rest)
 _decode_third_rest: Decode[_ThirdRest] = decoder(_ThirdRest)
+_decode_timed_rest: Decode[tuple[_ThirdRest, _Times]] = decoder(tuple[_ThirdRest, _Times])
 _decode_first_rest: Decode[_FirstRest] = decoder(_FirstRest)
 
 
@@ -61,11 +65,17 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
     rest = keys.time_ms, keys.leases.last_id, keys.leases.rows(), keys.compacted
     if keys.finishes_steps:
         past = FrozenHistory(keys.history if with_history else History(), keys.size)
-        header = _HEADER.pack(_THIRD_MAGIC, keys.revision, len(keys.records), len(past))
-        sweeps, owners = [*keys.sweeps], keys.leases.owner_rows()
-        return chunks_of(
-            _pieces(header, records, past.pieces(), lambda: (rest, sweeps, (past.floor, past.tombstones), owners))
+        header = _HEADER.pack(
+            _TIMED_MAGIC if keys.wall_ms else _THIRD_MAGIC, keys.revision, len(keys.records), len(past)
         )
+        sweeps, owners = [*keys.sweeps], keys.leases.owner_rows()
+        times = keys.wall_ms, keys.overdue_ms, [*keys.cuts.rows] if with_history else []
+
+        def whole_rest() -> object:
+            third = rest, sweeps, (past.floor, past.tombstones), owners
+            return (third, times) if times[0] else third
+
+        return chunks_of(_pieces(header, records, past.pieces(), whole_rest))
     changes = keys.history.tail() if with_history else []
     sizes = keys.revision, len(keys.records), len(changes)
     if keys.has_versions:
@@ -82,16 +92,16 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     """The state in a snapshot of any format. Raises BadSnapshotError when the chunks are not a whole snapshot."""
     stream = ChunkStream(chunks)
     magic, revision, count, past = _HEADER.unpack(stream.take(_HEADER.size))
-    if magic not in (_MAGIC, _FIRST_MAGIC, _THIRD_MAGIC):
+    if magic not in (_MAGIC, _FIRST_MAGIC, _THIRD_MAGIC, _TIMED_MAGIC):
         raise BadSnapshotError("a snapshot of the key-value store does not begin like this")
     is_first = magic == _FIRST_MAGIC
-    keys = Keyspace(revision, has_versions=not is_first, finishes_steps=magic == _THIRD_MAGIC)
+    keys = Keyspace(revision, has_versions=not is_first, finishes_steps=magic in (_THIRD_MAGIC, _TIMED_MAGIC))
     try:
         if is_first:
             keys.records, keys.has_spelled_keys = _first_records(_records(stream, count))
         else:
-            keys.records = SortedMap.of_sorted(_records(stream, count))
-        if magic == _THIRD_MAGIC:
+            keys.records = RecordMap.of_sorted(_records(stream, count))
+        if keys.finishes_steps:
             blocks = read_blocks(stream, past, keys.records)
         else:
             blocks = _tail(stream, past, is_first=is_first)
@@ -101,7 +111,9 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     stream.check("the snapshot")
     if not stream.is_at_end():
         raise BadSnapshotError("there is more behind the end of the snapshot")
-    (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, beginning, owners = _rest(rest, magic)
+    third, (keys.wall_ms, keys.overdue_ms, cuts) = _rest(rest, magic)
+    (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, beginning, owners = third
+    keys.cuts = Cuts(cuts)
     keys.history = History(blocks[0].revisions[0] - 1 if blocks else revision, blocks)
     if beginning:
         keys.history.floor, keys.history.tombstones = beginning
@@ -138,7 +150,7 @@ def _records(stream: ChunkStream, count: int) -> Iterator[tuple[bytes, bytes]]:
         yield key, record
 
 
-def _first_records(pairs: Iterator[tuple[bytes, bytes]]) -> tuple[SortedMap, bool]:
+def _first_records(pairs: Iterator[tuple[bytes, bytes]]) -> tuple[RecordMap, bool]:
     """The records of QKV3, and whether a text among them spells another key, which has another place."""
     spelled = []
 
@@ -149,23 +161,26 @@ def _first_records(pairs: Iterator[tuple[bytes, bytes]]) -> tuple[SortedMap, boo
             else:
                 spelled.append((key, record))
 
-    records = SortedMap.of_sorted(in_place())
+    records = RecordMap.of_sorted(in_place())
     for pair in spelled:
         records.put(*pair)
     return records, bool(spelled)
 
 
-def _rest(encoded: bytes, magic: bytes) -> _ThirdRest:
+def _rest(encoded: bytes, magic: bytes) -> tuple[_ThirdRest, _Times]:
+    timeless: _Times = 0, 0, []
     try:
+        if magic == _TIMED_MAGIC:
+            return _decode_timed_rest(encoded)
         if magic == _THIRD_MAGIC:
-            return _decode_third_rest(encoded)
+            return _decode_third_rest(encoded), timeless
         if magic == _MAGIC:
-            return _decode_rest(encoded), [], None, []
+            return (_decode_rest(encoded), [], None, []), timeless
         time_ms, last_id, rows = _decode_first_rest(encoded)
     except ValueError as error:
         raise BadSnapshotError(f"the leases of the snapshot do not decode: {error}") from error
     leases = [(lease, ttl, ends, all_key_bytes(texts)) for lease, ttl, ends, texts in rows]
-    return (time_ms, last_id, leases, -1), [], None, []
+    return ((time_ms, last_id, leases, -1), [], None, []), timeless
 
 
 def _written(one: KeyChange) -> bytes:

@@ -117,9 +117,9 @@ class SortedMap:
         """The bytes of all keys and values, computed by a full scan."""
         return sum(sum(map(len, block)) + sum(map(len, block.values())) for block in self._blocks)
 
-    def copy(self) -> SortedMap:
+    def copy(self) -> Self:
         """A map with the same pairs, which shares the blocks as a view does."""
-        made = SortedMap()
+        made = type(self)()
         made._count, made._blocks, made._firsts = self._count, [*self._blocks], [*self._firsts]
         made._epochs = [-1] * len(self._blocks)
         self._epoch += 1
@@ -156,6 +156,9 @@ class SortedMap:
 
     def _blocks_of(self, start: bytes, end: bytes) -> list[dict[bytes, bytes]]:
         return self._blocks[bisect_right(self._firsts, start) - 1 : bisect_left(self._firsts, end)]
+
+    def _numbers_of(self, start: bytes, end: bytes) -> slice:
+        return slice(bisect_right(self._firsts, start) - 1, bisect_left(self._firsts, end))
 
     def _copied(self, number: int) -> dict[bytes, bytes]:
         block = self._blocks[number] = self._blocks[number].copy()

@@ -5,6 +5,7 @@ the same ones on every server. Those of etcd's API are passed on to etcd_command
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from operator import eq, gt, lt, ne
 from sys import maxsize
 from typing import Any, Final, get_args
@@ -12,7 +13,7 @@ from typing import Any, Final, get_args
 import msgspec
 
 from storage.kv import etcd_protocol as etcd
-from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, ViewFetch
+from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, TimedCommit, ViewFetch
 from storage.kv.commits import apply_commit, fetch
 from storage.kv.etcd_commands import EtcdKv
 from storage.kv.history import CHANGE_BYTES, SPARED_MS, KeyChange, KeyChanges
@@ -104,6 +105,7 @@ class KeyValueStore(StateMachine):
             DeleteIf: self._delete_if,
             Txn: self._txn,
             Commit: self._commit,
+            TimedCommit: self._commit,
             Fetch: self._fetch,
             ViewFetch: self._view_fetch,
             CloseView: self._close_view,
@@ -141,6 +143,8 @@ class KeyValueStore(StateMachine):
             decoded = self._decode_command(command)
         except UNDECODABLE as error:
             return _undecodable(_why_undecodable(command, self._commands, error))
+        if self._keys.overdue_ms:
+            self._keys.settle(_written_keys(decoded))
         return encode((self._handlers.get(type(decoded)) or self._etcd.apply)(decoded))
 
     def apply_puts(self, commands: Sequence[bytes]) -> list[bytes] | None:
@@ -149,7 +153,7 @@ class KeyValueStore(StateMachine):
         Returns None, and applies none, if one is another command, has a lease, or might be refused.
         """
         longest = max(map(len, commands), default=0)
-        if longest > self._shallow_bytes and any(map(may_be_too_deep, commands)):
+        if self._keys.overdue_ms or (longest > self._shallow_bytes and any(map(may_be_too_deep, commands))):
             return None
         try:
             puts = [*map(_decode_put, commands)]
@@ -188,6 +192,25 @@ class KeyValueStore(StateMachine):
         # If too many keys are left, the next entry removes more: other commands wait for this one.
         while left > 0 and (lease := self._keys.leases.next) is not None and lease.ends_ms <= time_ms:
             left -= self._end(lease, left)
+
+    def advance_wall(self, wall_ms: int) -> None:
+        """Set the wall time, in milliseconds since 1970, and end some of the keys that are due (timers.py)."""
+        self._keys.advance_wall(wall_ms)
+
+    @property
+    def wall_ms(self) -> int:
+        """The wall time of the last entry."""
+        return self._keys.wall_ms
+
+    @property
+    def has_overdue(self) -> bool:
+        """Whether overdue keys are left for the next `advance_wall`. No read shows them."""
+        return bool(self._keys.overdue_ms)
+
+    @property
+    def next_deadline_ms(self) -> int | None:
+        """The wall time at which the next key that reads still show is due."""
+        return self._keys.records.next_deadline(self._keys.overdue_ms)
 
     @property
     def next_end_ms(self) -> int | None:
@@ -337,7 +360,7 @@ class KeyValueStore(StateMachine):
         return Changed(self._keys.revision)
 
     def _record(self, key: str) -> bytes | None:
-        return self._keys.records.get(key_bytes(key))
+        return self._keys.record(key_bytes(key))
 
     def _conflict(self, key: str, why: str) -> KvResult:
         revision = revision_of(self._record(key))
@@ -400,8 +423,10 @@ class KeyValueStore(StateMachine):
 
     def _end(self, lease: Lease, most: int) -> int:
         """Remove some keys of a lease at one revision; returns the cost, which is one more than their number."""
-        revision = self._keys.revision + 1
         keys = self._keys.leases.take_keys(lease, most, locks_last=self._keys.finishes_steps)
+        if self._keys.overdue_ms:
+            self._keys.settle(sorted(keys))
+        revision = self._keys.revision + 1
         # In order from level 2 on, as watchers of etcd see them.
         for key in sorted(keys) if self._keys.has_versions else keys:
             self._keys.remove(revision, key)
@@ -411,12 +436,10 @@ class KeyValueStore(StateMachine):
 
     def _get(self, query: Get) -> KvResult:
         key = query.key.encode() if query.key.isascii() else key_bytes(query.key)
-        record = self._keys.records.get(key)
-        if query.revision:
-            error = self._time_error(query.revision)
-            if error:
-                return error
-            record = self._keys.history.then(key, query.revision, record)
+        if query.revision and (error := self._time_error(query.revision)):
+            return error
+        is_plain = not (query.revision or self._keys.overdue_ms)
+        record = self._keys.records.get(key) if is_plain else self._keys.record(key, query.revision)
         return not_found(query.key) if record is None else found(query.key, record)
 
     def _list(self, query: List | ListDown) -> KvResult:
@@ -500,6 +523,27 @@ class KeyValueStore(StateMachine):
 def change_of(one: KeyChange) -> Change:
     """A change as Quorate's own watchers see it."""
     return Change(key_text(one.key), None if one.after is None else value_of(one.after), one.revision)
+
+
+def _written_keys(command: object) -> list[bytes]:
+    """The keys that a command may put."""
+    match command:
+        case Put() | Cas() | PutIf():
+            return [key_bytes(command.key)]
+        case PutMany():
+            return all_key_bytes(command.keys)
+        case Txn():
+            return [key_bytes(op.key) for op in command.then + command.otherwise]
+        case Commit():
+            return [*map(key_bytes, [*command.writes, *([command.ticket.key] if command.ticket else [])])]
+        case Limited():
+            return _written_keys(command.request)
+        case etcd.PutRequest():
+            return [command.key]
+        case etcd.TxnRequest():
+            with suppress(etcd.EtcdError):  # the transaction is refused
+                return [part.key for part in etcd.parts_of(command) if isinstance(part, etcd.PutRequest)]
+    return []
 
 
 def _why_undecodable(request: bytes, known: Any, error: Exception) -> str:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from quorate.lock import Lock
     from quorate.replicated.classes import Replicated
     from quorate.replicated.containers import Counter, Queue, Table
+    from quorate.replicated.instances import delete_instance, instance_name, list_instances
     from quorate.replicated.methods import command, query
     from quorate.replicated.singletons import singleton
     from quorate.sync_client import SyncClient, SyncKeyValue, SyncLease, SyncLock, SyncWatch
@@ -116,8 +117,11 @@ __all__ = [
     "Watch",
     "__version__",
     "command",
+    "delete_instance",
     "frozen_view",
     "hosted",
+    "instance_name",
+    "list_instances",
     "query",
     "singleton",
 ]
@@ -174,6 +178,10 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
         from quorate.replicated import containers
 
         return containers
+    if name in ("delete_instance", "instance_name", "list_instances"):
+        from quorate.replicated import instances
+
+        return instances
     if name in ("command", "query"):
         from quorate.replicated import methods
 

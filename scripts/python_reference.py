@@ -31,6 +31,7 @@ other modules may change. `quorate.__version__` is the release. The guides to [r
 [hosting](hosted.md) and [clients](programs.md) show them at work."""
 SECTIONS: Final = {
     "Replicated classes": "Replicated command query BoundMethod BoundQuery Table Counter Queue singleton",
+    "Instances": "instance_name list_instances delete_instance",
     "Hosting": "hosted Hosted",
     "Clients": "Client KeyValue Watch Lease Lock CallLimits ClusterKey",
     "Clients without asyncio": "SyncClient SyncKeyValue SyncWatch SyncLease SyncLock",

@@ -4,6 +4,7 @@ The typed layer:
 
     classes.py          `Replicated`
     methods.py          `@command` and `@query`
+    instances.py        lists, deletes and names instances
     fields.py           the descriptors of fields
     containers.py       `Table`, `Counter` and `Queue`
     rows.py             the decoded rows of one run

@@ -63,11 +63,14 @@ class Replicated:
         raise TypeError(f"{name} has no state of its own; use {name}.on(client), or {name}.in_memory() in a test")
 
     @classmethod
-    def on(cls, client: Client | SyncClient, instance: str = "default") -> Self:
+    def on(cls, client: Client | SyncClient | Replicated, instance: str = "default") -> Self:
         """The object in a client's cluster.  This makes no request, and threads and tasks can share the result.
 
+        client: a replicated object stands for its own client, so a method can write `Room.on(self, "lobby")`.
         instance: any text, such as a tenant's name.  Each instance has its own state.
         """
+        if isinstance(client, Replicated):
+            return cls.on(vars(client)["_quorate_backend"].client, instance)
         return _handle(cls, backend_for(client, _prefix(cls, instance)))
 
     @classmethod

@@ -22,7 +22,7 @@ class Field:
     def _rows_of(self, state: Any) -> Rows:
         rows: Rows | None = state._quorate_rows
         if rows is None:
-            raise AttributeError(f"{self._label} can be used only inside a @command or a @query")
+            raise AttributeError(f"{self._label} can be used only inside a @command or a @query, through its `self`")
         return rows
 
 
@@ -40,11 +40,11 @@ class ValueField(Field):
         if state is None:
             return self
         rows = self._rows_of(state)
-        return rows.get(rows.prefix + self._name, self._codec, self._encoded_default)
+        return rows.get(state._quorate_backend.prefix + self._name, self._codec, self._encoded_default)
 
     def __set__(self, state: Any, value: Any) -> None:
         rows = self._rows_of(state)
-        rows.put(rows.prefix + self._name, self._codec, value)
+        rows.put(state._quorate_backend.prefix + self._name, self._codec, value)
 
 
 class ContainerField(Field):
@@ -66,12 +66,12 @@ class ContainerField(Field):
         if state is None:
             return self
         rows = state._quorate_rows or self._rows_of(state)
-        return open_view(self._kind, rows, rows.prefix + self._suffix, self._codec, self._keys)
+        return open_view(self._kind, rows, state._quorate_backend.prefix + self._suffix, self._codec, self._keys)
 
     def __set__(self, state: Any, value: Any) -> None:
         # `self.seats |= more` ends by assigning the table to itself.
         rows = self._rows_of(state)
-        if isinstance(value, Table) and is_view_of(value, rows, rows.prefix + self._suffix):
+        if isinstance(value, Table) and is_view_of(value, rows, state._quorate_backend.prefix + self._suffix):
             return
         raise AttributeError(f"{self._label} cannot be assigned; change it through its methods")
 

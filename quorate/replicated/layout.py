@@ -32,6 +32,11 @@ def instance_prefix(name: str, instance: str) -> str:
     return f"replicated/{path_segment(name, 'a class')}/{path_segment(instance, 'an instance')}/"
 
 
+def instance_of(prefix: str) -> str:
+    """The name of the instance that a key or a prefix belongs to."""
+    return unquote(prefix.split("/", 3)[2])
+
+
 def path_segment(name: object, of: str) -> str:
     """A name as one segment of a key."""
     if not isinstance(name, str):

@@ -10,9 +10,10 @@ from contextvars import ContextVar
 from functools import lru_cache, partial, update_wrapper
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
-from quorate.replicated.backends import Backend, ClusterBackend
+from quorate.replicated.backends import Backend, ClusterBackend, home_of
 from quorate.replicated.call import Invocation
 from quorate.replicated.containers import Container
+from quorate.replicated.fields import Field
 from quorate.replicated.nested_query import NestedQuery
 from quorate.replicated.prefetch import Habits
 from quorate.replicated.query_watch import QueryWatch
@@ -54,16 +55,12 @@ class Method(Generic[P, R]):
 
     def run(self, handle: Any, args: tuple[Any, ...], kwargs: dict[str, Any], transaction: Transaction) -> R:
         """Run the method once, on a `self` of its own."""
-        backend = handle._quorate_backend
+        scope = handle._quorate_backend.prefix
         arguments = (*args, *kwargs.values()) if kwargs else args
-        rows = Rows(transaction, backend.prefix, self.label if self.is_query else None, self.habits, arguments)
+        rows = Rows(transaction, scope, self.label if self.is_query else None, self.habits, arguments)
         state = object.__new__(type(handle))
-        state.__dict__.update(
-            _quorate_rows=rows, _quorate_backend=backend, _quorate_attributes=handle._quorate_attributes
-        )
-        if len(handle.__dict__) > 2:
-            # A test has replaced methods of the handle.  Calls through `self` get its stand-ins too.
-            state.__dict__.update((name, value) for name, value in handle.__dict__.items() if callable(value))
+        # If a test has replaced methods of the handle, calls through `self` get its stand-ins too.
+        state.__dict__.update(handle.__dict__, _quorate_rows=rows)
         # A run that is discarded must not change the arguments of the next one.
         own_args, own_kwargs = args, kwargs
         if not SCALARS.issuperset(map(type, arguments)):
@@ -105,6 +102,48 @@ class Method(Generic[P, R]):
         if any(map(_is_iterator, map(type, (*args, *kwargs.values())))):
             raise TypeError(f"{self.label} may run more than once, so it cannot take an iterator; pass a list")
         return tuple(map(copy_data, args)), kwargs and copy_data(kwargs)
+
+
+def is_method_running() -> bool:
+    """Whether the caller is inside a command or a query."""
+    running = _running.get()
+    return running is not None and running._quorate_rows.is_open
+
+
+def _join(running: Any, handle: Any, label: str) -> Any:
+    """A `self` for a handle that a running method calls.  It shares the run's rows, so each row is one object."""
+    rows: Rows = running._quorate_rows
+    own, other = running._quorate_backend, handle._quorate_backend
+    if home_of(own) is not home_of(other):
+        raise TypeError(
+            f"{label} is bound to another client or in_memory() object than its caller, and would start a transaction "
+            f'inside another; reach the instance with {type(handle).__name__}.on(self, "its name")'
+        )
+    rows.classes = rows.classes or {own.prefix: {type(running)}}
+    known = rows.classes.setdefault(other.prefix, set())
+    if type(handle) not in known:
+        for cls in known:
+            _check_same_types(cls, type(handle))
+        known.add(type(handle))
+        if other.prefix != own.prefix:
+            run = rows.reader()
+            run.other_scopes = run.other_scopes or set()
+            run.other_scopes.add(other.prefix)
+    state = object.__new__(type(handle))
+    state.__dict__.update(handle.__dict__, _quorate_rows=rows)
+    return state
+
+
+@lru_cache(maxsize=1024)
+def _check_same_types(one: type, other: type) -> None:
+    """A run decodes a row once, so two classes that reach it must agree on its type."""
+    for name in dir(one):
+        mine, theirs = getattr(one, name, None), getattr(other, name, None)
+        if isinstance(mine, Field) and isinstance(theirs, Field) and mine.annotation != theirs.annotation:
+            raise TypeError(
+                f"{one.__name__} and {other.__name__} give the field {name!r} of one instance different types; "
+                "use one of them in a call"
+            )
 
 
 @lru_cache(maxsize=1024)
@@ -150,11 +189,8 @@ class BoundMethod(Generic[P, R]):
         """Call the method and wait for its result."""
         if self._object._quorate_rows is not None:
             return self._method.run_nested(self._object, args, kwargs)
-        if self._method.function.__name__ in self._object.__dict__:
-            # A test's spy has replaced this method, and passes on a call that may have come through `self`.
-            state = _running.get()
-            if state is not None and state._quorate_backend is self._backend and state._quorate_rows.is_open:
-                return self._method.run_nested(state, args, kwargs)
+        if (running := _running.get()) is not None and self._is_inside(running):
+            return self._method.run_nested(_join(running, self._object, self._method.label), args, kwargs)
         return self._backend.run(self._call(args, kwargs)).value
 
     @_awaited
@@ -177,19 +213,21 @@ class BoundMethod(Generic[P, R]):
         return f"<{self._method.label} of {self._object!r}>"
 
     def _call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[Transaction], R]:
-        running = _running.get()
-        if running is not None and running._quorate_rows.is_open and not self._is_from_signal_handler():
+        if (running := _running.get()) is not None and self._is_inside(running):
             raise TypeError(
                 f"{self._method.label} would start a transaction inside another; "
-                "a method can call only methods of `self`, and without .aio"
+                "in a method, call it without .aio, .watch or .stale"
             )
         method = self._method
         run, arguments = partial(method.run, self._object, args, kwargs), (*args, *kwargs.values()) if kwargs else args
         return Invocation(run, method.label, method.is_query, method.habits, self._backend.prefix, arguments)
 
-    def _is_from_signal_handler(self) -> bool:
-        """A store in memory runs one call at a time, so it cannot serve a handler in the midst of a method."""
-        return isinstance(self._backend, ClusterBackend) and has_interrupted(Method.run.__code__)
+    def _is_inside(self, running: Any) -> bool:
+        """Whether a running method makes this call, and not a signal's handler that has interrupted it."""
+        # A store in memory runs one call at a time, so it cannot serve a handler in the midst of a method.
+        return running._quorate_rows.is_open and not (
+            isinstance(self._backend, ClusterBackend) and has_interrupted(Method.run.__code__)
+        )
 
 
 class BoundQuery(BoundMethod[P, R]):

@@ -116,7 +116,7 @@ class Prefetch:
 
     def _note_opening(self, key: Any, prefix: str, keys: KeyCodec) -> None:
         positions = [at for at, argument in enumerate(self._arguments) if argument is key]
-        if len(positions) == 1 and type(key) in _PLAIN_PARTS:
+        if len(positions) == 1 and type(key) in _PLAIN_PARTS and prefix.startswith(self._scope):
             self._habits.opening = Opening(prefix.removeprefix(self._scope), keys, positions[0])
 
     def _beside(self, key: Any, prefix: str, keys: KeyCodec) -> Iterable[Any]:

@@ -39,12 +39,18 @@ class _Row:
 
 
 class Rows:
-    """What one run has read and changed.  `query` is the name of the query that is running, if any."""
+    """What one run has read and changed, in all instances.  `query` is the name of the query that is running, if any.
+
+    scope: the prefix of the instance that was called.  A field takes its own from the `self` that it belongs to.
+    """
+
+    classes: dict[str, set[type]] | None = None
+    """The classes through which the run has reached each instance, once it has called through a handle."""
 
     def __init__(
-        self, transaction: Transaction, prefix: str, query: str | None, habits: Habits, arguments: tuple[Any, ...]
+        self, transaction: Transaction, scope: str, query: str | None, habits: Habits, arguments: tuple[Any, ...]
     ) -> None:
-        self.prefix = prefix
+        self._scope = scope
         self.query = query
         self.is_open = True
         self.on_read: Callable[[Any], None] | None = None
@@ -83,7 +89,7 @@ class Rows:
         """What the run knows about the keys that it may read next."""
         if self._prefetch is None:
             self._prefetch = Prefetch(
-                self.reader(), self.prefix, self._habits, self._arguments, self._rows, self._scanned
+                self.reader(), self._scope, self._habits, self._arguments, self._rows, self._scanned
             )
         return self._prefetch
 

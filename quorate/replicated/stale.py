@@ -130,7 +130,9 @@ class _FetchingSource:
     async def _fetch_and_keep(self, request: Fetch) -> Fetched:
         fetched = result_of((await self._client.read_stale(ForStore(encode(request)))).answer, Fetched)
         self._last = excerpt_of(request, fetched)
-        if copy := copies_of(self._client).get(self._prefix):
+        # The copy follows the changes of its own instance alone, so another one's rows would stay as they are.
+        starts = [*request.named_keys, *(start for start, _ in request.named_spans)]
+        if (copy := copies_of(self._client).get(self._prefix)) and all(key.startswith(self._prefix) for key in starts):
             copy.learn(self._last)
         return fetched
 

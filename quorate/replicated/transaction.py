@@ -121,6 +121,8 @@ class Transaction:
     # empty containers alone would keep the garbage collector busy.
     guessed: set[str] = _NO_KEYS
     """The keys that it has set, and taken to be new. The method has not seen that."""
+    other_scopes: set[str] = _NO_KEYS
+    """The prefixes of the instances that its method has called, apart from its own."""
     read_spans: list[Range] = _NO_RANGES
     counted: list[Range] = _NO_RANGES
     scanned: set[str] = _NO_KEYS

@@ -1,0 +1,155 @@
+"""Lists, deletes and names the instances of a replicated class.
+
+An instance is nothing but the keys with its prefix: it begins with its first row, and ends with its last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from quorate.client import Client
+from quorate.replicated.backends import Backend, beside
+from quorate.replicated.call import Invocation
+from quorate.replicated.classes import Replicated
+from quorate.replicated.fence import current_guard
+from quorate.replicated.layout import instance_of, path_segment
+from quorate.replicated.methods import is_method_running
+from quorate.replicated.transaction import Transaction, prefix_end
+from quorate.sync_client import SyncClient
+from storage.kv import etcd_protocol as etcd
+from storage.kv.keys import key_bytes, prefix_span
+from storage.kv.protocol import LIST_LIMIT_MAX, Failed, encode
+from transport.client.errors import ClientError, OutcomeUnknown, Refused
+from transport.protocol import ForStore
+from transport.util.decoding import Decode, decoder
+
+_INTERNAL: Final = ("~turns", "~index/")
+"""How the keys of an instance begin that hold none of its data."""
+_PAGE_ROWS: Final = 32
+
+_decode_step: Decode[etcd.DeleteStep | etcd.Refusal | Failed] = decoder(etcd.DeleteStep | etcd.Refusal | Failed)
+
+
+def instance_name(instance: Replicated) -> str:
+    """The name that `on` was given.  In a method, `instance_name(self)` is its own.  This makes no request."""
+    return instance_of(_backend_of(instance, "instance_name").prefix)
+
+
+class _ListInstances:
+    """The sorted names of a class's instances that hold data: `list_instances(Room, client)`.
+
+    From asyncio, write `await list_instances.aio(Room, client)`.  It reads a few rows of each, at one revision.
+
+    client: as for `on`.
+    """
+
+    def __call__(self, cls: type[Replicated], client: Client | SyncClient | Replicated) -> list[str]:
+        backend, query = _listing(cls, client)
+        return backend.run(query).value
+
+    async def aio(self, cls: type[Replicated], client: Client | SyncClient | Replicated) -> list[str]:
+        """The same from asyncio."""
+        backend, query = _listing(cls, client)
+        return (await backend.run_async(query)).value
+
+
+class _DeleteInstance:
+    """Delete an instance whole, and wait until it is gone: `delete_instance(Room.on(client, "lobby"))`.
+
+    From asyncio, write `await delete_instance.aio(room)`.  A call sees the whole instance or an empty one.  Once the
+    deletion has begun, the servers finish it.  The object can still be used, and begins a new instance.
+    """
+
+    def __call__(self, instance: Replicated) -> None:
+        deletion = _Deletion(instance)
+        if isinstance(deletion.client, Client):
+            raise TypeError("a Client cannot block; write `await delete_instance.aio(...)`, or use a SyncClient")
+        while deletion.start:
+            with deletion:
+                deletion.note(deletion.client.propose(deletion.command()))
+
+    async def aio(self, instance: Replicated) -> None:
+        """The same from asyncio."""
+        deletion = _Deletion(instance)
+        if not isinstance(deletion.client, Client):
+            await asyncio.to_thread(self, instance)
+            return
+        while deletion.start:
+            with deletion:
+                deletion.note(await deletion.client.propose(deletion.command()))
+
+
+list_instances: Final = _ListInstances()
+delete_instance: Final = _DeleteInstance()
+
+
+def _backend_of(instance: object, function: str) -> Backend:
+    if not isinstance(instance, Replicated):
+        raise TypeError(f'{function} takes an object such as Room.on(client, "lobby"), not {instance!r:.80}')
+    backend: Backend = vars(instance)["_quorate_backend"]
+    return backend
+
+
+def _refuse_in_method(function: str) -> None:
+    if is_method_running():
+        raise TypeError(f"{function} cannot be a part of a transaction; call it outside of commands and queries")
+
+
+def _listing(cls: type[Replicated], client: Client | SyncClient | Replicated) -> tuple[Backend, Invocation[list[str]]]:
+    _refuse_in_method("list_instances")
+    if not (isinstance(cls, type) and issubclass(cls, Replicated)):
+        raise TypeError(f"list_instances takes a class that derives from Replicated, not {cls!r:.80}")
+    backend = _backend_of(cls.on(client), "list_instances")
+    prefix = backend.prefix.removesuffix("default/")
+    # Its own lane: a long list must not hold up the calls of an instance.
+    return beside(backend, prefix), Invocation(partial(_names, prefix), "list_instances", True)
+
+
+def _names(prefix: str, transaction: Transaction) -> list[str]:
+    """Read a page, and skip the rest of its last instance.  Pages grow while the instances are small."""
+    names: set[str] = set()
+    start, end, wanted = prefix, prefix_end(prefix), _PAGE_ROWS
+    while True:
+        keys, known = [key for key, _ in islice(transaction.scan(start, end, wanted=wanted), wanted)], len(names)
+        for key in keys:
+            segment, _, rest = key[len(prefix) :].partition("/")
+            start = max(start, key + "\0")
+            if segment and rest and not rest.startswith(_INTERNAL):
+                start = prefix_end(f"{prefix}{segment}/")
+                # No class reaches a key that was put by hand under another spelling.
+                if path_segment(name := instance_of(key), "an instance") == segment:
+                    names.add(name)
+        if len(keys) < wanted:
+            return sorted(names)
+        wanted = min(max(_PAGE_ROWS, 16 * (len(names) - known)), LIST_LIMIT_MAX)
+
+
+class _Deletion:
+    """The steps of the store's delete of a range.  A block around a request tells what its failure means."""
+
+    def __init__(self, instance: Replicated) -> None:
+        _refuse_in_method("delete_instance")
+        current_guard()
+        backend = _backend_of(instance, "delete_instance")
+        self.client = backend.client
+        self.start, self._end = prefix_span(key_bytes(backend.prefix))
+        self._has_begun = False
+
+    def command(self) -> bytes:
+        return ForStore(encode(etcd.DeleteRangeRequest(self.start, self._end)))
+
+    def note(self, answer: bytes) -> None:
+        step = _decode_step(answer)
+        if not isinstance(step, etcd.DeleteStep):
+            raise Refused(f"cannot delete the instance: {step.message}")
+        self.start, self._has_begun = step.next, True
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        if self._has_begun and isinstance(error, ClientError):
+            raise OutcomeUnknown("the deletion has begun and goes on, but its end was not confirmed") from error

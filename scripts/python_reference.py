@@ -99,7 +99,19 @@ def _entry(name: str) -> Iterator[str]:
     else:
         assert isinstance(node, ast.AnnAssign)
         assert node.value is not None
-        yield _code(f"{name} = {ast.unparse(node.value)}")
+        if isinstance(node.value, ast.Call):
+            yield from _callable(module, name, ast.unparse(node.value.func))
+        else:
+            yield _code(f"{name} = {ast.unparse(node.value)}")
+
+
+def _callable(module: str, name: str, kind: str) -> Iterator[str]:
+    """An object that programs call like a function."""
+    _, node = _find(module, kind) or (None, None)
+    assert isinstance(node, ast.ClassDef)
+    call = _members(module, node)["__call__"]
+    yield _code(_signature(ast.FunctionDef(**{**vars(call), "name": name})))
+    yield _markdown(ast.get_docstring(node) or "")
 
 
 def _class(module: str, node: ast.ClassDef) -> Iterator[str]:

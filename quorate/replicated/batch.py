@@ -20,13 +20,14 @@ from quorate.replicated.links import Link, decoded
 from quorate.replicated.snapshot import Question, is_long_scan
 from quorate.replicated.transaction import Pending, Restart, encode_commit
 from quorate.sync_client import run_at_once
-from storage.kv.commit_protocol import Commit, Retry
+from storage.kv.commit_protocol import BEING_DELETED, Commit, Retry
 from storage.kv.protocol import Changed, encode
 from transport.client.errors import BadRequest, ClientError, NoLeader, OutcomeUnknown, Refused, TooLarge
 from transport.protocol import ForStore
 
 _FETCHES: Final = 16
 """A call that needs more fetches is long: restarting it for each would take quadratic time."""
+_DELETION_POLL_S: Final = 0.05
 
 
 class Batch:
@@ -47,7 +48,7 @@ class Batch:
         try:
             try:
                 while self._calls_in_time():
-                    await self._attempt()
+                    await self._attempt_or_wait()
             finally:
                 self._cache.end_batch()
         except (BadRequest, Refused, StoreFull, TooLarge) as error:
@@ -106,6 +107,15 @@ class Batch:
             for half in filter(None, (calls[: len(calls) // 2], calls[len(calls) // 2 :])):
                 await Batch(self._link, self._cache, half).settle()
 
+    async def _attempt_or_wait(self) -> None:
+        try:
+            await self._attempt()
+        except Compacted as error:
+            if error.revision != BEING_DELETED:
+                raise
+            self._snapshot.forget_runs()
+            await self._link.sleep(_DELETION_POLL_S)
+
     async def _attempt(self) -> None:
         began = monotonic()
         self._fetch_error = None
@@ -121,6 +131,8 @@ class Batch:
         try:
             calls = await self._run_all(self._next_calls())
         except Compacted as error:
+            if error.revision == BEING_DELETED:
+                raise
             why = "the store changes too fast for so long a call: read fewer rows"
             self._contention.lose(self._open_calls(), Compacted(why, error.revision))
             return

@@ -15,6 +15,8 @@ ROWS_READ_MAX: Final = 10_000
 ROWS_WRITTEN_MAX: Final = 5_000
 RANGES_MAX: Final = 1_000
 """Ranges and counts in one commit or fetch."""
+BEING_DELETED: Final = 0
+"""The revision of a fetch's "compacted" if a large delete is under way in its keys. No history ends there."""
 
 Range: TypeAlias = tuple[str, str]
 PageRequest: TypeAlias = tuple[str, str, bool, int]

@@ -13,6 +13,7 @@ from itertools import accumulate, chain, islice
 from typing import Final
 
 from storage.kv.commit_protocol import (
+    BEING_DELETED,
     RANGES_MAX,
     ROWS_READ_MAX,
     ROWS_WRITTEN_MAX,
@@ -25,7 +26,7 @@ from storage.kv.commit_protocol import (
     Write,
     appended_key,
 )
-from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, prefix_span
+from storage.kv.keys import KEY_BYTES_MAX, Span, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.records import revision_of, rows_of, text_rows, value_of
@@ -39,6 +40,7 @@ _ROW_BYTES: Final = 128
 """What a row counts beyond its size, so that the limit on an answer's bytes also bounds the work."""
 _PAST_COUNTS: Final = 16
 """Counts at an earlier revision in one answer. Each one searches the changes since."""
+_SWEEP_WAIT_MS: Final = 50
 _NUMBER_CHARS: Final = len(appended_key("", 0, 0))
 
 
@@ -47,6 +49,8 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | F
     if len(query.keys) > ROWS_READ_MAX or len(query.pages) + len(query.counts) > RANGES_MAX:
         return Failed("too_large", f"a fetch may ask for {ROWS_READ_MAX} keys and {RANGES_MAX} ranges: split it")
     revision = keys.revision if query.revision is None else query.revision
+    if (keys.sweeps or (keys.swept and revision < keys.swept[-1][1])) and _meets(query, keys.doomed(revision)):
+        return Failed("compacted", "these keys are being deleted; ask again soon", BEING_DELETED)
     if view is None and revision in (keys.revision, 0):
         view = keys.visible if revision else SortedMap()  # to the keyspace, 0 means the present
     answer = Fetched([], [], [], revision)
@@ -76,6 +80,13 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | F
     return answer
 
 
+def _meets(request: Fetch | Commit, doomed: list[Span]) -> bool:
+    """Whether a request names a key of these spans."""
+    named = [(key, key + b"\0") for key in all_key_bytes(request.named_keys)]
+    named += [(key_bytes(start), key_bytes(end)) for start, end in request.named_spans]
+    return any(start < last and first < end for start, end in doomed for first, last in named)
+
+
 def _fitting(sizes: Iterable[int], room: int) -> int:
     """How many rows of these sizes go into an answer. The last one may pass the limit."""
     return bisect_left([*accumulate(sizes)], room) + 1
@@ -85,6 +96,9 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Ret
     """Make all writes of a commit, or none, by the rules of the cluster's level."""
     if error := commit_error(commit):
         return error
+    # A large delete would spare a row that is written now, and so leave a part of an instance.
+    if keys.sweeps and level >= 4 and _meets(commit, [one[:2] for one in keys.sweeps]):
+        return Retry(_SWEEP_WAIT_MS, is_blocked=True)
     revision = keys.revision + 1
     stems = _stems(keys, commit, revision) if level >= 4 and commit.appends else {}
     if isinstance(stems, Failed):

@@ -115,6 +115,7 @@ class EtcdKv:
         for key, record in visited.items():
             if revision_of(record) <= sweep.revision:
                 keys.remove(revision, key)
+        keys.swept.append((sweep._replace(end=following or sweep.end), keys.revision))
         keys.sweeps[:1] = [sweep._replace(start=following)] if following else []
 
     def _step(self, span: Span, *, with_values: bool) -> tuple[dict[bytes, bytes], bytes]:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from collections import deque
+from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import chain, groupby, islice
 from operator import itemgetter
@@ -35,6 +37,7 @@ PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
 """The years 2026 to 2199, in microseconds since 1970. All are well below 2**53, and so exact in JavaScript."""
 LOST_REVISIONS_MAX: Final = 1 << 32
 """How far a lost epoch is taken to have gone on, if the clock cannot tell."""
+_STEPS_NOTED: Final = 1_024
 
 
 class Sweep(NamedTuple):
@@ -67,6 +70,8 @@ class Keyspace:
     """The size limit of a value at the cluster's level."""
     sweeps: list[Sweep] = field(factory=list)
     """The large deletes in progress, the oldest first."""
+    swept: deque[tuple[Sweep, int]] = field(factory=lambda: deque(maxlen=_STEPS_NOTED), eq=False)
+    """The latest steps of large deletes, each with the revision after it. Only this server's reads depend on them."""
     has_spelled_keys: bool = False
     """Whether a key of level 1 is not its text (keys.py). Snapshots of that level are in the order of the texts."""
     loaded_bytes: int = 0
@@ -210,6 +215,11 @@ class Keyspace:
             kv.create_revision = kv.mod_revision = revision
             kv.lease = self.leases.of_key[kv.key].id  # a record of level 1 does not name it
         self.load(self.revision + len(locks), locks)
+
+    def doomed(self, revision: int) -> list[Span]:
+        """The spans that large deletes had yet to get to at a revision."""
+        left = [*self.sweeps, *(step for step, done in self.swept if revision < done)]
+        return [(one.start, one.end) for one in left if one.revision <= revision]
 
     def lease(self, lease_id: int) -> Lease | None:
         """A lease that has not ended. `leases` also has ended ones whose keys are not all removed yet."""

@@ -235,8 +235,9 @@ async def test_calls_during_a_deletion_see_all_of_the_instance_or_nothing(large:
     """An addition to a counter that the deletion has yet to get to would keep the old sum."""
     room, reader, writer = (Room.on(Stepping(large.store), "a") for _ in range(3))
     deletion = asyncio.create_task(delete_instance.aio(room))
-    while not large.store.keyspace.sweeps:
+    for _ in range(3):
         await asyncio.sleep(0)
+    assert large.store.keyspace.sweeps
     texts, *_ = await asyncio.gather(reader.texts.aio(), writer.change.aio(lambda it: it.posts.add()), deletion)
     assert texts == []
     assert await room.ask.aio(lambda it: (it.posts.value, it.texts_with("a0"))) == (1, ([], ["old"]))

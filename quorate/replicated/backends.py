@@ -7,7 +7,6 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from copy import copy
 from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import ref
@@ -161,18 +160,6 @@ def backend_for(client: Client | SyncClient, prefix: str) -> Backend:
     if isinstance(client, MemoryClient | AsyncMemoryClient):
         return MemoryBackend(client, prefix)
     return ClusterBackend(client, prefix)
-
-
-def home_of(backend: Backend) -> object:
-    """What all instances share that one transaction can reach."""
-    return backend.client if isinstance(backend, ClusterBackend) else backend.source
-
-
-def beside(backend: Backend, prefix: str) -> Backend:
-    """The backend of another instance with the same home."""
-    other = copy(backend)
-    other.prefix = prefix
-    return other
 
 
 def _noted(outcome: Outcome[R]) -> Outcome[R]:

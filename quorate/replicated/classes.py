@@ -69,9 +69,8 @@ class Replicated:
         client: a replicated object stands for its own client, so a method can write `Room.on(self, "lobby")`.
         instance: any text, such as a tenant's name.  Each instance has its own state.
         """
-        if isinstance(client, Replicated):
-            return cls.on(vars(client)["_quorate_backend"].client, instance)
-        return _handle(cls, backend_for(client, _prefix(cls, instance)))
+        own = vars(client)["_quorate_backend"].client if isinstance(client, Replicated) else client
+        return _handle(cls, backend_for(own, _prefix(cls, instance)))
 
     @classmethod
     def in_memory(cls) -> Self:

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final
 
 from quorate.client import Client
-from quorate.replicated.backends import Backend, beside
+from quorate.replicated.backends import Backend, backend_for
 from quorate.replicated.call import Invocation
 from quorate.replicated.classes import Replicated
 from quorate.replicated.fence import current_guard
@@ -105,7 +105,7 @@ def _listing(cls: type[Replicated], client: Client | SyncClient | Replicated) ->
     backend = _backend_of(cls.on(client), "list_instances")
     prefix = backend.prefix.removesuffix("default/")
     # Its own lane: a long list must not hold up the calls of an instance.
-    return beside(backend, prefix), Invocation(partial(_names, prefix), "list_instances", True)
+    return backend_for(backend.client, prefix), Invocation(partial(_names, prefix), "list_instances", True)
 
 
 def _names(prefix: str, transaction: Transaction) -> list[str]:

@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from functools import lru_cache, partial, update_wrapper
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
-from quorate.replicated.backends import Backend, ClusterBackend, home_of
+from quorate.replicated.backends import Backend, ClusterBackend
 from quorate.replicated.call import Invocation
 from quorate.replicated.containers import Container
 from quorate.replicated.fields import Field
@@ -114,7 +114,7 @@ def _join(running: Any, handle: Any, label: str) -> Any:
     """A `self` for a handle that a running method calls.  It shares the run's rows, so each row is one object."""
     rows: Rows = running._quorate_rows
     own, other = running._quorate_backend, handle._quorate_backend
-    if home_of(own) is not home_of(other):
+    if own.client is not other.client:
         raise TypeError(
             f"{label} is bound to another client or in_memory() object than its caller, and would start a transaction "
             f'inside another; reach the instance with {type(handle).__name__}.on(self, "its name")'

@@ -181,6 +181,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/replicated.md": {
         "Replicated classes": [REPLICATED],
         "Queues": ["unit/quorate/replicated/test_queues.py::test_the_manuals_command_drops_only_an_unreadable_item"],
+        "Instances": ["unit/quorate/replicated/test_instances.py::test_the_manuals_room_moves_a_message"],
         "Watching a query": [REPLICATED],
         "Stale answers": [REPLICATED],
         "Work for one replica": [REPLICATED],

@@ -29,6 +29,7 @@ from storage.kv import protocol as kv
 from storage.kv.commit_protocol import Fetch
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
+from tests.support.pages import blocks
 from tests.support.waiting import wait_until
 
 
@@ -117,6 +118,18 @@ def test_a_moved_message_is_in_exactly_one_room(a: Room) -> None:
     assert a.texts_with("b") == (["again"], ["hello"])
 
 
+def test_the_manuals_room_moves_a_message() -> None:
+    """The room that refuses one names itself."""
+    page: dict[str, Any] = {"__name__": __name__}
+    exec(blocks("docs/replicated.md", "Instances")[0].text, page)
+    room = page["Room"].in_memory()
+    room.post(1, "hello")
+    room.move(1, "b")
+    room.post(1, "again")
+    with pytest.raises(ValueError, match="b has a message 1"):
+        room.move(1, "b")
+
+
 def test_a_row_that_two_routes_reach_is_one_object(a: Room) -> None:
     """A calls B, which calls A through a handle from outside."""
     b = Room.on(a, "b")
@@ -196,6 +209,16 @@ def test_a_list_skips_rows_and_internal_keys(a: Room) -> None:
     with count_requests() as count:
         assert list_instances(Room, a) == ["a", "late"]
     assert count.requests == 2
+
+
+def test_an_instance_in_memory_is_deleted_in_steps_too(a: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its object begins a new one."""
+    monkeypatch.setattr(etcd, "VISITS_MAX", 1)
+    a.post(2, Message("more"))
+    delete_instance(a)
+    assert list_instances(Room, a) == []
+    a.post(1, Message("new"))
+    assert a.ask(lambda room: (room.posts.value, room.texts())) == (1, ["new"])
 
 
 # --- a deletion of many steps -----------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@
 - etcd_protocol.py, etcd_rules.py, etcd_commands.py, etcd_txn.py: etcd's requests to the same store
 - watch_protocol.py: the requests of watches
 - commit_protocol.py, commits.py, reservations.py: the transactions of replicated classes, and their conflicts
+- claim_protocol.py, claims.py: delayed, claimed and failed items of queues
 - keyspace.py, sorted_map.py, keys.py: the state, the map that holds it, and keys as bytes and as text
 - records.py: the binary format of a key's value, revisions and lease
 - timers.py: keys with a deadline in real time

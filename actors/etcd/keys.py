@@ -70,6 +70,10 @@ class Keys:
         """Quorate's own, in JSON only: `quorate move` sets keys with their revisions.  It drops the history."""
         return await self.write(request, caller)
 
+    async def deadlines(self, request: kv.DeadlinesRequest, _caller: Caller) -> Any:
+        """Quorate's own, in JSON only: when keys expire, and how many do.  `quorate move` refuses a source with any."""
+        return await self._store.call(request)
+
     async def txn(self, request: kv.TxnRequest, caller: Caller) -> Any:
         """A transaction with a put or a delete in any branch needs `write`."""
         if caller.grant() is not None:

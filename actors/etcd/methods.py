@@ -143,6 +143,8 @@ METHODS: Final = (
     Method("Auth/RoleRevokePermission", "auth/role/revoke", instead=_USERS),
 
     Method("Quorate/Load", "quorate/load", kv.LoadRequest, kv.LoadResponse, "keys.load", Needs.WRITE_ALL),
+    Method("Quorate/Deadlines", "quorate/deadlines", kv.DeadlinesRequest, kv.DeadlinesResponse, "keys.deadlines",
+           Needs.READ_ALL),
 )
 # fmt: on
 

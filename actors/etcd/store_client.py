@@ -162,7 +162,7 @@ class EtcdStore:
                 # The store knows only the time of its last entry.  A command that changes nothing tells it the time.
                 await self._command(etcd.RaiseRevision(1))
                 return await self._query(limited(request, rights) if rights else request)
-            case etcd.LeaseLeasesRequest() | etcd.RangeFrom():
+            case etcd.LeaseLeasesRequest() | etcd.RangeFrom() | etcd.DeadlinesRequest():
                 return await self._query(request)
             case _:
                 return await self._command(limited(request, rights) if rights else request)

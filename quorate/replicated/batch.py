@@ -8,6 +8,7 @@ reaches its caller only if it rests on a fresh snapshot alone, or if the commit 
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from time import monotonic
 from typing import Final
 
@@ -16,7 +17,7 @@ from quorate.replicated.call import Call
 from quorate.replicated.contention import Contention
 from quorate.replicated.costs import traced_for
 from quorate.replicated.fetcher import Cache, Fetcher
-from quorate.replicated.links import Link, decoded
+from quorate.replicated.links import NO_DEADLINES, Link, decoded, is_unknown_command
 from quorate.replicated.snapshot import Question, is_long_scan
 from quorate.replicated.transaction import Pending, Restart, encode_commit
 from quorate.sync_client import run_at_once
@@ -240,7 +241,8 @@ class Batch:
 
     async def _commit(self, calls: list[Call], took_s: float) -> None:
         snapshot, runs = self._snapshot, [call.transaction for call in calls]
-        command = encode_commit(runs, snapshot, snapshot.revision, self._contention.ticket(took_s))
+        commit = partial(encode_commit, runs, snapshot, snapshot.revision, self._contention.ticket(took_s))
+        command = commit()
         for call in calls:
             call.is_sent = True
         if any(call.is_over for call in calls):
@@ -251,7 +253,13 @@ class Batch:
         for call in calls:
             call.commits += 1
         sent = monotonic()
-        result = decoded(await self._link.propose(ForStore(command)), Changed | Retry)
+        answer = await self._link.propose(ForStore(command))
+        if runs[0].pending.expiries and is_unknown_command(answer):
+            if any(runs[0].pending.expiries.values()):
+                raise Refused(NO_DEADLINES)
+            # The commit validates each row that was deleted and set again, so none can get a deadline meanwhile.
+            answer = await self._link.propose(ForStore(commit(is_old=True)))
+        result = decoded(answer, Changed | Retry)
         self._contention.note_commit(result, monotonic() - sent)
         if not isinstance(result, Retry):
             for call in calls:

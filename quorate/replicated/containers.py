@@ -8,8 +8,9 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
+from datetime import timedelta
 from itertools import islice, repeat
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, TypeVar, overload
 
 from quorate.replicated.layout import KeyCodec
 from quorate.replicated.rows import ABSENT, Rows
@@ -22,6 +23,9 @@ from transport.telemetry.logs import with_log_text
 K = TypeVar("K")
 V = TypeVar("V")
 T = TypeVar("T")
+
+_TTL_MAX_S: Final = 3_660 * 86_400
+"""A Unix time that is given by mistake is above this."""
 
 
 class Container:
@@ -121,6 +125,18 @@ class Table(Container, MutableMapping[K, V]):
         value = self._rows.get(self._checked(key), self._codec)
         return default if value is ABSENT else value
 
+    def set(self, key: K, value: V, *, ttl_s: float | None = None) -> None:
+        """Assign a row that expires `ttl_s` seconds after the commit, in real time.  With None it never expires.
+
+        This replaces the expiry that the row had.  An assignment and a change in place keep it.
+        """
+        ttl_ms = 0 if ttl_s is None else _ttl_ms(ttl_s, self._codec.label)
+        if not ttl_ms:
+            # Below level 4 this is a plain write, which must lose if the level rises and the row gets an expiry first.
+            self._rows.has(self._checked(key))
+        self[key] = value
+        self._rows.writer(self._codec.label).expire(self._key + self._keys.encode(key), ttl_ms)
+
     def get_many(self, keys: Iterable[K]) -> dict[K, V]:
         """The rows with these keys, in the same order, from one request.  A key without a row is left out.
 
@@ -207,6 +223,18 @@ class Table(Container, MutableMapping[K, V]):
         self._rows.note_scan(self._key, self._keys, self._codec)
         keys = self._rows.keys(self._key, prefix_end(self._key), reverse)
         return map(self._keys.decode, keys, repeat(len(self._key)))
+
+
+def _ttl_ms(ttl_s: object, label: str) -> int:
+    if isinstance(ttl_s, bool) or not isinstance(ttl_s, int | float):
+        hint = "; write its total_seconds()" if isinstance(ttl_s, timedelta) else ""
+        raise TypeError(f"{label}.set takes a number of seconds or None as ttl_s, not {ttl_s!r:.80}{hint}")
+    if not 0 < ttl_s <= _TTL_MAX_S:
+        raise ValueError(
+            f"{label}.set takes a ttl_s above 0 and up to {_TTL_MAX_S:,} (10 years), not {ttl_s!r:.80}; "
+            "give None for a row that never expires, or delete the row"
+        )
+    return max(1, round(ttl_s * 1000))
 
 
 class _Keys(KeysView[K]):

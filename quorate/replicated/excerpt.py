@@ -15,7 +15,7 @@ from typing import Final
 
 from storage.kv.history import KeyChange
 from storage.kv.keys import ALL_KEYS, Span, key_bytes, key_text
-from storage.kv.records import value_of
+from storage.kv.records import deadline_of, value_of
 from storage.kv.sorted_map import SortedMap
 
 _ENTRY_BYTES: Final = 120
@@ -137,7 +137,10 @@ class Excerpt:
                 continue
             if self._knows(change.key):
                 self.set_row(change.key, None if change.after is None else value_of(change.after))
-            if change.before is None or change.after is None:
+            if change.after is None and deadline_of(change.before):
+                # In a mass expiry, reads pass over a row before it is deleted. So a count may lack it already.
+                self._counts = {span: n for span, n in self._counts.items() if not span[0] <= change.key < span[1]}
+            elif change.before is None or change.after is None:
                 for start, end in self._counts:
                     if start <= change.key < end:
                         self._counts[start, end] += -1 if change.after is None else 1

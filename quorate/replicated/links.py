@@ -7,6 +7,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from typing import Any, Final
@@ -17,6 +18,7 @@ from quorate.key_value import result_of
 from quorate.replicated.call import Call
 from quorate.replicated.client_loop import submit
 from quorate.sync_client import SyncClient
+from storage.kv.protocol import Failed, decode_result
 from transport.client.entered_loop import rest_loops
 from transport.client.errors import BadRequest, OutcomeUnknown, Refused
 from transport.frozen_texts import NOT_A_COMMAND
@@ -26,6 +28,11 @@ _REQUEST_MIN_S: Final = 0.1
 
 _Request = Callable[..., Any]
 """A call of a client, which takes `timeout_s`."""
+
+NO_DEADLINES: Final = (
+    "a ttl_s or a delay_s needs a cluster of level 4: upgrade every server, then see `quorate status`; "
+    "nothing was written"
+)
 
 
 class Link(ABC):
@@ -138,6 +145,14 @@ class StoreLink(BlockingLink):
 
     async def _send(self, request: _Request, body: bytes, _timeout_s: float, /) -> Any:
         return request(body)
+
+
+def is_unknown_command(result: bytes) -> bool:
+    """Whether the store has refused a command because the cluster's level is too low for it."""
+    with suppress(ValueError):
+        failed = decode_result(result)
+        return isinstance(failed, Failed) and failed.is_unknown_command
+    return False
 
 
 def decoded(result: bytes, kind: Any) -> Any:

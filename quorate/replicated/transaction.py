@@ -14,8 +14,10 @@ from operator import itemgetter
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 
+from msgspec.structs import asdict
+
 from quorate.key_value import check_key, checked_put, exception_of, refuse
-from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, Write
+from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, TimedCommit, Write
 from storage.kv.commits import added, commit_error
 from storage.kv.keys import KEY_BYTES_MAX
 from storage.kv.protocol import LIST_LIMIT_MAX, Failed, encode
@@ -74,6 +76,7 @@ class Pending:
 
     def __init__(self) -> None:
         self.writes: dict[str, Write] = {}
+        self.expiries: dict[str, int] = {}
         self.appended: dict[str, str] = {}
         """The prefix of each provisional key."""
         self.absent: set[str] = set()
@@ -123,6 +126,8 @@ class Transaction:
     """The keys that it has set, and taken to be new. The method has not seen that."""
     other_scopes: set[str] = _NO_KEYS
     """The prefixes of the instances that its method has called, apart from its own."""
+    expiries: dict[str, int] = _NO_ITEMS
+    """The TTL in ms of each key whose deadline it replaces; 0: none. Other keys keep theirs."""
     read_spans: list[Range] = _NO_RANGES
     counted: list[Range] = _NO_RANGES
     scanned: set[str] = _NO_KEYS
@@ -268,6 +273,14 @@ class Transaction:
         if self._written(key) is not None:
             self._flip(key)
         self.writes[key] = None
+        # If the key is set again before the commit, the store sees no delete.
+        self.expire(key, 0)
+
+    def expire(self, key: str, ttl_ms: int) -> None:
+        """Have a key that it writes expire so long after the commit; 0: never."""
+        if self.expiries is _NO_ITEMS:
+            self.expiries = {}
+        self.expiries[key] = ttl_ms
 
     def add(self, key: str, amount: int) -> None:
         """Add to a counter without reading it."""
@@ -285,13 +298,15 @@ class Transaction:
 
     def discard_writes(self) -> None:
         """Let a method begin again. What it has read still counts."""
-        for state in (self.writes, self.heads, self._cursors, self._flips, self.guessed):
+        for state in (self.writes, self.expiries, self.heads, self._cursors, self._flips, self.guessed):
             if state:
                 state.clear()
 
     def keep(self) -> None:
         """Add its writes to the pending ones."""
         self.pending.writes.update(self.writes)
+        if self.expiries:
+            self.pending.expiries.update(self.expiries)
         if self.guesses and self.guesses.shown:
             self.pending.absent.update(self.guesses.shown)
 
@@ -382,8 +397,13 @@ class Transaction:
             limit = min(limit * _PAGE_GROWTH, FULL_PAGE_ROWS)
 
 
-def encode_commit(runs: Sequence[Transaction], source: Source, revision: int, ticket: Ticket | None = None) -> bytes:
-    """The command that validates the reads of these runs and makes the writes that they kept. Raises TooLarge."""
+def encode_commit(
+    runs: Sequence[Transaction], source: Source, revision: int, ticket: Ticket | None = None, *, is_old: bool = False
+) -> bytes:
+    """The command that validates the reads of these runs and makes the writes that they kept. Raises TooLarge.
+
+    is_old: the cluster is below level 4, so no key has a deadline that must be ended.
+    """
     commit, pending = Commit(revision, ticket=ticket), runs[0].pending
     scanned, present, absent = set[str](), set[str](), set[str]()
     spans, counted = list[Range](), set[Range]()
@@ -408,6 +428,15 @@ def encode_commit(runs: Sequence[Transaction], source: Source, revision: int, ti
     for key, prefix in pending.appended.items():
         if isinstance(value := commit.writes.pop(key, None), bytes):
             commit.appends.append((prefix, value))
+    if pending.expiries:
+        writes = commit.writes
+        expiries = {
+            key: ttl_ms
+            for key, ttl_ms in pending.expiries.items()
+            if writes.get(key) is not None and (ttl_ms or not (is_old or key in absent))
+        }
+        if expiries:
+            commit = TimedCommit(**asdict(commit), expiries=expiries)
     refuse(commit_error(commit))
     command = encode(commit)
     if len(command) > COMMAND_BYTES_MAX:

@@ -18,7 +18,7 @@ from storage.kv.keys import Span, span_of
 from storage.kv.keyspace import Keyspace, Sweep
 from storage.kv.leases import LEASES_MAX, Lease
 from storage.kv.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
-from storage.kv.records import REVISION_MAX, revision_of
+from storage.kv.records import REVISION_MAX, deadline_of, revision_of
 from transport import frozen_texts
 
 SWEEPS_MAX = 1_024
@@ -44,6 +44,7 @@ class EtcdKv:
             etcd.RangeRequest: self._get,
             etcd.RangeFrom: self._page,
             etcd.RevisionsRequest: self._revisions,
+            etcd.DeadlinesRequest: self._deadlines,
             etcd.LeaseGrantRequest: self._grant,
             etcd.LeaseRevokeRequest: self._revoke,
             etcd.LeaseKeepAliveRequest: self._renew,
@@ -197,6 +198,14 @@ class EtcdKv:
                 check_revision(self.keys, revision)
             if revision < self.keys.history.floor:
                 raise EtcdError(*etcd.COMPACTED)
+
+    def _deadlines(self, request: etcd.DeadlinesRequest) -> etcd.Result:
+        keys = self.keys
+        if len(request.keys) > LIST_LIMIT_MAX:
+            raise EtcdError(etcd.INVALID_ARGUMENT, f"quorate: ask for the deadlines of {LIST_LIMIT_MAX} keys at most")
+        self._check_read(b"\0", request.revision, has_begun=True)
+        deadlines = [deadline_of(keys.record(key, max(request.revision, 0))) for key in request.keys]
+        return etcd.DeadlinesResponse(self._header(), deadlines, keys.records.timed_count, keys.wall_ms)
 
     def _revisions(self, _: etcd.RevisionsRequest) -> etcd.Result:
         # A watch from before the floor is refused later, and only if its own keys have changed.

@@ -371,6 +371,22 @@ class LoadResponse(_Message, tag="e.load"):
     header: ResponseHeader
 
 
+class DeadlinesRequest(_Message, tag="e.list_deadlines"):
+    """Ask for the deadlines of keys at a revision; 0: the present one. Releases before 0.4.0 refuse it."""
+
+    keys: list[bytes] = []
+    revision: int = 0
+
+
+class DeadlinesResponse(_Message, tag="e.deadlines"):
+    """Each key's deadline in milliseconds since 1970, or 0. count: how many keys have one at the wall time."""
+
+    header: ResponseHeader
+    deadlines: list[int] = []
+    count: int = 0
+    wall_ms: int = 0
+
+
 class RevisionsRequest(_Message, tag="e.revisions"):
     """Ask for `Revisions`."""
 
@@ -434,7 +450,13 @@ Command: TypeAlias = (
     | LoadRequest
 )
 Query: TypeAlias = (
-    RangeRequest | RangeFrom | TxnRequest | LeaseTimeToLiveRequest | LeaseLeasesRequest | RevisionsRequest
+    RangeRequest
+    | RangeFrom
+    | TxnRequest
+    | LeaseTimeToLiveRequest
+    | LeaseLeasesRequest
+    | RevisionsRequest
+    | DeadlinesRequest
 )
 """All queries.  The potentially long ones have "list" in their tag (LONG_MARK in protocol.py)."""
 Result: TypeAlias = (
@@ -445,6 +467,7 @@ Result: TypeAlias = (
     | TxnResponse
     | CompactionResponse
     | LoadResponse
+    | DeadlinesResponse
     | LeaseGrantResponse
     | LeaseRevokeResponse
     | LeaseKeepAliveResponse

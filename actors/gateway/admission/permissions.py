@@ -139,6 +139,8 @@ def _spans_in(one: object) -> list[Span]:
             return []  # it holds no key, and asks whether a large delete has ended
         case etcd.RangeRequest() | etcd.DeleteRangeRequest() | etcd.Compare() | etcd.RangeWatch():
             return [span_of(one.key, one.range_end)]
+        case etcd.DeadlinesRequest():
+            return [span_of(key) for key in one.keys]
         case etcd.RangeFrom():
             return _spans_in(one.request)
         case etcd.TxnRequest():

@@ -13,11 +13,9 @@ import pytest
 from quorate import Client, SyncClient, Unreachable, query
 from quorate.internals import async_client, copies_of
 from quorate.replicated import local_copy, stale
-from quorate.testing import Servers, quorate_servers
+from quorate.testing import Servers
 from tests.support.bank import Bank
 from tests.support.waiting import wait_until
-
-__all__ = ["quorate_servers"]
 
 
 @pytest.fixture

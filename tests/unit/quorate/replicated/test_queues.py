@@ -12,12 +12,10 @@ from uuid import uuid4
 import pytest
 
 from quorate import Client, OutcomeUnknown, Queue, Replicated, SyncClient, Table, command, query
-from quorate.testing import Servers, quorate_servers
+from quorate.testing import Servers
 from storage.kv import protocol as kv
 from tests.support.pages import blocks
 from transport.telemetry.logs import trace_of
-
-__all__ = ["quorate_servers"]
 
 WAIT_S = 30
 Put = Callable[[str, bytes], object]

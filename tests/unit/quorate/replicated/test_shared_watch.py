@@ -36,11 +36,9 @@ from quorate.internals import feeds_of
 from quorate.replicated import change_feed, shared_watch
 from quorate.replicated.backends import LAST_WRITE
 from quorate.replicated.change_feed import FIELD_POLLS_MAX, UNREAD_MAX
-from quorate.testing import Servers, quorate_servers
+from quorate.testing import Servers
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.client.requests import WATCH
-
-__all__ = ["quorate_servers"]
 
 answers: Counter[object] = Counter()
 """How many runs have come to their end, by what they have read.  A call may run on its cached rows first."""

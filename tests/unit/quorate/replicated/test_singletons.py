@@ -12,11 +12,9 @@ import pytest
 
 from quorate import Client, LeaseLost, SyncClient, singleton
 from quorate.replicated import singletons
-from quorate.testing import Servers, quorate_servers
+from quorate.testing import Servers
 from tests.support.bank import Bank
 from tests.support.waiting import wait_until
-
-__all__ = ["quorate_servers"]
 
 
 async def test_the_next_coroutine_begins_after_the_first_has_cleaned_up(quorate_servers: Servers) -> None:

@@ -20,6 +20,7 @@ from msgspec import Meta, Struct
 from storage.backup.staging import StorePlan
 from storage.kv.etcd_protocol import TTL_MAX_S
 from storage.kv.history import History
+from storage.kv.indexes import Indexes
 from storage.kv.keys import KEY_BYTES_MAX
 from storage.kv.keyspace import Keyspace
 from storage.kv.leases import LEASES_MAX
@@ -120,6 +121,7 @@ class Draft:
         for lease in leases:
             store.leases.add_retired(lease, self._ttls_ms[lease], store.time_ms, sorted(self._attached[lease]))
         store.records, store.loaded_bytes = self._records, self._size
+        store.indexes = Indexes.found_in(store.records) if store.indexes.is_on else Indexes()
         store.history = History(retention=store.history.retention)
         store.revision = self._plan.last_revision
         store.begin_epoch(self._plan.wall_us)

@@ -5,6 +5,7 @@
 - watch_protocol.py: the requests of watches
 - commit_protocol.py, commits.py, reservations.py: the transactions of replicated classes, and their conflicts
 - claim_protocol.py, claims.py: delayed, claimed and failed items of queues
+- index_entries.py, indexes.py, lookups.py: what an index of a table is, how the store keeps it, and how it is read
 - keyspace.py, sorted_map.py, keys.py: the state, the map that holds it, and keys as bytes and as text
 - records.py: the binary format of a key's value, revisions and lease
 - timers.py: keys with a deadline in real time

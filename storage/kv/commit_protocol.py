@@ -6,9 +6,11 @@ still holds. A range is the keys from its start up to, but without, its end.
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 from msgspec import Struct
+
+from storage.kv.index_entries import table_of
 
 ROWS_READ_MAX: Final = 10_000
 """Keys that one commit validates, alone or in ranges."""
@@ -56,6 +58,55 @@ class ViewFetch(Fetch, tag="view_list", array_like=True, frozen=True, forbid_unk
 
     reader: int = 0
     """A random number that names the call's view. A fetch of another revision replaces the view."""
+
+
+class IndexFetch(ViewFetch, tag="index_list", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A fetch whose pages may be ranges of virtual keys (index_entries.py). Reader 0 asks for no view.
+
+    The answer is `Unindexed` unless all their indexes are ready. Releases before 0.4.0 refuse it.
+    """
+
+    @property
+    def named_spans(self) -> list[Range]:
+        """The ranges that it needs a right to."""
+        return [guarded(start, end) for start, end, _, _ in self.pages] + self.counts
+
+
+class Duplicates(Struct, tag="duplicate_list", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Ask for the rows that share an entry, in a range of virtual keys as it is now."""
+
+    start: str
+    end: str
+
+    @property
+    def named_keys(self) -> list[str]:
+        """The keys that a client needs a right to."""
+        return []
+
+    @property
+    def named_spans(self) -> list[Range]:
+        """The ranges that it needs a right to."""
+        return [guarded(self.start, self.end)]
+
+
+class Duplicated(Struct, tag="duplicated", array_like=True, frozen=True):
+    """For each shared entry the keys of its first rows. The search goes on at `next`; "": it has ended."""
+
+    groups: list[list[str]]
+    next: str
+
+
+class Unindexed(Struct, tag="unindexed", array_like=True, frozen=True):
+    """The index with this definition's key cannot answer.
+
+    unavailable: the cluster is below level 4, the table has too many indexes, or the key holds no definition.
+    done, rows: how many of the table's rows a build has passed.
+    """
+
+    key: str
+    state: Literal["missing", "building", "unavailable"]
+    done: int = 0
+    rows: int = 0
 
 
 class CloseView(Struct, tag="close_view", array_like=True, frozen=True, forbid_unknown_fields=True):
@@ -123,6 +174,12 @@ class Retry(Struct, tag="retry", array_like=True, frozen=True):
 
     wait_ms: int = 0
     is_blocked: bool = False
+
+
+def guarded(start: str, end: str) -> Range:
+    """What a client needs a right to for a range: for one of virtual keys, the whole table."""
+    table = table_of(start)
+    return (table, table[:-1] + "0") if table else (start, end)
 
 
 def appended_key(prefix: str, revision: int, position: int) -> str:

@@ -20,14 +20,18 @@ from storage.kv.commit_protocol import (
     Commit,
     Fetch,
     Fetched,
+    IndexFetch,
     Range,
     Retry,
     TimedCommit,
+    Unindexed,
     Write,
     appended_key,
 )
+from storage.kv.index_entries import is_lookup
 from storage.kv.keys import KEY_BYTES_MAX, Span, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
+from storage.kv.lookups import Lookups
 from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.records import revision_of, rows_of, text_rows, value_of
 from storage.kv.reservations import Reservations, SpanReservations
@@ -44,13 +48,14 @@ _SWEEP_WAIT_MS: Final = 50
 _NUMBER_CHARS: Final = len(appended_key("", 0, 0))
 
 
-def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | Failed:
+def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | Unindexed | Failed:
     """The answer at a revision that the history knows, or of which this is the frozen view."""
     if len(query.keys) > ROWS_READ_MAX or len(query.pages) + len(query.counts) > RANGES_MAX:
         return Failed("too_large", f"a fetch may ask for {ROWS_READ_MAX} keys and {RANGES_MAX} ranges: split it")
     revision = keys.revision if query.revision is None else query.revision
     if (keys.sweeps or (keys.swept and revision < keys.swept[-1][1])) and _meets(query, keys.doomed(revision)):
         return Failed("compacted", "these keys are being deleted; ask again soon", BEING_DELETED)
+    lookups = Lookups(keys, revision, view) if type(query) is IndexFetch else None
     if view is None and revision in (keys.revision, 0):
         view = keys.visible if revision else SortedMap()  # to the keyspace, 0 means the present
     answer = Fetched([], [], [], revision)
@@ -69,7 +74,14 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | F
         if room <= 0:
             break
         span = key_bytes(start), key_bytes(end)
-        pairs = keys.page_pairs(span, revision, reverse=reverse) if view is None else view.pairs(*span, reverse=reverse)
+        if lookups and is_lookup(start):
+            pairs = lookups.pairs(start, end, reverse=reverse)
+            if isinstance(pairs, Unindexed | Failed):
+                return pairs
+        elif view is None:
+            pairs = keys.page_pairs(span, revision, reverse=reverse)
+        else:
+            pairs = view.pairs(*span, reverse=reverse)
         page = [*islice(pairs, max(1, min(limit, room // _ROW_BYTES)))]
         size, has_more = _ROW_BYTES * len(page) + sum(map(len, chain.from_iterable(page))), any(islice(pairs, 1))
         if size > room:

@@ -13,6 +13,7 @@ from attrs import define, field
 
 from storage.kv.etcd_protocol import KeyValue
 from storage.kv.history import History
+from storage.kv.indexes import DEFINITION_MARK, Indexes
 from storage.kv.keys import Span, is_one_key, is_text
 from storage.kv.leases import Lease, Leases
 from storage.kv.protocol import OLD_VALUE_BYTES_MAX
@@ -56,6 +57,7 @@ class Keyspace:
     """All records, also of overdue keys. Reads use `visible`."""
     history: History = field(factory=History)
     leases: Leases = field(factory=Leases)
+    indexes: Indexes = field(factory=Indexes)
     compacted: int = -1
     """The revision of the last compaction. Unlike the floor of the history, it is the same on every server."""
     time_ms: int = 0
@@ -115,6 +117,8 @@ class Keyspace:
             self.records.put(key, record := with_deadline(record, deadline))
         self.revision = revision
         self.history.add(revision, key, before, record)
+        if self.indexes.of_table or 126 in key:  # the "~" of DEFINITION_MARK, which is much quicker to find
+            self.indexes.note(self.records, key, before, record)
         if lease or key in self.leases.of_key:
             self.leases.attach(key, lease)
 
@@ -129,6 +133,8 @@ class Keyspace:
             self.has_spelled_keys |= not all(key.isascii() or is_text(key) for key in keys)
         self.history.add_all(revisions, keys, olds, news)
         self.leases.detach_all(keys)
+        if self.indexes.of_table or DEFINITION_MARK in b"".join(keys):
+            self.indexes.note_all(self.records, keys, olds, news)
 
     def remove(self, revision: int, key: bytes) -> bool:
         """Remove a key, at the store's revision or the next; False if it is not there, or overdue."""
@@ -143,6 +149,8 @@ class Keyspace:
         self.revision = revision
         self.history.add(revision, key, before, None)
         self.leases.detach(key)
+        if self.indexes.of_table:
+            self.indexes.note(self.records, key, before, None)
         return True
 
     def advance_wall(self, wall_ms: int) -> None:
@@ -181,7 +189,9 @@ class Keyspace:
         for kv in kvs:
             if kv.version:
                 record = record_of(kv)
-                self.history.add(revision, kv.key, self.records.put(kv.key, record), record)
+                before = self.records.put(kv.key, record)
+                self.history.add(revision, kv.key, before, record)
+                self.indexes.note(self.records, kv.key, before, record)
                 self.leases.attach(kv.key, kv.lease)
             else:
                 self._remove(revision, kv.key)

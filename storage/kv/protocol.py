@@ -15,7 +15,19 @@ from typing import Any, Final, Literal, TypeAlias, Union, get_args
 import msgspec
 
 from storage.kv import etcd_protocol as etcd
-from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, Retry, TimedCommit, ViewFetch
+from storage.kv.commit_protocol import (
+    CloseView,
+    Commit,
+    Duplicated,
+    Duplicates,
+    Fetch,
+    Fetched,
+    IndexFetch,
+    Retry,
+    TimedCommit,
+    Unindexed,
+    ViewFetch,
+)
 from storage.kv.keys import KEY_BYTES_MAX as KEY_BYTES_MAX
 from storage.kv.keys import Span, key_bytes, prefix_span, span_of
 from storage.kv.leases import Rights
@@ -329,8 +341,12 @@ COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     4: (TimedCommit,),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (storage/levels.py)."""
-Query: TypeAlias = Get | List | ListDown | Watch | ChangesIn | LeaseOf | Fetch | ViewFetch | CloseView
-KvResult: TypeAlias = Changed | Found | Leased | Answered | Page | Changes | Fetched | Retry | Failed
+Query: TypeAlias = (
+    Get | List | ListDown | Watch | ChangesIn | LeaseOf | Fetch | ViewFetch | IndexFetch | Duplicates | CloseView
+)
+KvResult: TypeAlias = (
+    Changed | Found | Leased | Answered | Page | Changes | Fetched | Unindexed | Duplicated | Retry | Failed
+)
 
 encode = msgspec.msgpack.Encoder().encode
 # Not wrapped by `decoder`, since every server decodes every write. Callers have to catch all of UNDECODABLE.
@@ -373,6 +389,8 @@ def is_long(query: bytes) -> bool:
             for page in asked.pages:
                 rows += max(page[3], _FEW_KEYS)
             return rows > 8 * _FEW_KEYS
+        case Duplicates():
+            return True
         case List() | ListDown():
             return asked.limit > _FEW_KEYS
         case etcd.RangeFrom(request=request) if request.range_end:

@@ -13,14 +13,17 @@ from typing import Any, Final, get_args
 import msgspec
 
 from storage.kv import etcd_protocol as etcd
-from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, TimedCommit, ViewFetch
+from storage.kv.commit_protocol import CloseView, Commit, Duplicates, Fetch, Fetched, IndexFetch, TimedCommit, ViewFetch
 from storage.kv.commits import apply_commit, fetch
 from storage.kv.etcd_commands import EtcdKv
 from storage.kv.history import CHANGE_BYTES, SPARED_MS, KeyChange, KeyChanges
+from storage.kv.index_entries import MARK
+from storage.kv.indexes import Indexes
 from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
 from storage.kv.lease_rights import refusal
 from storage.kv.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
+from storage.kv.lookups import duplicates
 from storage.kv.nesting import DEPTH_MAX, may_be_too_deep
 from storage.kv.protocol import (
     LIST_BYTES_MAX,
@@ -108,6 +111,8 @@ class KeyValueStore(StateMachine):
             TimedCommit: self._commit,
             Fetch: self._fetch,
             ViewFetch: self._view_fetch,
+            IndexFetch: self._index_fetch,
+            Duplicates: lambda query: duplicates(self._keys, query),
             CloseView: self._close_view,
             Grant: self._grant,
             Renew: self._renew,
@@ -163,6 +168,8 @@ class KeyValueStore(StateMachine):
         if (changes := _changes_of(puts, first)) is None:
             return None
         revisions, keys, values = changes
+        if MARK in "".join(keys):
+            return None  # whether a new index is ready at once depends on the puts before it
         # A short command holds neither a long key nor a large value.
         if not (all(keys) if longest <= KEY_BYTES_MAX else surely_fit(keys, values, self._keys.value_bytes_max)):
             return None
@@ -177,12 +184,15 @@ class KeyValueStore(StateMachine):
         self._keys.has_wide_records = self._keys.finishes_steps = level >= 3
         self._keys.value_bytes_max = VALUE_BYTES_MAX if level >= 3 else OLD_VALUE_BYTES_MAX
         self._level = level
+        self._switch_indexes()
         self._shallow_bytes = DEPTH_MAX if level >= 3 else maxsize
         self._ended_keys_max = ENDED_KEYS_MAX if level >= 2 else maxsize
         self._answer_bytes_max = TXN_ANSWER_BYTES_MAX if level >= 2 else maxsize
 
     def advance(self, time_ms: int) -> None:
         """Set the log's time, and remove the keys of ended leases and of large deletes."""
+        if self._keys.indexes.building:
+            self._keys.indexes.step(self._keys.records, time_ms - self._keys.time_ms)
         self.time_ms = self._keys.time_ms = time_ms
         if time_ms // SPARED_MS + 1 != self._keys.history.period:  # saves a call for nearly every entry
             self._keys.history.advance(time_ms)
@@ -214,8 +224,8 @@ class KeyValueStore(StateMachine):
 
     @property
     def next_end_ms(self) -> int | None:
-        """When the next lease ends, by the log's time; now if a large delete has steps left."""
-        if self._keys.sweeps:
+        """When the next lease ends, by the log's time; now if a large delete or an index's build has steps left."""
+        if self._keys.sweeps or self._keys.indexes.building:
             return self.time_ms
         lease = self._keys.leases.next
         return None if lease is None else lease.ends_ms
@@ -258,6 +268,14 @@ class KeyValueStore(StateMachine):
         keys.finishes_steps |= self._keys.finishes_steps
         self._keys = self._etcd.keys = keys
         self.time_ms = keys.time_ms
+        if not keys.indexes.is_on:
+            self._switch_indexes()
+
+    def _switch_indexes(self) -> None:
+        if self._level < 4:
+            self._keys.indexes = Indexes()
+        elif not self._keys.indexes.is_on:
+            self._keys.indexes = Indexes.found_in(self._keys.records)
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
@@ -480,6 +498,9 @@ class KeyValueStore(StateMachine):
         revision = self._keys.revision if query.revision is None else query.revision
         view = self._keys.call_view(query.reader, revision)
         return self._fetch(query) if view is None else fetch(self._keys, query, view)
+
+    def _index_fetch(self, query: IndexFetch) -> KvResult:
+        return self._view_fetch(query) if query.reader else self._fetch(query)
 
     def _close_view(self, query: CloseView) -> KvResult:
         self._keys.history.call_views.close(query.reader)

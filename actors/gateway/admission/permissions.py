@@ -11,7 +11,7 @@ from typing import Final
 
 from actors.app import STORE
 from storage.kv import etcd_protocol as etcd
-from storage.kv.commit_protocol import CloseView, Commit, Fetch
+from storage.kv.commit_protocol import CloseView, Commit, Duplicates, Fetch
 from storage.kv.keys import ALL_KEYS, Span, key_bytes, key_text, shared_prefix, span_of
 from storage.kv.protocol import (
     Cas,
@@ -122,7 +122,7 @@ def keys_in(one: Command | Query | etcd.Command | etcd.Query | etcd.RangeWatch |
             return one.keys
         case List() | ListDown():
             return [one.prefix]
-        case Commit() | Fetch():
+        case Commit() | Fetch() | Duplicates():
             spans = ((key_bytes(start), key_bytes(end)) for start, end in one.named_spans)
             return [*one.named_keys, *(key_text(shared_prefix(span)) for span in spans)]
         case Grant() | Renew() | Revoke() | LeaseOf() | CloseView():

@@ -1,0 +1,141 @@
+"""Reads of indexes: the rows of a range of virtual keys at a revision, and the rows that share an entry.
+
+An index has only its present entries. Those of an earlier revision are a copy in which the changes since are undone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import groupby, islice
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from storage.kv.commit_protocol import Duplicated, Duplicates, Unindexed, Write
+from storage.kv.index_entries import index_of, tree_of
+from storage.kv.indexes import Index
+from storage.kv.keys import Span, key_bytes, key_text, prefix_span
+from storage.kv.keyspace import Keyspace
+from storage.kv.protocol import Failed
+from storage.kv.records import revision_of, value_of
+from storage.kv.sorted_map import SortedMap
+
+UNDONE_ROWS_MAX: Final = 4_096
+"""A lookup at an earlier revision is "compacted" if its table has had more changes since."""
+SEARCHED_ENTRIES_MAX: Final = 8_192
+"""How many entries one search for duplicates looks at."""
+GROUP_ROWS_MAX: Final = 100
+"""How many rows of one entry it names."""
+_NAMED_BYTES_MAX: Final = 1 << 20
+
+_frozen: Final[WeakKeyDictionary[SortedMap, dict[bytes, SortedMap]]] = WeakKeyDictionary()
+"""For each frozen view, the indexes that were read in it. They end with the view."""
+
+
+class Lookups:
+    """The indexes that one fetch reads, at its revision."""
+
+    def __init__(self, keys: Keyspace, revision: int, view: SortedMap | None) -> None:
+        self._keys, self._revision = keys, revision
+        self._entries: dict[bytes, SortedMap] = {} if view is None else _frozen.setdefault(view, {})
+        self._is_frozen = view is not None
+
+    def pairs(self, start: str, end: str, *, reverse: bool) -> Iterator[tuple[bytes, bytes]] | Unindexed | Failed:
+        """The virtual keys of a range in order, with the records of their rows."""
+        key = key_bytes(index_of(start))
+        if key not in self._entries:
+            index = _ready(self._keys, start)
+            if isinstance(index, Unindexed):
+                return index
+            entries = self._entries_then(index)
+            if entries is None:
+                now = self._keys.revision
+                return Failed("compacted", f"the index is not known as of revision {self._revision} any more", now)
+            self._entries[key] = entries
+        pairs = self._entries[key].pairs(*_span(key, start, end), reverse=reverse)
+        return ((key + b"/" + place, record) for place, record in pairs)
+
+    def _entries_then(self, index: Index) -> SortedMap | None:
+        keys, changes = self._keys, []
+        if self._revision < keys.history.floor:
+            return None
+        if self._revision < keys.revision:
+            changes = [*islice(keys.history.within(prefix_span(index.table), self._revision), UNDONE_ROWS_MAX + 1)]
+        if len(changes) > UNDONE_ROWS_MAX:
+            return None
+        entries = index.entries.copy() if changes or self._is_frozen else index.entries
+        for key, then in {change.key: change.before for change in reversed(changes)}.items():
+            if place := index.place_of_record(key, keys.records.get(key)):
+                entries.delete(place)
+            if then and (place := index.place_of_record(key, then)):
+                entries.put(place, then)
+        return entries
+
+
+def holds(keys: Keyspace, start: str, end: str, count: int, revision: int) -> bool:
+    """Whether a range of virtual keys has so many rows, none newer than the revision, in an index that is ready."""
+    index = keys.indexes.get(key_bytes(index_of(start)))
+    if index is None or index.next_row is not None:
+        return False
+    pairs = [*islice(index.entries.pairs(*_span(index.key, start, end)), abs(count) + 1)]
+    return len(pairs) == count and all(revision_of(record) <= revision for _, record in pairs)
+
+
+def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
+    """The virtual keys that these writes would add, change or remove."""
+    found = []
+    for text, write in writes.items():
+        if indexes := keys.indexes.of_row(key := key_bytes(text)):
+            record = keys.records.get(key)
+            trees = [tree_of(value) for value in (record and value_of(record), write) if isinstance(value, bytes)]
+            places = ((index, index.place(key, tree)) for index in indexes for tree in trees)
+            found += [key_text(index.key + b"/" + place) for index, place in places if place]
+    return found
+
+
+def duplicates(keys: Keyspace, query: Duplicates) -> Duplicated | Unindexed:
+    """The next rows that share an entry."""
+    index = _ready(keys, query.start)
+    if isinstance(index, Unindexed):
+        return index
+    groups: list[list[str]] = []
+    seen = size = 0
+    pairs = index.entries.pairs(*_span(index.key, query.start, query.end))
+    for entry, rows in groupby(_split(index, pairs), key=lambda one: one[0]):
+        if seen >= SEARCHED_ENTRIES_MAX or size >= _NAMED_BYTES_MAX:
+            return Duplicated(groups, key_text(index.key + b"/" + entry))
+        names = [name for _, name in islice(rows, GROUP_ROWS_MAX)]
+        seen += len(names)
+        if len(names) > 1:
+            groups.append([key_text(index.table + name) for name in names])
+            size += sum(map(len, groups[-1]))
+        if len(names) == GROUP_ROWS_MAX:  # there may be a million more
+            return Duplicated(groups, key_text(index.key + b"/" + prefix_span(entry)[1]))
+    return Duplicated(groups, "")
+
+
+def _split(index: Index, pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    """The entry and the row's name in each place."""
+    parts = len(index.definition.parts)
+    for place, _ in pairs:
+        name = place.split(b"#", parts)[-1]
+        yield place[: len(place) - len(name)], name
+
+
+def _ready(keys: Keyspace, start: str) -> Index | Unindexed:
+    name = index_of(start)
+    index = keys.indexes.get(key_bytes(name))
+    if index is None:
+        can_have = keys.indexes.is_on and keys.record(key_bytes(name)) is None
+        return Unindexed(name, "missing" if can_have else "unavailable")
+    if index.next_row is None:
+        return index
+    done, rows = keys.records.count(index.table, index.next_row), keys.records.count(*prefix_span(index.table))
+    return Unindexed(name, "building", done, rows)
+
+
+def _span(key: bytes, start: str, end: str) -> Span:
+    """The places of an index that lie in a range, which begins in that index."""
+    prefix, first, last = key + b"/", key_bytes(start), key_bytes(end)
+    if last.startswith(prefix):
+        return first[len(prefix) :], last[len(prefix) :]
+    return first[len(prefix) :], b"\xff" if last > prefix else b""

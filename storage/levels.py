@@ -48,6 +48,7 @@ NEW_AT: Final = {
         "queues that append after restored items",
         "final backups",
         "reservations of only the contested rows",
+        "indexes",
         "rows that expire",
     ),
 }

@@ -167,6 +167,13 @@ class TimedCommit(Commit, tag="commit_timed", array_like=True, frozen=True, forb
 
     expiries: dict[str, int] = {}
     """For keys that it writes: in how many milliseconds each ends; 0: never. Other keys keep their deadlines."""
+    lookups: list[tuple[str, str, int]] = []
+    """Ranges of virtual keys whose rows were read, each with their number. An empty one counts as one key."""
+
+    @property
+    def named_spans(self) -> list[Range]:
+        """The ranges that it needs a right to."""
+        return [*super().named_spans, *{guarded(start, end) for start, end, _ in self.lookups}]
 
 
 class Retry(Struct, tag="retry", array_like=True, frozen=True):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from bisect import bisect_left
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import accumulate, chain, islice
 from typing import Final
 
@@ -31,7 +31,7 @@ from storage.kv.commit_protocol import (
 from storage.kv.index_entries import is_lookup
 from storage.kv.keys import KEY_BYTES_MAX, Span, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
-from storage.kv.lookups import Lookups
+from storage.kv.lookups import Lookups, holds, touched
 from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.records import revision_of, rows_of, text_rows, value_of
 from storage.kv.reservations import Reservations, SpanReservations
@@ -78,10 +78,8 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | U
             pairs = lookups.pairs(start, end, reverse=reverse)
             if isinstance(pairs, Unindexed | Failed):
                 return pairs
-        elif view is None:
-            pairs = keys.page_pairs(span, revision, reverse=reverse)
         else:
-            pairs = view.pairs(*span, reverse=reverse)
+            pairs = _stored_pairs(keys, span, revision, view, reverse=reverse)
         page = [*islice(pairs, max(1, min(limit, room // _ROW_BYTES)))]
         size, has_more = _ROW_BYTES * len(page) + sum(map(len, chain.from_iterable(page))), any(islice(pairs, 1))
         if size > room:
@@ -90,6 +88,12 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | U
         answer.pages.append((text_rows(page), has_more))
         room -= size
     return answer
+
+
+def _stored_pairs(
+    keys: Keyspace, span: Span, revision: int, view: View | None, *, reverse: bool
+) -> Iterator[tuple[bytes, bytes]]:
+    return keys.page_pairs(span, revision, reverse=reverse) if view is None else view.pairs(*span, reverse=reverse)
 
 
 def _meets(request: Fetch | Commit, doomed: list[Span]) -> bool:
@@ -121,7 +125,8 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Ret
     }
     reservations = (Reservations if level >= 4 else SpanReservations)(keys, commit.ticket) if commit.ticket else None
     lost = _outdated(keys, commit)
-    if reservations and ((blocker := reservations.blocker(writes)) or lost):
+    written = [*writes, *touched(keys, writes)] if reservations and reservations.has_any else writes
+    if reservations and ((blocker := reservations.blocker(written)) or lost):
         if level >= 4 and not _can_validate(keys, commit):
             lost = _changed(keys, commit)  # no writer contests the other reads
         return Retry(reservations.book(lost, _reads(commit), blocker), is_blocked=blocker is not None)
@@ -215,7 +220,8 @@ def commit_error(commit: Commit) -> Failed | None:
     """Why the store refuses a commit, whatever its state; None if it does not."""
     if len(commit.writes) + len(commit.appends) > ROWS_WRITTEN_MAX:
         return _over_limit(frozen_texts.WRITE_ROWS_LIMIT.format(ROWS_WRITTEN_MAX))
-    if len(commit.present) + len(commit.absent) + sum(abs(scan[2]) for scan in commit.scans) > ROWS_READ_MAX:
+    rows = sum(abs(scan[2]) for scan in commit.scans) + sum(abs(one[2]) or 1 for one in _lookups(commit))
+    if len(commit.present) + len(commit.absent) + rows > ROWS_READ_MAX:
         return _over_limit(frozen_texts.READ_ROWS_LIMIT.format(ROWS_READ_MAX))
     if len(commit.scans) + len(commit.counts) > RANGES_MAX:
         return _over_limit(frozen_texts.READ_RANGES_LIMIT.format(RANGES_MAX))
@@ -231,7 +237,12 @@ def _over_limit(limit: str) -> Failed:
 
 
 def _reads(commit: Commit) -> list[Range]:
-    return [(key, key + "\0") for key in commit.present + commit.absent] + commit.named_spans
+    ranges = [one[:2] for one in commit.scans + commit.counts + _lookups(commit)]
+    return [(key, key + "\0") for key in commit.present + commit.absent] + ranges
+
+
+def _lookups(commit: Commit) -> list[tuple[str, str, int]]:
+    return commit.lookups if isinstance(commit, TimedCommit) else []
 
 
 def _outdated(keys: Keyspace, commit: Commit) -> list[Range]:
@@ -253,6 +264,7 @@ def _changed(keys: Keyspace, commit: Commit) -> list[Range]:
         pairs = [*islice(records.pairs(key_bytes(start), key_bytes(end)), abs(count) + 1)]
         if len(pairs) != count or any(revision_of(record) > revision for _, record in pairs):
             lost.append((start, end))
+    lost += [one[:2] for one in _lookups(commit) if not holds(keys, *one, revision)]
     for start, end, count in commit.counts:
         if records.count(key_bytes(start), key_bytes(end)) != count:
             lost.append((start, end))

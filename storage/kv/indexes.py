@@ -17,6 +17,7 @@ from storage.kv.index_entries import MARK, Definition, definition_in, table_of, 
 from storage.kv.keys import prefix_span
 from storage.kv.records import value_of
 from storage.kv.sorted_map import SortedMap
+from storage.kv.timers import RecordMap
 
 INDEXES_MAX: Final = 16
 """Of one table. A further definition waits until one of them is deleted."""
@@ -50,7 +51,7 @@ class Index:
         self.key = key
         self.table = table
         self.definition = definition
-        self.entries = SortedMap()
+        self.entries = RecordMap()
         """Each entry with its row's name, and the row's record. The record is the store's object, and no copy."""
         self.next_row: bytes | None = table
         """All rows before this key have their entries; None once all rows have."""
@@ -207,7 +208,7 @@ class Indexes:
             if next_row is None:
                 del made.building[key]
             places = dict(_places(index, records.pairs(table, next_row or prefix_span(table)[1])))
-            index.entries = SortedMap.of_sorted((place, places[place]) for place in _sorted_gently([*places]))
+            index.entries = RecordMap.of_sorted((place, places[place]) for place in _sorted_gently([*places]))
             index.size = _ENTRY_BYTES * len(places) + sum(map(len, places))
             made.size += index.size
         return made

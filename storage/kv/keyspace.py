@@ -94,6 +94,11 @@ class Keyspace:
         return self.loaded_bytes + self.history.grown
 
     @property
+    def charged_bytes(self) -> int:
+        """What counts towards the quota: the size, and the entries of indexes."""
+        return self.size + self.indexes.size
+
+    @property
     def snapshot_bytes(self) -> int:
         """About how many bytes of keys, records and history a snapshot would have."""
         return self.size + sum(block.size for block in self.history.frozen(self.size)[1] if self.finishes_steps)

@@ -17,7 +17,7 @@ from storage.kv.keys import Span, key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import Failed
 from storage.kv.records import revision_of, value_of
-from storage.kv.sorted_map import SortedMap
+from storage.kv.timers import View, view_of
 
 UNDONE_ROWS_MAX: Final = 4_096
 """A lookup at an earlier revision is "compacted" if its table has had more changes since."""
@@ -27,16 +27,16 @@ GROUP_ROWS_MAX: Final = 100
 """How many rows of one entry it names."""
 _NAMED_BYTES_MAX: Final = 1 << 20
 
-_frozen: Final[WeakKeyDictionary[SortedMap, dict[bytes, SortedMap]]] = WeakKeyDictionary()
+_frozen: Final[WeakKeyDictionary[View, dict[bytes, View]]] = WeakKeyDictionary()
 """For each frozen view, the indexes that were read in it. They end with the view."""
 
 
 class Lookups:
     """The indexes that one fetch reads, at its revision."""
 
-    def __init__(self, keys: Keyspace, revision: int, view: SortedMap | None) -> None:
+    def __init__(self, keys: Keyspace, revision: int, view: View | None) -> None:
         self._keys, self._revision = keys, revision
-        self._entries: dict[bytes, SortedMap] = {} if view is None else _frozen.setdefault(view, {})
+        self._entries: dict[bytes, View] = {} if view is None else _frozen.setdefault(view, {})
         self._is_frozen = view is not None
 
     def pairs(self, start: str, end: str, *, reverse: bool) -> Iterator[tuple[bytes, bytes]] | Unindexed | Failed:
@@ -54,7 +54,7 @@ class Lookups:
         pairs = self._entries[key].pairs(*_span(key, start, end), reverse=reverse)
         return ((key + b"/" + place, record) for place, record in pairs)
 
-    def _entries_then(self, index: Index) -> SortedMap | None:
+    def _entries_then(self, index: Index) -> View | None:
         keys, changes = self._keys, []
         if self._revision < keys.history.floor:
             return None
@@ -68,7 +68,7 @@ class Lookups:
                 entries.delete(place)
             if then and (place := index.place_of_record(key, then)):
                 entries.put(place, then)
-        return entries
+        return view_of(entries, keys.cuts.at(self._revision) if self._revision < keys.revision else keys.overdue_ms)
 
 
 def holds(keys: Keyspace, start: str, end: str, count: int, revision: int) -> bool:
@@ -76,14 +76,14 @@ def holds(keys: Keyspace, start: str, end: str, count: int, revision: int) -> bo
     index = keys.indexes.get(key_bytes(index_of(start)))
     if index is None or index.next_row is not None:
         return False
-    pairs = [*islice(index.entries.pairs(*_span(index.key, start, end)), abs(count) + 1)]
+    pairs = [*islice(view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end)), abs(count) + 1)]
     return len(pairs) == count and all(revision_of(record) <= revision for _, record in pairs)
 
 
 def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
     """The virtual keys that these writes would add, change or remove."""
     found = []
-    for text, write in writes.items():
+    for text, write in writes.items() if keys.indexes.of_table else ():
         if indexes := keys.indexes.of_row(key := key_bytes(text)):
             record = keys.records.get(key)
             trees = [tree_of(value) for value in (record and value_of(record), write) if isinstance(value, bytes)]
@@ -99,7 +99,7 @@ def duplicates(keys: Keyspace, query: Duplicates) -> Duplicated | Unindexed:
         return index
     groups: list[list[str]] = []
     seen = size = 0
-    pairs = index.entries.pairs(*_span(index.key, query.start, query.end))
+    pairs = view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, query.start, query.end))
     for entry, rows in groupby(_split(index, pairs), key=lambda one: one[0]):
         if seen >= SEARCHED_ENTRIES_MAX or size >= _NAMED_BYTES_MAX:
             return Duplicated(groups, key_text(index.key + b"/" + entry))

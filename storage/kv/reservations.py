@@ -111,6 +111,11 @@ class SpanReservations:
             queue = cls._decoder.decode(value)
         return queue
 
+    @property
+    def has_any(self) -> bool:
+        """Whether the queue has a reservation."""
+        return bool(self._queue)
+
     def blocker(self, written: Collection[str]) -> SpanReservation | None:
         """An earlier reservation that has begun and claims one of these keys."""
         for one in self._queue:

@@ -11,7 +11,8 @@ Layout:
 
 That is QKV4. Level 3 writes QKV5, which has blocks in place of single changes (history_snapshot.py). Its rest has that
 of QKV4, the deletes in progress, the history's floor and tombstones, and the owners of leases.
-QKV6 is QKV5 with the wall time and its past (timers.py) in the rest. A store writes it once it has a wall time.
+QKV6 is QKV5 with the wall time and its past (timers.py) in the rest, and how far each index is built (indexes.py). A
+store writes it once it has a wall time or an index.
 Level 1 (storage/levels.py) writes QKV3, which has each key as its text (keys.py), and no compaction.
 """
 
@@ -28,6 +29,7 @@ from storage.errors import BadSnapshotError
 from storage.kv.history import History, KeyChange, block_of
 from storage.kv.history_block import Block
 from storage.kv.history_snapshot import FrozenHistory, read_blocks
+from storage.kv.indexes import Indexes, IndexRow
 from storage.kv.keys import all_key_bytes, key_bytes, key_text
 from storage.kv.keyspace import Keyspace, Sweep
 from storage.kv.leases import LeaseRow, Leases, OwnerRow
@@ -47,7 +49,7 @@ _REST = Struct(">I")
 
 _Rest = tuple[int, int, list[LeaseRow], int]
 _ThirdRest = tuple[_Rest, list[Sweep], tuple[int, Tombstones] | None, list[OwnerRow]]
-_Times = tuple[int, int, list[tuple[int, int]]]
+_Times = tuple[int, int, list[tuple[int, int]], list[IndexRow]]
 _FirstRest = tuple[int, int, list[tuple[int, int, int, list[str]]]]
 
 _decode_rest: Decode[_Rest] = decoder(_Rest)
@@ -65,15 +67,15 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
     rest = keys.time_ms, keys.leases.last_id, keys.leases.rows(), keys.compacted
     if keys.finishes_steps:
         past = FrozenHistory(keys.history if with_history else History(), keys.size)
-        header = _HEADER.pack(
-            _TIMED_MAGIC if keys.wall_ms else _THIRD_MAGIC, keys.revision, len(keys.records), len(past)
-        )
+        indexes = keys.indexes.rows()
+        is_timed = bool(keys.wall_ms or indexes)
+        header = _HEADER.pack(_TIMED_MAGIC if is_timed else _THIRD_MAGIC, keys.revision, len(keys.records), len(past))
         sweeps, owners = [*keys.sweeps], keys.leases.owner_rows()
-        times = keys.wall_ms, keys.overdue_ms, [*keys.cuts.rows] if with_history else []
+        times = keys.wall_ms, keys.overdue_ms, [*keys.cuts.rows] if with_history else [], indexes
 
         def whole_rest() -> object:
             third = rest, sweeps, (past.floor, past.tombstones), owners
-            return (third, times) if times[0] else third
+            return (third, times) if is_timed else third
 
         return chunks_of(_pieces(header, records, past.pieces(), whole_rest))
     changes = keys.history.tail() if with_history else []
@@ -111,9 +113,11 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     stream.check("the snapshot")
     if not stream.is_at_end():
         raise BadSnapshotError("there is more behind the end of the snapshot")
-    third, (keys.wall_ms, keys.overdue_ms, cuts) = _rest(rest, magic)
+    third, (keys.wall_ms, keys.overdue_ms, cuts, indexes) = _rest(rest, magic)
     (keys.time_ms, last_id, rows, keys.compacted), keys.sweeps, beginning, owners = third
     keys.cuts = Cuts(cuts)
+    if magic == _TIMED_MAGIC:
+        keys.indexes = Indexes.loaded(keys.records, indexes)
     keys.history = History(blocks[0].revisions[0] - 1 if blocks else revision, blocks)
     if beginning:
         keys.history.floor, keys.history.tombstones = beginning
@@ -168,7 +172,7 @@ def _first_records(pairs: Iterator[tuple[bytes, bytes]]) -> tuple[RecordMap, boo
 
 
 def _rest(encoded: bytes, magic: bytes) -> tuple[_ThirdRest, _Times]:
-    timeless: _Times = 0, 0, []
+    timeless: _Times = 0, 0, [], []
     try:
         if magic == _TIMED_MAGIC:
             return _decode_timed_rest(encoded)

@@ -207,6 +207,8 @@ class SessionMachine(StateMachine):
         self._inner = inner
         self._timed = inner if isinstance(inner, Timed) else None
         self._weighing = inner if isinstance(inner, Weighing) else None
+        self.any_store = inner if isinstance(inner, KeyValueStore) else None
+        """The application's state machine, if it is the key-value store or a subclass."""
         # Not a subclass: its own `apply` has to see every command.
         self._store = inner if type(inner) is KeyValueStore else None
 
@@ -234,6 +236,13 @@ class SessionMachine(StateMachine):
                     raise
                 # Otherwise this entry would stop every server for ever.
                 _log.exception("the state machine's advance failed")
+
+    def advance_wall(self, wall_ms: int) -> None:
+        """Set the wall time of a key-value store. No other state machine has one."""
+        if self.any_store is not None:
+            if not self.is_used:
+                self._note_use()
+            self.any_store.advance_wall(wall_ms)
 
     @property
     def next_end_ms(self) -> int | None:

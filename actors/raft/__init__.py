@@ -1,6 +1,7 @@
 """Consensus: Raft among the actors of a server. Imports run downwards: these files, then apply/, then core/.
 
 - actor.py: the actor; turn.py: what it does after each batch of messages
+- wall_clock.py: real time in the log, by which keys expire
 - proposals.py: what clients propose
 - disk.py: the log's way to the disk
 - snapshot_tasks.py: making, restoring and sending snapshots beside the turns

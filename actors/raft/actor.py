@@ -71,6 +71,7 @@ from actors.raft.restoring import NOT_RESTORED, Restoring
 from actors.raft.snapshot_tasks import ChunkSender, Preloader, SnapshotMaker, SnapshotRestorer
 from actors.raft.status import raft_status, raft_view
 from actors.raft.turn import NEWS_S, LogClock, Sleeps, Turn, answer_local
+from actors.raft.wall_clock import WallClock
 from actors.runtime.actor import Actor, Context, Ref, Sender, StartAnew, Timer, handles
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import (
@@ -129,6 +130,7 @@ class RaftActor(Actor):
     _chunks: ChunkSender
     _turn: Turn
     _comparison: Comparison
+    _wall_clock: WallClock
     _log_clock: LogClock
     _proposals: Proposals
     _loading: Loading | None
@@ -224,7 +226,8 @@ class RaftActor(Actor):
         self._loading = Loading(self._core, self._applier, now)
         self.context.after(self._loading.patience_s + TIMER_SLACK_S, Continue())
         self._restoring = Restoring(self._core, self._applier, self.context.reply, has_target=self._has_target)
-        self._log_clock = LogClock(self._core, self._applier)
+        self._wall_clock = WallClock(self._core, self._applier, lambda: time.time_ns() // 1_000_000)
+        self._log_clock = LogClock(self._core, self._applier, self._wall_clock)
         repeats = Repeats(self._core, self._applier)
         self._proposals = Proposals(self._core, self._applier, self._log_clock, repeats, self.context.now)
         self._turn = Turn(
@@ -270,6 +273,8 @@ class RaftActor(Actor):
         deadline = core.next_deadline()
         if self._applier.next_end_ms is not None:
             deadline = min(deadline, self._log_clock.next_deadline(self.context.now()))
+        if self._applier.has_deadlines:
+            deadline = min(deadline, self._log_clock.next_expiry(self.context.now()))
         if deadline < self._armed_for:
             self._arm(deadline)
 
@@ -381,6 +386,7 @@ class RaftActor(Actor):
     def _on_tick(self, msg: Tick, sender: Sender) -> None:
         self._armed_for = inf
         self._sleeps.look()
+        self._wall_clock.look(self.context.now())
         self._core.tick(self.context.now())
         if not self._restorer.is_under_way:
             self._snapshots.tick()
@@ -449,7 +455,7 @@ class RaftActor(Actor):
         keys = self._keyspace()
         status = raft_status(self._core, self._applier, self._disk) | (self._quota.report(keys) if keys else {})
         warnings = [*self._snapshots.warnings(), *self._replays.warnings(self.context.now())]
-        status["warnings"] = [*status.get("warnings", ()), *warnings]
+        status["warnings"] = [*status.get("warnings", ()), *warnings, *self._wall_clock.warnings()]
         evidence = [*filter(os.path.exists, self._evidence)]
         status |= self._comparison.status() | {"evidence": evidence}
         status["warnings"] += [f"a store that differed is kept in {one}: remove it once examined" for one in evidence]

@@ -168,7 +168,8 @@ class Proposals:
     """Packs commands into entries and has them appended, or refuses them.
 
     A leader proposes an entry of its own, without commands, when something in the state machine ends by time: that
-    entry advances the log's time (turn.py). ``now`` tells the time, in seconds of the core's clock.
+    entry advances the log's time (turn.py) and the wall time (wall_clock.py). ``now`` tells the time, in seconds of the
+    core's clock.
     """
 
     def __init__(
@@ -191,6 +192,8 @@ class Proposals:
         """Append what waits, or refuse it. Each command is answered by its key once its outcome is known."""
         if self._applier.next_end_ms is not None and self._log_clock.tick(self._now()):
             self._core.propose(self._now(), self._log_clock.entry(self._now(), []))
+        if self._applier.has_deadlines and self._log_clock.next_expiry(now := self._now()) <= now:
+            self._core.propose(now, self._log_clock.entry(now, []))
         if not self.waiting or self._core.changes.awaits_first_level:
             return
         state = self._core.state

@@ -14,6 +14,7 @@ from actors.raft.core.core import RaftCore
 from actors.raft.core.entries import encode_commands, time_of
 from actors.raft.core.journal import FRESH_ANCHOR_INDEX
 from actors.raft.core.messages import Read, SnapshotChunk
+from actors.raft.wall_clock import WallClock
 from storage.disk.raft_messages import RaftWrite
 from transport.protocol import ATTESTED, LINEARIZABLE, LOCAL, Attestation, encode_attestation
 
@@ -55,7 +56,7 @@ def answer_local(read: Read, core: RaftCore, applier: Applier, *, differs: bool 
 def _attest(query: Query, core: RaftCore, applier: Applier) -> None:
     """Answer with this server's term. A leader adds its voters and what its state is at the present commit index."""
     state = core.state
-    if core.leader.is_established and not state.configuration.seal:
+    if core.leader.is_established and not state.configuration.seal and core.reads.present_index() is not None:
         attestation = Attestation(state.self_id, state.engine.term, sorted(state.configuration.voters))
         applier.read_at(state.engine.commit, query, encode_attestation(attestation))
     else:
@@ -122,9 +123,10 @@ class LogClock:
     entry is overdue, or the next one is.
     """
 
-    def __init__(self, core: RaftCore, applier: Applier) -> None:
+    def __init__(self, core: RaftCore, applier: Applier, wall_clock: WallClock | None = None) -> None:
         self._core = core
         self._applier = applier
+        self._wall_clock = wall_clock
         self._term = -1
         self._base_ms = 0
         self._since = 0.0
@@ -156,7 +158,11 @@ class LogClock:
         self._stamped_at = now
         if self._stalls_at == inf:
             self._stalls_at = now + STALLED_S
-        return encode_commands(commands, now_ms)
+        return encode_commands(commands, now_ms, 0 if self._wall_clock is None else self._wall_clock.stamp(now))
+
+    def next_expiry(self, now: float) -> float:
+        """When an entry is due for keys with a deadline in real time; infinity for never."""
+        return inf if self._wall_clock is None or not self.is_known else self._wall_clock.next_entry_at(now)
 
     def tick(self, now: float) -> bool:
         """Call this each turn while something is to expire.  Returns whether an entry must advance the log's time."""
@@ -290,6 +296,10 @@ class Turn:
         has_entries = core.applied_index < state.engine.commit and not state.quarantine.why
         if not self.applies_later and (has_entries or core.restore is not None):
             self.apply()
+            if core.reads.is_held:
+                core.reads.flush()
+                if state.outbox.waits_for <= state.journal.written_sequence:
+                    self.send(core.take_messages())
         self.answer()
 
     def _next_write(self) -> RaftWrite | None:

@@ -161,7 +161,7 @@ class Keyspace:
     def advance_wall(self, wall_ms: int) -> None:
         """Set the wall time, and take a step in removing the overdue keys."""
         self.wall_ms = wall_ms = max(wall_ms, self.overdue_ms)
-        first = self.records.next_deadline()
+        first = self.records.next_deadline() if self.records.timed_count else None
         if first is not None and first <= wall_ms:
             self._expire_all(self.records.due(wall_ms, EXPIRED_KEYS_MAX))
             self._note_overdue()

@@ -40,6 +40,8 @@ class RecordMap(SortedMap):
 
     def __init__(self) -> None:
         super().__init__()
+        self.timed_count = 0
+        """How many keys have a deadline."""
         self._deadlines = [_NO_DEADLINES]
         """The deadlines in each block, rising. An array is replaced and never changed, since copies share it."""
         self._orders = SortedMap(), SortedMap()
@@ -55,11 +57,6 @@ class RecordMap(SortedMap):
         first, second = (sorted(places) for places in made._take_new_blocks())
         made._orders = SortedMap.of_sorted(zip(first, repeat(b""))), SortedMap.of_sorted(zip(second, repeat(b"")))
         return made
-
-    @property
-    def timed_count(self) -> int:
-        """How many keys have a deadline."""
-        return sum(map(len, self._orders))
 
     def put(self, key: bytes, value: bytes) -> bytes | None:
         """Set the record of a key; returns the one before."""
@@ -87,6 +84,7 @@ class RecordMap(SortedMap):
     def copy(self) -> Self:
         """A map with the same records, which shares the blocks."""
         made = super().copy()
+        made.timed_count = self.timed_count
         made._deadlines, made._orders = [*self._deadlines], (self._orders[0].copy(), self._orders[1].copy())
         return made
 
@@ -123,6 +121,7 @@ class RecordMap(SortedMap):
             return
         number, order = bisect_right(self._firsts, key) - 1, self._orders[not moves(key)]
         deadlines = self._deadlines[number] = self._deadlines[number][:]
+        self.timed_count += bool(new) - bool(old)
         if old:
             del deadlines[bisect_left(deadlines, old)]
             order.delete(_place(old, key))
@@ -141,6 +140,7 @@ class RecordMap(SortedMap):
         places: tuple[list[bytes], list[bytes]] = [], []
         for block in self._blocks[len(self._deadlines) :]:
             self._deadlines.append(_deadlines_of(block))
+            self.timed_count += len(self._deadlines[-1])
             for key, record in block.items() if self._deadlines[-1] else ():
                 if deadline := deadline_of(record):
                     places[not moves(key)].append(_place(deadline, key))

@@ -26,6 +26,7 @@ from actors.raft.core.witnesses import label
 from actors.raft.proposals import Proposals, Repeats
 from actors.raft.snapshot_tasks import TAIL_BYTES_MAX
 from actors.raft.turn import LogClock, Turn
+from actors.raft.wall_clock import WallClock
 from storage.digests import compared_state_of
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
@@ -101,6 +102,9 @@ class SimServer:
     """What the state machine did since the last look."""
     applier: Applier = field(init=False)
     log_clock: LogClock = field(init=False)
+    wall_clock: WallClock = field(init=False)
+    wall_offset_ms: int = field(init=False, default=1_800_000_000_000)
+    """What its wall clock shows when its own clock shows 0. A test makes it jump."""
     conduct: Conduct = field(init=False)
     """Watches over the single steps of the core that is running, for who drives it through this."""
     submit: Callable[[RaftWrite], None] = field(init=False)
@@ -195,6 +199,10 @@ class SimServer:
         """What its own clock shows."""
         return self.offset_s + self.rate * now
 
+    def wall_ms(self) -> int:
+        """What its wall clock showed at the last event."""
+        return self.wall_offset_ms + int(1000 * max(self.core.state.now, self._proposes_at))
+
     def start(self, now: float, seed: int, loaded: RaftLoaded | None = None, incarnation: int = 1) -> None:
         """Begin with what the disk holds and nothing else."""
         self.incarnation += 1
@@ -208,7 +216,8 @@ class SimServer:
         clock = self.clock(now)
         self.running = RaftCore(self.id, loaded, self.timing, random.Random(seed), clock, self.known_level, incarnation)
         self.conduct = Conduct(self.running)
-        self.log_clock = LogClock(self.running, self.applier)
+        self.wall_clock = WallClock(self.running, self.applier, self.wall_ms)
+        self.log_clock = LogClock(self.running, self.applier, self.wall_clock)
         self.proposing = Proposals(
             self.running,
             self.applier,
@@ -297,7 +306,8 @@ class SimServer:
 
     def next_deadline(self, now: float) -> float:
         """When it has to have a turn at the latest, by its own clock."""
-        return min(self.core.next_deadline(), self.log_clock.next_deadline(self.clock(now)))
+        own = self.clock(now)
+        return min(self.core.next_deadline(), self.log_clock.next_deadline(own), self.log_clock.next_expiry(own))
 
     def turn(self, now: float, entries_max: int) -> list[tuple[str, object]]:
         """Draw the consequences of the events so far; returns the messages that leave."""

@@ -25,11 +25,19 @@ from zlib import crc32
 from actors.raft.apply.replays import Place, StateLostError
 from actors.raft.apply.revokes import Revokes
 from actors.raft.core.configuration import Beginning, decode_beginning
-from actors.raft.core.entries import CONFIGURATION, ForeignEntryError, configuration_of, decode_commands, time_of
+from actors.raft.core.entries import (
+    CONFIGURATION,
+    ForeignEntryError,
+    configuration_of,
+    decode_commands,
+    time_of,
+    wall_of,
+)
 from storage.digests import ResultChecksums, compared_result
 from storage.disk.log_table import Entry
 from storage.envelope import is_long_read
 from storage.kv.protocol import asks_much
+from storage.kv.store import KeyValueStore
 from storage.sessions import CommandError, SessionMachine
 from storage.state_machine import Levelled, Remembering, StateMachine, Timed, Weighing, machine_error_text
 from transport.protocol import Numbers
@@ -133,7 +141,7 @@ class Applier:
         while self._pending and self._pending[0][0] <= index:
             self._resolve(self._pending.popleft()[2], UNKNOWN)
         self.next_end_ms = None if self._timed is None else self._timed.next_end_ms
-        self.applied = index
+        self.applied = self.timed_index = index
         self.bytes_since_snapshot = 0
         self._answer_copies()
         self._answer_reads()
@@ -155,6 +163,8 @@ class Applier:
                 self.checksums.add(checksum)
                 if self._timed is not None:
                     self.next_end_ms = self._timed.next_end_ms
+                if self._sessions is not None:
+                    self._look_at_store(index)
             except BaseException as error:
                 # Also at an exit or an interrupt: the program may yet stop its node, which makes a snapshot.
                 self._use(_DROPPED)
@@ -234,6 +244,19 @@ class Applier:
         self._timed = machine if isinstance(machine, Timed) else None
         self._remembering = machine if isinstance(machine, Remembering) else None
         self._weighing = machine if isinstance(machine, Weighing) else None
+        self._sessions = machine if isinstance(machine, SessionMachine) else None
+        self.has_deadlines = False
+        """Whether a key of the store has a deadline in real time."""
+        self.timed_index = 0
+        """The last applied entry before or after which one had."""
+        self._look_at_store(0)
+
+    def _look_at_store(self, index: int) -> None:
+        # A restore may have put another store in its place.
+        self.store: KeyValueStore | None = None if self._sessions is None else self._sessions.any_store
+        has_deadlines = self.store is not None and self.store.keyspace.records.timed_count > 0
+        if has_deadlines or self.has_deadlines:
+            self.has_deadlines, self.timed_index = has_deadlines, index
 
     def _read(self, query: Query, attestation: bytes) -> None:
         if self.holds_reads:
@@ -273,6 +296,8 @@ class Applier:
         time_ms = time_of(data)
         if time_ms is not None and self._timed is not None and time_ms > self._timed.time_ms:
             self._timed.advance(time_ms)
+        if self._sessions is not None and (wall_ms := wall_of(data)):
+            self._sessions.advance_wall(wall_ms)
         if data.startswith(CONFIGURATION):
             self._configure(decode_beginning(configuration_of(data)))
         try:

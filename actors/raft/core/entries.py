@@ -28,8 +28,11 @@ CONFIGURATION: Final = b"\x10"
 """The first byte of an entry that changes the configuration."""
 
 _COMMANDS: Final = b"\x00"
+_STAMPED: Final = b"\x20"
+"""Commands with the leader's wall time after the log's time; from level 4 on."""
 _TIME_BYTES: Final = 8
 _COMMANDS_FROM: Final = 1 + _TIME_BYTES
+_STAMPED_FROM: Final = _COMMANDS_FROM + _TIME_BYTES
 _decode_batch = decoder(list[bytes])
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -53,14 +56,21 @@ def check_size(data: bytes) -> None:
         raise EntryTooLargeError(f"an entry of {len(data)} bytes is more than {ENTRY_BYTES_MAX}")
 
 
-def encode_commands(commands: Sequence[bytes], time_ms: int = 0) -> bytes:
-    """Pack a batch of commands into one entry, with the log's time (actors/raft/turn.py)."""
+def encode_commands(commands: Sequence[bytes], time_ms: int = 0, wall_ms: int = 0) -> bytes:
+    """Pack a batch of commands into one entry, with the log's time (turn.py) and any wall time (wall_clock.py)."""
+    if wall_ms:
+        return _STAMPED + (time_ms << 8 * _TIME_BYTES | wall_ms).to_bytes(2 * _TIME_BYTES, "big") + _encode(commands)
     return _COMMANDS + time_ms.to_bytes(_TIME_BYTES, "big") + _encode(commands)
 
 
 def time_of(data: bytes) -> int | None:
     """The log's time in an entry of commands, None in another one."""
-    return int.from_bytes(data[1:_COMMANDS_FROM], "big") if data[:1] == _COMMANDS else None
+    return int.from_bytes(data[1:_COMMANDS_FROM], "big") if data[:1] in (_STAMPED, _COMMANDS) else None
+
+
+def wall_of(data: bytes) -> int:
+    """The wall time in an entry, in milliseconds since 1970; 0 if it has none."""
+    return int.from_bytes(data[_COMMANDS_FROM:_STAMPED_FROM], "big") if data[:1] == _STAMPED else 0
 
 
 def encode_configuration(configuration: bytes) -> bytes:
@@ -81,9 +91,9 @@ def configuration_of(data: bytes) -> bytes:
 def decode_commands(data: bytes) -> list[bytes]:
     """The commands of an entry, in order; none for a no-op or a configuration. Raises ForeignEntryError."""
     kind = data[:1]
-    if kind == _COMMANDS:
+    if kind in (_STAMPED, _COMMANDS):
         try:
-            return _decode_batch(memoryview(data)[_COMMANDS_FROM:])
+            return _decode_batch(memoryview(data)[_STAMPED_FROM if kind == _STAMPED else _COMMANDS_FROM :])
         except ValueError as error:
             raise ForeignEntryError(f"an entry's commands do not decode: {error}") from None
     if kind in (NO_OP, CONFIGURATION):

@@ -15,9 +15,12 @@ actor answers it from the state machine once that index is applied. Rules:
    that follower and the leader are a majority of the voters, the request needs no round.
 7. A local read gets no index: a commit validates it, by revisions. That cannot tell a wrong value from the right one,
    so only a copy that nothing speaks against serves such reads. A copy that is far behind would only lose commits.
+8. A read whose round is answered is held while the state may show a key that was due when it came (../wall_clock.py).
 """
 
+from collections.abc import Callable
 from math import inf
+from typing import Protocol
 
 from attrs import define, field
 
@@ -28,6 +31,16 @@ from actors.raft.core.state import RaftState
 
 WAITING_MAX = 100_000
 ASK_ALL_AFTER_HEARTBEATS = 0.1
+
+
+class Clock(Protocol):
+    """What knows the deadlines of the state machine (rule 8)."""
+
+    wall_ms: Callable[[], int]
+    """Tells this server's wall time."""
+
+    def read_index(self, commit: int, came_ms: int) -> int | None:
+        """The index for reads that came at this wall time and commit index; None while they have to wait."""
 
 
 @define
@@ -50,6 +63,7 @@ class _Round:
     reads: _Waiting
     ask_all_at: float
     """When to stop relying on the bare majority that was asked."""
+    began_ms: int
 
 
 @define
@@ -74,6 +88,9 @@ class Reads:
         self._last_request = int(state.rng.uniform(0, 2**52))
         self.are_waiting = False
         """Whether ``flush`` may have something to do."""
+        self.clock: Clock | None = None
+        self.is_held = False
+        """Whether a round is answered, and waits for what is applied (rule 8)."""
         self.deadline = inf
         """When ``tick`` has something to do, at the earliest."""
         self.ready: list[tuple[int, list[int]]] = []
@@ -110,11 +127,16 @@ class Reads:
             self._refuse([(peer, request.request)])
             return
         self._leader.hurry(peer)
-        if self._needs_no_round(peer):
-            state.outbox.send(peer, ReadIndexReply(state.engine.term, request.request, state.engine.commit))
+        if self._needs_no_round(peer) and (index := self.present_index()) is not None:
+            state.outbox.send(peer, ReadIndexReply(state.engine.term, request.request, index))
         elif len(self._new.asked) < WAITING_MAX:
             self._new.asked.append((peer, request.request))
             self.are_waiting = True
+
+    def present_index(self) -> int | None:
+        """A leader's index for a read that comes now and is confirmed otherwise; None if it would have to wait."""
+        commit = self._state.engine.commit
+        return commit if self.clock is None else self.clock.read_index(commit, self.clock.wall_ms())
 
     def _needs_no_round(self, peer: str) -> bool:
         """Whether a peer's request in this leader's term confirms its reads (rule 6)."""
@@ -143,7 +165,8 @@ class Reads:
             if self._new and self._round is None and self._leader.is_established:
                 reads, self._new = self._new, _Waiting()
                 ask_all_at = self._state.now + ASK_ALL_AFTER_HEARTBEATS * self._state.timing.heartbeat_s
-                self._round = _Round(self._leader.confirm(), self._state.engine.commit, reads, ask_all_at)
+                began_ms = 0 if self.clock is None else self.clock.wall_ms()
+                self._round = _Round(self._leader.confirm(), self._state.engine.commit, reads, ask_all_at, began_ms)
                 self.deadline = ask_all_at
                 self._finish_round()
         elif self._new.tokens:
@@ -171,22 +194,26 @@ class Reads:
             self._refuse(reads.asked)
         for remote in self._remote.values():
             self.failed.extend(remote.tokens)
-        self._new, self._round = _Waiting(), None
+        self._new, self._round, self.is_held = _Waiting(), None, False
         self._remote.clear()
 
     def _finish_round(self) -> None:
         done = self._round
         if done is None or not self._state.is_quorum(self._leader.acked(done.number)):
             return
+        index = done.index if self.clock is None else self.clock.read_index(done.index, done.began_ms)
+        self.is_held = index is None and not self._state.configuration.seal
+        if self.is_held:
+            return
         self._round = None
-        if self._state.configuration.seal:
+        if index is None or self._state.configuration.seal:
             self.failed.extend(done.reads.tokens)
             self._refuse(done.reads.asked)
             return
         if done.reads.tokens:
-            self.ready.append((done.index, done.reads.tokens))
+            self.ready.append((index, done.reads.tokens))
         for peer, request in done.reads.asked:
-            self._state.outbox.send(peer, ReadIndexReply(self._state.engine.term, request, done.index))
+            self._state.outbox.send(peer, ReadIndexReply(self._state.engine.term, request, index))
 
     def _ask_leader(self) -> None:
         tokens, self._new.tokens = self._new.tokens, []

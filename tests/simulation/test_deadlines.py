@@ -1,0 +1,234 @@
+"""No linearizable read shows a key after its deadline, whatever happens to the leader and to the clocks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import count
+from math import inf
+from unittest import mock
+
+import pytest
+from attrs import evolve
+
+from actors.raft.core.entries import wall_of
+from actors.raft.core.messages import Propose, Read
+from actors.raft.wall_clock import WallClock
+from storage.envelope import RAW
+from storage.kv import keyspace
+from storage.kv.commit_protocol import TimedCommit
+from storage.kv.protocol import Found, decode_result, encode, get
+from tests.simulation.agreement import why_not_agreed, why_not_the_same
+from tests.simulation.guarded import GuardedProcess
+from tests.simulation.simulation import Simulation
+from tests.simulation.weather import CALM, Weather
+from transport.protocol import ATTESTED, LINEARIZABLE, decode_attestation
+
+HOUR_MS = 3_600_000
+
+
+class Cluster:
+    """Simulated servers whose clocks agree, until a test sets them."""
+
+    def __init__(self, simulation: Simulation) -> None:
+        self.simulation = simulation
+        self.all = [one for one in simulation.processes.values() if isinstance(one, GuardedProcess)]
+        self.errors_ms = dict.fromkeys(simulation.processes, 0)
+        self._keys = count(1 << 40)
+
+    def wall_ms(self, server_id: str) -> int:
+        """What a server's wall clock shows."""
+        return 1_800_000_000_000 + int(self.simulation.clock.now * 1000) + self.errors_ms[server_id]
+
+    def until(self, holds: Callable[[], object]) -> None:
+        """Run until something holds."""
+        deadline = self.simulation.clock.now + 20
+        while not holds():
+            assert self.simulation.clock.now < deadline, "it never came about"
+            self.run(0.002)
+
+    def run(self, seconds: float) -> None:
+        """Let time pass."""
+        self.simulation.clock.run_until(self.simulation.clock.now + seconds)
+
+    @property
+    def leader(self) -> GuardedProcess:
+        """The leader, once there is one."""
+        self.until(lambda: any(one.leads and one.server.core.leader.is_established for one in self.all))
+        return max((one for one in self.all if one.leads), key=lambda one: one.server.term)
+
+    @property
+    def follower(self) -> GuardedProcess:
+        """Another voter."""
+        leader = self.leader
+        return next(one for one in self.all if one is not leader and leader.members().get(one.id))
+
+    def holds(self, process: GuardedProcess, key: str) -> bool:
+        """Whether a key takes room at a server."""
+        store = process.server.applier.store
+        return store is not None and store.keyspace.records.get(key.encode()) is not None
+
+    def set(self, ttl_ms: int, *keys: str) -> None:
+        """Write keys that expire."""
+        commit = TimedCommit(writes=dict.fromkeys(keys, b"1"), expiries=dict.fromkeys(keys, ttl_ms))
+        leader = self.leader
+        self._answer(leader, lambda number: Propose([(number, RAW + encode(commit))]))
+        self.until(lambda: self.holds(leader, keys[0]))
+
+    def shows(self, process: GuardedProcess, key: str, how: int = LINEARIZABLE) -> bool:
+        """Whether a read that begins now finds the key. A refused one is asked again."""
+        code, answer = self._answer(process, lambda number: Read([(number, RAW + get(key), how)]))
+        if how == ATTESTED:
+            answer = decode_attestation(answer)[1]
+        if code != "ok" or not answer:
+            return self.shows(process, key)
+        return isinstance(decode_result(answer), Found)
+
+    def _answer(self, process: GuardedProcess, message: Callable[[int], Propose | Read]) -> tuple[str, bytes]:
+        number, heard = next(self._keys), []
+        applier = process.server.applier
+        take = applier.take_answers
+
+        def take_others() -> list[tuple[int, str, bytes]]:
+            answers = take()
+            heard.extend(one[1:] for one in answers if one[0] == number)
+            return [one for one in answers if one[0] != number]
+
+        with mock.patch.object(applier, "take_answers", take_others):
+            process.from_gateway(message(number))
+            self.until(lambda: heard)
+        return heard[0]
+
+
+@contextmanager
+def running(seed: int) -> Iterator[Cluster]:
+    """A calm cluster at level 4."""
+    with mock.patch.object(Simulation, "HAS_EXTRAS", False):
+        with mock.patch.object(Weather, "of", return_value=evolve(CALM, clients=1)):
+            simulation = Simulation(seed)
+        simulation.network.heal()
+        cluster = Cluster(simulation)
+        wall = mock.patch.object(type(cluster.all[0].server), "wall_ms", lambda server: cluster.wall_ms(server.id))
+        with simulation.virtual_world(), wall:
+            for process in cluster.all:
+                process.start()
+            cluster.until(lambda: cluster.leader.server.core.state.configuration.level >= 4)
+            cluster.run(1)
+            yield cluster
+
+
+def after_an_outage(cluster: Cluster, how: int) -> bool:
+    """All servers were down at the deadline."""
+    cluster.set(500, "login")
+    for process in cluster.all:
+        process.crash(0, is_torn=False)
+    cluster.run(1)
+    for process in cluster.all:
+        process.start()
+    cluster.until(lambda: any(one.leads for one in cluster.all))
+    return cluster.shows(next(one for one in cluster.all if one.leads), "login", how)
+
+
+def after_a_pause(cluster: Cluster, how: int) -> bool:
+    """The leader stood still at the deadline, and leads on."""
+    cluster.set(50, "login")
+    leader = cluster.leader
+    leader.pause()
+    cluster.run(0.06)
+    leader.resume()
+    return cluster.shows(leader, "login", how)
+
+
+def at_a_follower(cluster: Cluster, how: int) -> bool:
+    """The deadline passes just as a follower is asked."""
+    cluster.set(HOUR_MS, "login")
+    cluster.run(0.1)
+    assert cluster.shows(cluster.follower, "login", how)
+    cluster.errors_ms[cluster.leader.id] = HOUR_MS
+    return cluster.shows(cluster.follower, "login", how)
+
+
+def in_a_mass_expiry(cluster: Cluster, how: int) -> bool:
+    """The key is the last of many that are due."""
+    cluster.set(HOUR_MS, *(f"k{number}" for number in range(40)), "login")
+    cluster.errors_ms[cluster.leader.id] = HOUR_MS
+    with mock.patch.object(keyspace, "EXPIRED_KEYS_MAX", 1):
+        shown = cluster.shows(cluster.leader, "login", how)
+        assert cluster.holds(cluster.leader, "login"), "the read has not waited for all steps"
+        cluster.until(lambda: not any(cluster.holds(one, "login") for one in cluster.all))
+    return shown
+
+
+STORIES = after_an_outage, after_a_pause, at_a_follower, in_a_mass_expiry
+
+
+@pytest.mark.parametrize("how", [LINEARIZABLE, ATTESTED])
+@pytest.mark.parametrize("story", STORIES)
+def test_no_read_shows_an_overdue_key(story: Callable[[Cluster, int], bool], how: int) -> None:
+    """And the replicas stay equal."""
+    with running(1) as cluster:
+        assert not story(cluster, how)
+        cluster.until(lambda: not why_not_agreed(cluster.simulation.servers))
+        assert why_not_the_same(cluster.simulation.servers) == ""
+
+
+@pytest.mark.parametrize("story", STORIES)
+def test_a_leader_that_ignores_deadlines_at_reads_is_found_out(story: Callable[[Cluster, int], bool]) -> None:
+    """So the stories can fail."""
+    with mock.patch.object(WallClock, "read_index", lambda _, commit, __: commit), running(1) as cluster:
+        assert story(cluster, LINEARIZABLE)
+
+
+def test_an_idle_cluster_makes_one_entry_for_a_deadline() -> None:
+    """None while it waits, and the key goes although nobody reads it."""
+    with running(1) as cluster:
+        cluster.set(5_000, "login")
+        server = cluster.leader.server
+        journal, first = server.core.state.journal, server.commit + 1
+        cluster.run(4.9)
+        assert cluster.holds(cluster.leader, "login")
+        cluster.run(0.3)
+        assert not cluster.holds(cluster.leader, "login")
+        assert sum(bool(wall_of(data)) for data, _, _ in journal.entries(first, journal.last_index)) == 1
+
+
+def test_without_the_leaders_entry_a_key_stays() -> None:
+    """So that entry is what ends it."""
+    with mock.patch.object(WallClock, "next_entry_at", return_value=inf), running(1) as cluster:
+        cluster.set(100, "login")
+        cluster.run(1)
+        assert cluster.holds(cluster.leader, "login")
+
+
+def test_expiry_goes_on_after_a_clock_has_jumped_ahead_and_back() -> None:
+    """What the jump has ended stays ended."""
+    with running(1) as cluster:
+        leader = cluster.leader
+        cluster.set(HOUR_MS, "early")
+        cluster.errors_ms[leader.id] = 24 * HOUR_MS
+        assert not cluster.shows(leader, "early")
+        cluster.errors_ms[leader.id] = 0
+        cluster.set(300, "late")
+        assert (cluster.shows(leader, "early"), cluster.shows(leader, "late")) == (False, True)
+        cluster.run(0.3)
+        assert not cluster.shows(leader, "late")
+
+
+def test_a_followers_wrong_clock_ends_nothing_until_it_leads() -> None:
+    """It warns before."""
+    with running(1) as cluster:
+        leader, follower = cluster.leader, cluster.follower
+        cluster.errors_ms[follower.id] = 2 * HOUR_MS
+        for number in range(3):
+            cluster.set(HOUR_MS + number, "login")
+            cluster.run(0.2)
+            for process in cluster.all:
+                process.server.wall_clock.look(cluster.simulation.clock.now)
+            cluster.run(3)
+        assert cluster.shows(follower, "login")
+        warned = {one.id: warnings for one in cluster.all if (warnings := one.server.wall_clock.warnings())}
+        assert [*warned] == [follower.id]
+        assert "7200 s ahead of the leader's" in warned[follower.id][0]
+        leader.transfer(follower.id)
+        cluster.until(lambda: follower.leads)
+        assert not cluster.shows(follower, "login")

@@ -23,6 +23,7 @@ from storage.kv.commit_protocol import (
     IndexFetch,
     Range,
     Retry,
+    Rows,
     TimedCommit,
     Unindexed,
     Write,
@@ -73,19 +74,14 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | U
     for start, end, reverse, limit in query.pages:
         if room <= 0:
             break
-        span = key_bytes(start), key_bytes(end)
         if lookups and is_lookup(start):
             pairs = lookups.pairs(start, end, reverse=reverse)
-            if isinstance(pairs, Unindexed | Failed):
-                return pairs
         else:
-            pairs = _stored_pairs(keys, span, revision, view, reverse=reverse)
-        page = [*islice(pairs, max(1, min(limit, room // _ROW_BYTES)))]
-        size, has_more = _ROW_BYTES * len(page) + sum(map(len, chain.from_iterable(page))), any(islice(pairs, 1))
-        if size > room:
-            fit = _fitting((_ROW_BYTES + len(key) + len(record) for key, record in page), room)
-            page, has_more = page[:fit], has_more or fit < len(page)
-        answer.pages.append((text_rows(page), has_more))
+            pairs = _stored_pairs(keys, (key_bytes(start), key_bytes(end)), revision, view, reverse=reverse)
+        if isinstance(pairs, (Unindexed, Failed)):
+            return pairs
+        page, size = _page(pairs, limit, room)
+        answer.pages.append(page)
         room -= size
     return answer
 
@@ -94,6 +90,16 @@ def _stored_pairs(
     keys: Keyspace, span: Span, revision: int, view: View | None, *, reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
     return keys.page_pairs(span, revision, reverse=reverse) if view is None else view.pairs(*span, reverse=reverse)
+
+
+def _page(pairs: Iterator[tuple[bytes, bytes]], limit: int, room: int) -> tuple[Rows, int]:
+    """The first rows that fit into an answer, and the room that they take."""
+    page = [*islice(pairs, max(1, min(limit, room // _ROW_BYTES)))]
+    size, has_more = _ROW_BYTES * len(page) + sum(map(len, chain.from_iterable(page))), any(islice(pairs, 1))
+    if size > room:
+        fit = _fitting((_ROW_BYTES + len(key) + len(record) for key, record in page), room)
+        page, has_more = page[:fit], has_more or fit < len(page)
+    return (text_rows(page), has_more), size
 
 
 def _meets(request: Fetch | Commit, doomed: list[Span]) -> bool:

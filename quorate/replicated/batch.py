@@ -21,7 +21,7 @@ from quorate.replicated.links import NO_DEADLINES, Link, decoded, is_unknown_com
 from quorate.replicated.snapshot import Question, is_long_scan
 from quorate.replicated.transaction import Pending, Restart, encode_commit
 from quorate.sync_client import run_at_once
-from storage.kv.commit_protocol import BEING_DELETED, Commit, Retry
+from storage.kv.commit_protocol import BEING_DELETED, Retry
 from storage.kv.protocol import Changed, encode
 from transport.client.errors import BadRequest, ClientError, NoLeader, OutcomeUnknown, Refused, TooLarge
 from transport.protocol import ForStore
@@ -59,7 +59,7 @@ class Batch:
             return
         if self._contention.has_reservation:
             with suppress(ClientError):  # the reservation also ends by itself
-                await self._link.propose(ForStore(encode(Commit(ticket=self._contention.release()))))
+                await self._link.propose(ForStore(encode(self._contention.release())))
         if self._fetcher.view.is_open:
             await self._fetcher.view.close()
 
@@ -241,8 +241,8 @@ class Batch:
 
     async def _commit(self, calls: list[Call], took_s: float) -> None:
         snapshot, runs = self._snapshot, [call.transaction for call in calls]
-        commit = partial(encode_commit, runs, snapshot, snapshot.revision, self._contention.ticket(took_s))
-        command = commit()
+        commit = partial(encode_commit, runs, snapshot, snapshot.revision)
+        command = commit(self._contention.ticket(runs, took_s))
         for call in calls:
             call.is_sent = True
         if any(call.is_over for call in calls):
@@ -254,11 +254,12 @@ class Batch:
             call.commits += 1
         sent = monotonic()
         answer = await self._link.propose(ForStore(command))
-        if runs[0].pending.expiries and is_unknown_command(answer):
+        if (runs[0].pending.expiries or self._contention.is_wide) and is_unknown_command(answer):
             if any(runs[0].pending.expiries.values()):
                 raise Refused(NO_DEADLINES)
             # The commit validates each row that was deleted and set again, so none can get a deadline meanwhile.
-            answer = await self._link.propose(ForStore(commit(is_old=True)))
+            self._contention.narrow()
+            answer = await self._link.propose(ForStore(commit(self._contention.ticket(runs, took_s), is_old=True)))
         result = decoded(answer, Changed | Retry)
         self._contention.note_commit(result, monotonic() - sent)
         if not isinstance(result, Retry):

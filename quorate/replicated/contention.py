@@ -18,9 +18,11 @@ from typing import Final
 
 from quorate.errors import Conflict
 from quorate.replicated.call import Call
+from quorate.replicated.layout import RESERVATIONS_KEY
 from quorate.replicated.links import Link, decoded
 from quorate.replicated.snapshot import Question, Snapshot, fetch_of
-from storage.kv.commit_protocol import Fetched, Range, Retry, Ticket
+from quorate.replicated.transaction import Transaction
+from storage.kv.commit_protocol import RANGES_MAX, Commit, Fetched, Range, Retry, Ticket, TimedCommit, WideTicket
 from storage.kv.protocol import encode
 from storage.kv.reservations import Reservations, joined, overlaps
 from transport.client.errors import ClientError
@@ -49,7 +51,7 @@ class Contender:
     """One client of one instance, as the store's reservations know it."""
 
     def __init__(self, scope: str) -> None:
-        self.reservations_key = scope + "~turns"
+        self.reservations_key = scope + RESERVATIONS_KEY
         self.owner = secrets.randbits(53)
         self.commit_s = 0.0
         """How long a commit usually takes."""
@@ -74,10 +76,12 @@ class Contender:
         self.commit_s = min(took_s, 1.25 * self.commit_s) if self.commit_s else min(took_s, _HOLD_MS / 1_000)
         self._recent_s.append(self.commit_s)
 
-    def ticket(self, hold_ms: int, *, is_eager: bool = False) -> Ticket:
+    def ticket(self, hold_ms: int, other_keys: list[str], *, is_eager: bool = False) -> Ticket:
         """What asks for a reservation of this length, or gives one up if that is 0."""
         # The store spaces a whole queue by this time, so a busy moment must not count.
         commit_s = min(self._recent_s, default=0) * (_SINGLE_CALL_SHARE if is_eager else 1)
+        if other_keys:
+            return WideTicket(self.reservations_key, self.owner, hold_ms, round(1_000 * commit_s), other_keys)
         return Ticket(self.reservations_key, self.owner, hold_ms, round(1_000 * commit_s))
 
     def place(self, calls: list[Call], stored: bytes) -> tuple[int, int, list[Range]]:
@@ -104,6 +108,9 @@ class Contention:
         contender.is_in_run &= not self._is_eager
         self._is_current = contender.is_in_run
         self.has_reservation = False
+        self._other_keys: list[str] = []
+        """Where the other instances that its calls have reached keep their reservations."""
+        self._may_be_wide = True
 
     @property
     def may_guess(self) -> bool:
@@ -115,14 +122,28 @@ class Contention:
         is_current, self._is_current = self._is_current, False
         return is_current
 
-    def ticket(self, took_s: float) -> Ticket:
-        """The ticket of a commit whose calls took so long to run."""
+    def ticket(self, runs: list[Transaction], took_s: float) -> Ticket:
+        """The ticket of a commit whose runs took so long."""
+        for run in runs:
+            if run.other_scopes and self._may_be_wide:
+                keys = {*self._other_keys, *(scope + RESERVATIONS_KEY for scope in run.other_scopes)}
+                self._other_keys = sorted(keys - {self._contender.reservations_key})[: RANGES_MAX - 1]
         hold_ms = (_HOLD_MS << min(self._losses, _LOSSES)) + int(2_000 * (took_s + 3 * self._contender.commit_s))
-        return self._contender.ticket(hold_ms, is_eager=self._is_eager)
+        return self._contender.ticket(hold_ms, self._other_keys, is_eager=self._is_eager)
 
-    def release(self) -> Ticket:
-        """The ticket that gives the reservation up."""
-        return self._contender.ticket(0)
+    @property
+    def is_wide(self) -> bool:
+        """Whether its tickets name several instances."""
+        return bool(self._other_keys)
+
+    def narrow(self) -> None:
+        """The cluster is below level 4: reserve in the own instance alone."""
+        self._other_keys, self._may_be_wide = [], False
+
+    def release(self) -> Commit:
+        """The command that gives the reservation up."""
+        ticket = self._contender.ticket(0, self._other_keys)
+        return TimedCommit(ticket=ticket) if isinstance(ticket, WideTicket) else Commit(ticket=ticket)
 
     def note_commit(self, result: object, took_s: float) -> None:
         """Take in the result of a commit."""
@@ -174,12 +195,14 @@ class Contention:
         """Fetch the queue, and near its head the rows too; returns whether the calls can go on with those."""
         snapshot = self._snapshot
         questions = [*snapshot.used, *snapshot.guessed] if wait.rivals <= _NEAR else []
-        query = fetch_of([self._contender.reservations_key, *questions[:_WATCHED]], None)
+        queues = [self._contender.reservations_key, *self._other_keys[:_WATCHED]]
+        query = fetch_of([*queues, *questions[:_WATCHED]], None)
         look = decoded(await self._link.read(ForStore(encode(query))), Fetched)
-        rivals, queued, contested = self._contender.place(calls, look.rows[0][0] or b"")
-        _note_contested(calls, contested)
-        wait.note_queue(queued)
-        if not wait.note_look(rivals, (look.rows[1:], look.pages, look.counts)):
+        places = [self._contender.place(calls, stored or b"") for stored, _ in look.rows[: len(queues)]]
+        rivals, queued, contested = zip(*places, strict=True)
+        _note_contested(calls, joined(chain(*contested)))
+        wait.note_queue(max(queued))
+        if not wait.note_look(max(rivals), (look.rows[len(queues) :], look.pages, look.counts)):
             return False
         snapshot.learn(query, look)
         snapshot.forget_runs()

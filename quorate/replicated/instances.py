@@ -15,7 +15,7 @@ from quorate.replicated.backends import Backend, backend_for
 from quorate.replicated.call import Invocation
 from quorate.replicated.classes import Replicated
 from quorate.replicated.fence import current_guard
-from quorate.replicated.layout import instance_of, path_segment
+from quorate.replicated.layout import RESERVATIONS_KEY, instance_of, path_segment
 from quorate.replicated.methods import is_method_running
 from quorate.replicated.transaction import Transaction, prefix_end
 from quorate.sync_client import SyncClient
@@ -26,7 +26,7 @@ from transport.client.errors import ClientError, OutcomeUnknown, Refused
 from transport.protocol import ForStore
 from transport.util.decoding import Decode, decoder
 
-_INTERNAL: Final = ("~turns", "~index/")
+_INTERNAL: Final = (RESERVATIONS_KEY, "~index/")
 """How the keys of an instance begin that hold none of its data."""
 _PAGE_ROWS: Final = 32
 

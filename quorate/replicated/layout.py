@@ -20,6 +20,9 @@ from msgspec import convert
 
 from quorate.replicated.values import real_class
 
+RESERVATIONS_KEY = "~turns"
+"""Follows an instance's prefix."""
+
 _DIGITS = 20
 _INT_END: int = 10**_DIGITS
 _SEPARATOR = "#"

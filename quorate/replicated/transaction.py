@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 from msgspec.structs import asdict
 
 from quorate.key_value import check_key, checked_put, exception_of, refuse
-from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, TimedCommit, Write
+from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, TimedCommit, WideTicket, Write
 from storage.kv.commits import added, commit_error
 from storage.kv.keys import KEY_BYTES_MAX
 from storage.kv.protocol import LIST_LIMIT_MAX, Failed, encode
@@ -437,6 +437,7 @@ def encode_commit(
         }
         if expiries:
             commit = TimedCommit(**asdict(commit), expiries=expiries)
+    commit = TimedCommit(**asdict(commit)) if type(ticket) is WideTicket else commit
     refuse(commit_error(commit))
     command = encode(commit)
     if len(command) > COMMAND_BYTES_MAX:

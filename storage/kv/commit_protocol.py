@@ -134,6 +134,23 @@ class Ticket(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
     commit_ms: int = 0
     """How long this client's commits take."""
 
+    @property
+    def keys(self) -> list[str]:
+        """All keys with reservations that it respects."""
+        return [self.key]
+
+
+class WideTicket(Ticket, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The ticket of a commit that spans instances, from level 4 on."""
+
+    other_keys: list[str] = []
+    """Each holds the reservations of the rows that share its prefix up to the last slash."""
+
+    @property
+    def keys(self) -> list[str]:
+        """All keys with reservations that it respects."""
+        return [self.key, *self.other_keys]
+
 
 class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unknown_fields=True):
     """Write at one new revision, if what was read at `revision` still holds. The result is `Changed` or `Retry`."""
@@ -153,7 +170,7 @@ class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unkn
     @property
     def named_keys(self) -> list[str]:
         """The keys and prefixes that a client needs a right to."""
-        reservations = [self.ticket.key] if self.ticket else []
+        reservations = self.ticket.keys if self.ticket else []
         return [*self.present, *self.absent, *self.writes, *(prefix for prefix, _ in self.appends), *reservations]
 
     @property
@@ -165,6 +182,7 @@ class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unkn
 class TimedCommit(Commit, tag="commit_timed", array_like=True, frozen=True, forbid_unknown_fields=True):
     """A commit with what level 4 has brought. A cluster below that level refuses it as an unknown command."""
 
+    ticket: WideTicket | None = None
     expiries: dict[str, int] = {}
     """For keys that it writes: in how many milliseconds each ends; 0: never. Other keys keep their deadlines."""
     lookups: list[tuple[str, str, int]] = []

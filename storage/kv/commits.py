@@ -35,7 +35,7 @@ from storage.kv.keyspace import Keyspace
 from storage.kv.lookups import Lookups, holds, touched
 from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
 from storage.kv.records import revision_of, rows_of, text_rows, value_of
-from storage.kv.reservations import Reservations, SpanReservations
+from storage.kv.reservations import reservations_of
 from storage.kv.sorted_map import SortedMap
 from storage.kv.timers import EXPIRY_MAX_MS, View
 from transport import frozen_texts
@@ -129,7 +129,7 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Ret
         appended_key(stems.get(prefix, prefix), revision, at): value
         for at, (prefix, value) in enumerate(commit.appends)
     }
-    reservations = (Reservations if level >= 4 else SpanReservations)(keys, commit.ticket) if commit.ticket else None
+    reservations = reservations_of(keys, commit.ticket, level) if commit.ticket else None
     lost = _outdated(keys, commit)
     written = [*writes, *touched(keys, writes)] if reservations and reservations.has_any else writes
     if reservations and ((blocker := reservations.blocker(written)) or lost):
@@ -233,9 +233,18 @@ def commit_error(commit: Commit) -> Failed | None:
         return _over_limit(frozen_texts.READ_RANGES_LIMIT.format(RANGES_MAX))
     if isinstance(commit, TimedCommit) and not all(0 <= in_ms <= EXPIRY_MAX_MS for in_ms in commit.expiries.values()):
         return Failed("bad_request", frozen_texts.BAD_EXPIRY.format(EXPIRY_MAX_MS))
-    if commit.ticket and commit.ticket.key in commit.writes:
-        return Failed("bad_request", frozen_texts.WRITES_RESERVATION)
-    return put_error(commit.ticket.key, b"") if commit.ticket else None
+    return _ticket_error(commit.ticket.keys, commit) if commit.ticket else None
+
+
+def _ticket_error(keys: list[str], commit: Commit) -> Failed | None:
+    if len(keys) > RANGES_MAX:
+        return _over_limit(frozen_texts.READ_RANGES_LIMIT.format(RANGES_MAX))
+    for key in keys:
+        if key in commit.writes:
+            return Failed("bad_request", frozen_texts.WRITES_RESERVATION)
+        if error := put_error(key, b""):
+            return error
+    return None
 
 
 def _over_limit(limit: str) -> Failed:

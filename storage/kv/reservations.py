@@ -20,7 +20,7 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, json
 
-from storage.kv.commit_protocol import Range, Ticket
+from storage.kv.commit_protocol import Range, Ticket, WideTicket
 from storage.kv.keys import key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import VALUE_BYTES_MAX
@@ -116,6 +116,10 @@ class SpanReservations:
         """Whether the queue has a reservation."""
         return bool(self._queue)
 
+    def own(self) -> SpanReservation | None:
+        """The ticket's reservation."""
+        return next((one for one in self._queue if one.owner == self._ticket.owner), None)
+
     def blocker(self, written: Collection[str]) -> SpanReservation | None:
         """An earlier reservation that has begun and claims one of these keys."""
         for one in self._queue:
@@ -133,7 +137,7 @@ class SpanReservations:
         wait_ms = _POLL_MS + min((now - blocker.from_ms) // 4, _FULL_MS) if blocker else 0
         if ticket.hold_ms <= 0:
             return wait_ms
-        own = next((one for one in self._queue if one.owner == ticket.owner), None)
+        own = self.own()
         if own and own.end:
             lost = self._widened(own, lost, reads)
         if blocker:
@@ -179,6 +183,7 @@ class SpanReservations:
             self._keys.remove(revision, self._key)
         elif (value := json.encode(self._queue)) != self._stored and len(value) <= VALUE_BYTES_MAX:
             self._keys.put(revision, self._key, value)
+            self._stored = value
 
 
 class Reservations(SpanReservations):
@@ -186,6 +191,14 @@ class Reservations(SpanReservations):
 
     _kind = Reservation
     _decoder = json.Decoder(Annotated[list[Reservation], Meta(max_length=RESERVATIONS_MAX)])
+
+    def hold(self, wait_ms: int, *, goes_last: bool) -> None:
+        """Have the ticket's reservation outlast a wait in another queue."""
+        if own := self.own():
+            own.until_ms = self._keys.time_ms + wait_ms + min(self._ticket.hold_ms, HOLD_MAX_MS)
+            if goes_last:
+                self._queue.sort(key=lambda one: one is own)
+            self._save(self._keys.revision + 1)
 
     def _claimed(self, reservation: SpanReservation) -> list[Range]:
         ranges = reservation.ranges
@@ -226,6 +239,65 @@ class Reservations(SpanReservations):
         run_ms = min(max(_APART_MS, _RUN_COMMITS * commit_ms), _CYCLE_MS // len(rivals))
         apart_ms = max(run_ms, _HANDOVER_COMMITS * commit_ms)
         return min(max(rivals) + apart_ms, self._keys.time_ms + len(rivals) * apart_ms)
+
+
+class WideReservations:
+    """The queues of several instances, as the holder of one ticket sees them. Each has its own instance's rows.
+
+    Two owners are in the same order in all queues, or each would wait for the other: one that enters a further queue
+    goes to the end of all.
+    """
+
+    def __init__(self, keys: Keyspace, ticket: WideTicket) -> None:
+        self._keys, self._ticket = keys, ticket
+        self._queues = {
+            key[: key.rfind("/") + 1]: Reservations(keys, Ticket(key, ticket.owner, ticket.hold_ms, ticket.commit_ms))
+            for key in ticket.keys
+        }
+        self._blockers: dict[str, SpanReservation | None] = {}
+
+    @property
+    def has_any(self) -> bool:
+        """Whether a queue has a reservation."""
+        return any(queue.has_any for queue in self._queues.values())
+
+    def blocker(self, written: Collection[str]) -> SpanReservation | None:
+        """An earlier reservation that has begun and claims one of these keys."""
+        parts = self._by_instance((key, "") for key in written)
+        self._blockers = {at: self._queues[at].blocker([key for key, _ in part]) for at, part in parts.items()}
+        return next(filter(None, self._blockers.values()), None)
+
+    def book(self, lost: list[Range], reads: list[Range], _: SpanReservation | None) -> int:
+        """Reserve in each queue in which the commit has lost, is blocked or has a place; returns the ms to wait."""
+        lost_in, reads_in, blockers = self._by_instance(lost), self._by_instance(reads), self._blockers
+        queues = {at: one for at, one in self._queues.items() if one.own() or at in lost_in or blockers.get(at)}
+        is_entering = not all(queue.own() for queue in queues.values())
+        waits = [one.book(lost_in.get(at, []), reads_in.get(at, []), blockers.get(at)) for at, one in queues.items()]
+        wait_ms = max(waits, default=0)
+        if len(queues) > 1 and self._ticket.hold_ms > 0:
+            for queue in queues.values():
+                queue.hold(wait_ms, goes_last=is_entering)
+        return wait_ms
+
+    def leave(self, revision: int) -> None:
+        """End the ticket's reservations."""
+        for queue in self._queues.values():
+            queue.leave(revision)
+
+    def _by_instance(self, ranges: Iterable[Range]) -> dict[str, list[Range]]:
+        """A range of no other instance, such as a lock's key, counts for the first."""
+        first, parts = next(iter(self._queues)), dict[str, list[Range]]()
+        for one in ranges:
+            prefix = "/".join(one[0].split("/", 3)[:3]) + "/"
+            parts.setdefault(prefix if prefix in self._queues else first, []).append(one)
+        return parts
+
+
+def reservations_of(keys: Keyspace, ticket: Ticket, level: int) -> SpanReservations | WideReservations:
+    """What a ticket's holder sees, by the rules of the cluster's level."""
+    if type(ticket) is WideTicket and ticket.other_keys:
+        return WideReservations(keys, ticket)
+    return (Reservations if level >= 4 else SpanReservations)(keys, ticket)
 
 
 def _fewer(ranges: list[Range]) -> list[Range]:

@@ -556,7 +556,7 @@ def _written_keys(command: object) -> list[bytes]:
         case Txn():
             return [key_bytes(op.key) for op in command.then + command.otherwise]
         case Commit():
-            return [*map(key_bytes, [*command.writes, *([command.ticket.key] if command.ticket else [])])]
+            return [*map(key_bytes, [*command.writes, *(command.ticket.keys if command.ticket else [])])]
         case Limited():
             return _written_keys(command.request)
         case etcd.PutRequest():

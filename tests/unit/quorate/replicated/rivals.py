@@ -35,6 +35,12 @@ class Bank(Replicated, name="bank"):
         _process.get().busy_s += work_s
 
     @command
+    def bump_in(self, instances: list[str], work_s: float = 0) -> None:
+        """Raise the row a of each instance."""
+        for instance in instances:
+            Bank.on(self, instance).bump("a", work_s / len(instances))
+
+    @command
     def count_visit(self) -> None:
         """Write a row without reading it."""
         self.visits.add()

@@ -229,3 +229,36 @@ async def test_a_call_that_keeps_losing_names_the_row(monkeypatch: pytest.Monkey
         await asyncio.sleep(0.002)
     with pytest.raises(Conflict, match=f"kept changing (or reserving )?'{ROW_A}'.*nothing was written"):
         await call
+
+
+def bump_in(own: str, instances: str, work_s: float = 0) -> Method:
+    """A call to one instance that reads and writes the row a of the instance of each letter."""
+    return lambda bank: Bank.on(bank, own).bump_in.aio([*instances], work_s)
+
+
+@pytest.mark.parametrize(
+    "methods",
+    [
+        [bump_in("x", "y", 0.05), *[bump_in("y", "y")] * 3],
+        [bump_in("y", "y", 0.05), *[bump_in("x", "y")] * 3],
+        [bump_in("x", "xy", 0.05), *[bump_in("x", "x"), bump_in("y", "y")] * 2],
+        [bump_in("x", "xy", 0.05), bump_in("y", "yz", 0.05), bump_in("z", "zx"), bump_in("y", "yx"), bump_in("z", "z")],
+    ],
+    ids=["among another's callers", "among callers from another", "two busy instances", "a ring"],
+)
+@story
+async def test_a_slow_method_gets_its_share_across_instances(
+    methods: list[Method], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each instance keeps the reservations of its own rows, whichever instance was called."""
+    _, slowest_s, counts = await contend(World(monkeypatch, 1), methods, 1.5)
+    assert slowest_s < 0.8
+    assert min(counts) >= 3
+
+
+@story
+async def test_calls_span_instances_before_the_upgrade_is_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Level 3 knows the reservations of one instance alone."""
+    world = World(monkeypatch, 1, level=3)
+    _, _, counts = await contend(world, [bump_in("x", "xy"), bump_in("y", "xy")], 0.3)
+    assert value_of(world.store.keyspace.record(b"replicated/bank/y/accounts/a") or b"") == b"%d" % sum(counts)

@@ -98,7 +98,7 @@ class Sleeps:
 END_RETRY_S = 0.1
 """An entry for something that ends is proposed again after this long, if it has not been applied by then."""
 STEP_S = 0.01
-"""The pause between the steps in which a large lease ends, while its revoke waits for them."""
+"""The pause between the steps in which a large lease ends, while its revoke waits for them, or an index is built."""
 STAMP_S: Final = 1.0
 """While something is to end, the leader writes the time into the log at least so often: a restart forgets the rest."""
 STALLED_S: Final = 0.25
@@ -185,7 +185,9 @@ class LogClock:
     def _end_at(self, now: float) -> float:
         end_ms = self._applier.next_end_ms
         assert end_ms is not None, "something is to end"
-        is_awaited = self._applier.revokes.held and self._applier.applied == self._core.state.journal.last_index
+        store = self._applier.store
+        has_steps = self._applier.revokes.held or (store is not None and store.keyspace.indexes.building)
+        is_awaited = has_steps and self._applier.applied == self._core.state.journal.last_index
         pause_s = STEP_S if is_awaited else END_RETRY_S
         return max(now + (end_ms - self._now_ms(now)) / 1000, self._end_entry_at + pause_s)
 

@@ -28,6 +28,7 @@ from transport.util.decoding import UNDECODABLE
 MARK: Final = "/~index/"
 PARTS_MAX: Final = 8
 DEFINITION_BYTES_MAX: Final = 4 << 10
+DEFAULTS_CHARS_MAX: Final = 512
 TEXT_CHARS_MAX: Final = 256
 """A longer string is cut and ends in its digest. It is still found exactly, but sorts by this beginning alone."""
 INT_DIGITS_MAX: Final = 40
@@ -40,11 +41,12 @@ Kind: TypeAlias = Literal["plain", "uuid", "datetime"]
 _INT_END: Final[int] = 10**INT_DIGITS_MAX
 _DIGEST_CHARS: Final = 16
 _LOOKUP: Final = re.compile(f"(replicated/[^/]+/[^/]+/)~index/([^/]+/)[0-9a-f]{{{_DIGEST_CHARS}}}/").match
-_ESCAPED: Final = re.compile("[\0-%\ufffd]")
+_ESCAPES: Final = {code: f"%{code:02X}" for code in range(ord("&"))} | {0xFFFD: "\ufffd!"}
 """Every character that remains sorts after "#". keys.py gives U+FFFD a meaning of its own."""
+_NEEDS_ESCAPE: Final = re.compile("[\0-%\ufffd]").search
 _UUID: Final = re.compile("[0-9a-fA-F]{32}").fullmatch
 _DATETIME: Final = re.compile(
-    r"(\d{4})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d):(\d\d)(?:\.(\d+))?(?:([Zz])|([+-])(\d\d):?(\d\d))?", re.ASCII
+    r"(\d{4})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d):(\d\d)(?:\.(\d{1,32}))?(?:([Zz])|([+-])(\d\d):?(\d\d))?", re.ASCII
 ).fullmatch
 _MICROSECOND: Final = timedelta(microseconds=1)
 _NO_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
@@ -75,9 +77,12 @@ class Definition:
         if len(self.value) > DEFINITION_BYTES_MAX:
             raise ValueError(f"the names and defaults of an index's attributes are over {DEFINITION_BYTES_MAX} bytes")
         self.digest = sha256(self.value).hexdigest()[:_DIGEST_CHARS]
-        self._readers = [
-            (name, _TEXTS[kind], _ABSENT if default is None else tree_of(default)) for name, kind, default in parts
-        ]
+        self._readers = [(name, _TEXTS[kind], _TEXTS[kind](tree_of(default or b""))) for name, kind, default in parts]
+        # Else a small row could cost every server much work and memory.
+        if len({part.name for part in parts}) < len(parts):
+            raise ValueError("an index names an attribute twice")
+        if sum(len(text or "") for _, _, text in self._readers) > DEFAULTS_CHARS_MAX:
+            raise ValueError(f"the defaults of an index's attributes are over {DEFAULTS_CHARS_MAX} characters")
 
     def key(self, table: str) -> str:
         """Its key, for the table with this prefix."""
@@ -93,12 +98,12 @@ class Definition:
         entry = ""
         for name, text_of, default in self._readers:
             if type(tree) is dict and type(name) is str:
-                value = tree.get(name, default)
+                value = tree.get(name, _ABSENT)
             elif type(tree) is list and type(name) is int:
-                value = tree[name] if 0 <= name < len(tree) else default
+                value = tree[name] if 0 <= name < len(tree) else _ABSENT
             else:
                 return None
-            if (text := text_of(value)) is None:
+            if (text := default if value is _ABSENT else text_of(value)) is None:
                 return None
             entry += text
         return entry
@@ -203,11 +208,7 @@ def _str_text(value: str) -> str | None:
             return None
         if len(value) > TEXT_CHARS_MAX:
             value = value[:TEXT_CHARS_MAX] + sha256(raw).hexdigest()
-    return f"s{_ESCAPED.sub(_escape, value)}#"
-
-
-def _escape(found: re.Match[str]) -> str:
-    return "\ufffd!" if found[0] == "\ufffd" else f"%{ord(found[0]):02X}"
+    return f"s{value.translate(_ESCAPES) if _NEEDS_ESCAPE(value) else value}#"
 
 
 def _int_text(value: int) -> str:

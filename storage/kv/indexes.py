@@ -42,6 +42,13 @@ _definition_in = lru_cache(maxsize=256)(definition_in)
 """The instances of a class share their definitions."""
 
 
+class Entries(RecordMap):
+    """Each entry with its row's name, and the row's record. The record is the store's object, and no copy."""
+
+    # A lookup looks at every key of a block. In a large index, each is a miss of the processor's cache.
+    BLOCKS_SMALLER_BY = 8
+
+
 class Index:
     """One definition on one table."""
 
@@ -51,8 +58,7 @@ class Index:
         self.key = key
         self.table = table
         self.definition = definition
-        self.entries = RecordMap()
-        """Each entry with its row's name, and the row's record. The record is the store's object, and no copy."""
+        self.entries = Entries()
         self.next_row: bytes | None = table
         """All rows before this key have their entries; None once all rows have."""
         self.size = 0
@@ -65,6 +71,10 @@ class Index:
     def place_of_record(self, key: bytes, record: bytes | None) -> bytes | None:
         """The same for a record, or for none."""
         return self.place(key, tree_of(value_of(record))) if record else None
+
+    def places(self, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        """The place and the record of each of these rows that has an entry."""
+        return ((place, record) for key, record in rows if (place := self.place_of_record(key, record)))
 
     def add(self, place: bytes | None, record: bytes) -> None:
         """Enter a row, or its new record."""
@@ -207,8 +217,8 @@ class Indexes:
             index.next_row = next_row
             if next_row is None:
                 del made.building[key]
-            places = dict(_places(index, records.pairs(table, next_row or prefix_span(table)[1])))
-            index.entries = RecordMap.of_sorted((place, places[place]) for place in _sorted_gently([*places]))
+            places = dict(index.places(records.pairs(table, next_row or prefix_span(table)[1])))
+            index.entries = Entries.of_sorted((place, places[place]) for place in _sorted_gently([*places]))
             index.size = _ENTRY_BYTES * len(places) + sum(map(len, places))
             made.size += index.size
         return made
@@ -223,10 +233,6 @@ def _defined(key: bytes, record: bytes | None) -> Definition | None:
     """The definition in a record, if the key is named after it. So one key never means two different indexes."""
     definition = _definition_in(value_of(record)) if record and len(record) < 8 << 10 else None
     return definition if definition and key.endswith(b"/" + definition.digest.encode()) else None
-
-
-def _places(index: Index, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    return ((place, record) for key, record in rows if (place := index.place_of_record(key, record)))
 
 
 def _sorted_gently(places: list[bytes]) -> Iterator[bytes]:

@@ -1,13 +1,15 @@
 """Reads of indexes: the rows of a range of virtual keys at a revision, and the rows that share an entry.
 
-An index has only its present entries. Those of an earlier revision are a copy in which the changes since are undone.
+An index has only its present entries. For an earlier revision, the history tells which rows have changed since.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import groupby, islice
-from typing import Final
+from heapq import merge
+from itertools import chain, groupby, islice
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from storage.kv.commit_protocol import Duplicated, Duplicates, Unindexed, Write
@@ -17,17 +19,39 @@ from storage.kv.keys import Span, key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import Failed
 from storage.kv.records import revision_of, value_of
-from storage.kv.timers import View, view_of
+from storage.kv.timers import View, unless_overdue, view_of
 
 UNDONE_ROWS_MAX: Final = 4_096
 """A lookup at an earlier revision is "compacted" if its table has had more changes since."""
+UNDONE_BYTES_MAX: Final = 32 << 20
+"""The same for the size of the changed rows, then and now."""
 SEARCHED_ENTRIES_MAX: Final = 8_192
 """How many entries one search for duplicates looks at."""
 GROUP_ROWS_MAX: Final = 100
 """How many rows of one entry it names."""
 _NAMED_BYTES_MAX: Final = 1 << 20
 
-_frozen: Final[WeakKeyDictionary[View, dict[bytes, View]]] = WeakKeyDictionary()
+
+class _AtRevision(NamedTuple):
+    """An index at one revision."""
+
+    entries: View
+    """Of this or a later revision."""
+    changed: set[bytes | None]
+    """Among them, the places of the rows that have changed between the two."""
+    before: list[tuple[bytes, bytes]]
+    """The places and records that those rows had, in order."""
+
+    def pairs(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        pairs = self.entries.pairs(start, end, reverse=reverse)
+        if not (self.changed or self.before):
+            return pairs
+        before = self.before[bisect_left(self.before, (start,)) : bisect_left(self.before, (end,))]
+        kept = (pair for pair in pairs if pair[0] not in self.changed)
+        return merge(kept, reversed(before) if reverse else before, reverse=reverse)
+
+
+_frozen: Final[WeakKeyDictionary[View, dict[bytes, _AtRevision]]] = WeakKeyDictionary()
 """For each frozen view, the indexes that were read in it. They end with the view."""
 
 
@@ -36,39 +60,41 @@ class Lookups:
 
     def __init__(self, keys: Keyspace, revision: int, view: View | None) -> None:
         self._keys, self._revision = keys, revision
-        self._entries: dict[bytes, View] = {} if view is None else _frozen.setdefault(view, {})
+        self._read: dict[bytes, _AtRevision] = {} if view is None else _frozen.setdefault(view, {})
         self._is_frozen = view is not None
 
     def pairs(self, start: str, end: str, *, reverse: bool) -> Iterator[tuple[bytes, bytes]] | Unindexed | Failed:
         """The virtual keys of a range in order, with the records of their rows."""
-        key = key_bytes(index_of(start))
-        if key not in self._entries:
-            index = _ready(self._keys, start)
+        name = index_of(start)
+        key = key_bytes(name)
+        if key not in self._read:
+            index = _ready(self._keys, name)
             if isinstance(index, Unindexed):
                 return index
-            entries = self._entries_then(index)
-            if entries is None:
+            if (then := self._then(index)) is None:
                 now = self._keys.revision
                 return Failed("compacted", f"the index is not known as of revision {self._revision} any more", now)
-            self._entries[key] = entries
-        pairs = self._entries[key].pairs(*_span(key, start, end), reverse=reverse)
+            self._read[key] = then
+        pairs = self._read[key].pairs(*_span(key, start, end), reverse=reverse)
         return ((key + b"/" + place, record) for place, record in pairs)
 
-    def _entries_then(self, index: Index) -> View | None:
-        keys, changes = self._keys, []
-        if self._revision < keys.history.floor:
+    def _then(self, index: Index) -> _AtRevision | None:
+        keys, revision = self._keys, self._revision
+        entries = index.entries.copy() if self._is_frozen else index.entries
+        if revision == keys.revision:
+            return _AtRevision(view_of(entries, keys.overdue_ms), set(), [])
+        if revision < keys.history.floor:
             return None
-        if self._revision < keys.revision:
-            changes = [*islice(keys.history.within(prefix_span(index.table), self._revision), UNDONE_ROWS_MAX + 1)]
-        if len(changes) > UNDONE_ROWS_MAX:
+        changes = [*islice(keys.history.within(prefix_span(index.table), revision), UNDONE_ROWS_MAX + 1)]
+        olds = {change.key: change.before for change in reversed(changes)}
+        news = keys.records.get_all(olds)
+        size = sum(map(len, filter(None, chain(olds.values(), news))))
+        if len(changes) > UNDONE_ROWS_MAX or size > UNDONE_BYTES_MAX:
             return None
-        entries = index.entries.copy() if changes or self._is_frozen else index.entries
-        for key, then in {change.key: change.before for change in reversed(changes)}.items():
-            if place := index.place_of_record(key, keys.records.get(key)):
-                entries.delete(place)
-            if then and (place := index.place_of_record(key, then)):
-                entries.put(place, then)
-        return view_of(entries, keys.cuts.at(self._revision) if self._revision < keys.revision else keys.overdue_ms)
+        cut_ms = keys.cuts.at(revision)
+        shown = ((key, old) for key, old in olds.items() if old and unless_overdue(old, cut_ms))
+        changed = {*map(index.place_of_record, olds, news)}
+        return _AtRevision(view_of(entries, cut_ms), changed, sorted(index.places(shown)))
 
 
 def holds(keys: Keyspace, start: str, end: str, count: int, revision: int) -> bool:
@@ -94,7 +120,7 @@ def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
 
 def duplicates(keys: Keyspace, query: Duplicates) -> Duplicated | Unindexed:
     """The next rows that share an entry."""
-    index = _ready(keys, query.start)
+    index = _ready(keys, index_of(query.start))
     if isinstance(index, Unindexed):
         return index
     groups: list[list[str]] = []
@@ -121,8 +147,7 @@ def _split(index: Index, pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple
         yield place[: len(place) - len(name)], name
 
 
-def _ready(keys: Keyspace, start: str) -> Index | Unindexed:
-    name = index_of(start)
+def _ready(keys: Keyspace, name: str) -> Index | Unindexed:
     index = keys.indexes.get(key_bytes(name))
     if index is None:
         can_have = keys.indexes.is_on and keys.record(key_bytes(name)) is None

@@ -19,13 +19,16 @@ from itertools import chain, islice
 from typing import Self
 
 BLOCK_PAIRS_MAX = 512
-_MERGE_PAIRS = BLOCK_PAIRS_MAX // 4
 
 
 class SortedMap:
     """The map. Not for use by several threads."""
 
+    BLOCKS_SMALLER_BY = 1
+    """Smaller blocks make short ranges quicker, and views slower."""
+
     def __init__(self) -> None:
+        self._pairs_max = max(4, BLOCK_PAIRS_MAX // self.BLOCKS_SMALLER_BY)
         self._count = 0
         self._blocks: list[dict[bytes, bytes]] = [{}]
         self._firsts = [b""]
@@ -39,7 +42,7 @@ class SortedMap:
     def of_sorted(cls, pairs: Iterator[tuple[bytes, bytes]]) -> Self:
         """Build a map from pairs in ascending key order."""
         made = cls()
-        while block := dict(islice(pairs, BLOCK_PAIRS_MAX)):
+        while block := dict(islice(pairs, made._pairs_max)):
             made._count += len(block)
             made._blocks.append(block)
             made._firsts.append(next(iter(block)))
@@ -74,7 +77,7 @@ class SortedMap:
         block = self._blocks[number] if self._epochs[number] == self._epoch else self._copied(number)
         if key not in block:
             self._count += 1
-            if len(block) >= BLOCK_PAIRS_MAX:
+            if len(block) >= self._pairs_max:
                 return self._split(number, key)
         return block
 
@@ -86,7 +89,7 @@ class SortedMap:
         block = self._blocks[number] if self._epochs[number] == self._epoch else self._copied(number)
         before = block.pop(key)
         self._count -= 1
-        if len(block) < _MERGE_PAIRS:
+        if len(block) < self._pairs_max // 4:
             self._merge(max(number - 1, 0))
         return before
 
@@ -96,9 +99,9 @@ class SortedMap:
 
     def _runs(self, start: bytes, end: bytes, step: int) -> Iterator[Iterator[tuple[bytes, bytes]]]:
         """The pairs of a range, block by block."""
-        blocks = self._blocks_of(start, end)
-        for block in blocks[::step]:
-            if len(blocks) == 1:
+        numbers = range(bisect_right(self._firsts, start) - 1, bisect_left(self._firsts, end))
+        for block in map(self._blocks.__getitem__, numbers[::step]):
+            if len(numbers) == 1:
                 keys = sorted([key for key in block if start <= key < end])
             else:
                 # Much of a block is in order already, so this is quicker than comparing each key with both ends.
@@ -132,11 +135,11 @@ class SortedMap:
     def update(self, keys: Sequence[bytes], values: Sequence[bytes]) -> int:
         """Put one or more pairs in ascending key order; returns by how much `size` has grown. Appending is quickest."""
         size = sum(map(len, keys)) + sum(map(len, values))
-        if len(keys) < _MERGE_PAIRS or keys[0] <= max(self._blocks[-1], default=self._firsts[-1]):
+        if len(keys) < self._pairs_max // 4 or keys[0] <= max(self._blocks[-1], default=self._firsts[-1]):
             replaced = zip(keys, map(self.put, keys, values), strict=True)
             return size - sum(len(key) + len(before) for key, before in replaced if before is not None)
-        for at in range(0, len(keys), BLOCK_PAIRS_MAX):
-            some = slice(at, at + BLOCK_PAIRS_MAX)
+        for at in range(0, len(keys), self._pairs_max):
+            some = slice(at, at + self._pairs_max)
             self._blocks.append(dict(zip(keys[some], values[some], strict=True)))
             self._firsts.append(keys[at])
             self._epochs.append(self._epoch)
@@ -175,7 +178,7 @@ class SortedMap:
         block[new] = b""
         keys = sorted(block)
         # Keys that come in order leave full blocks behind them.
-        half = BLOCK_PAIRS_MAX if number == len(self._blocks) - 1 else BLOCK_PAIRS_MAX // 2
+        half = self._pairs_max if number == len(self._blocks) - 1 else self._pairs_max // 2
         lower, upper = keys[:half], keys[half:]
         self._blocks[number : number + 1] = {key: block[key] for key in lower}, {key: block[key] for key in upper}
         self._firsts.insert(number + 1, upper[0])
@@ -187,7 +190,7 @@ class SortedMap:
     def _merge(self, number: int) -> None:
         """Join a block with the next one, if they fit into one with room to grow."""
         both = self._blocks[number : number + 2]
-        if len(both) == 2 and sum(map(len, both)) <= BLOCK_PAIRS_MAX - _MERGE_PAIRS:
+        if len(both) == 2 and sum(map(len, both)) <= 3 * self._pairs_max // 4:
             self._blocks[number] = both[0] | both[1]
             self._epochs[number] = self._epoch
             del self._blocks[number + 1], self._firsts[number + 1], self._epochs[number + 1]

@@ -21,7 +21,6 @@ def store(monkeypatch: pytest.MonkeyPatch) -> KeyValueStore:
     """Two keys at revision 1, in a store that keeps 64 changes."""
     monkeypatch.setattr(history, "CHANGES_MAX", 64)
     monkeypatch.setattr(sorted_map, "BLOCK_PAIRS_MAX", 8)
-    monkeypatch.setattr(sorted_map, "_MERGE_PAIRS", 2)
     made = KeyValueStore()
     made.at_cluster_level(3)
     made.apply(kv.put_many({"t/a": b"1", "t/b": b"2"}))

@@ -135,6 +135,7 @@ class RestorableMachine(StagingMachine):
 
     def _install(self, upload: Upload) -> str:
         reached = self.inner.revision if isinstance(self.inner, KeyValueStore) else 0
+        wall_ms = 0 if self.any_store is None else self.any_store.wall_ms
         before = list(self.inner.snapshot()) if self._instances.is_reused else None
         loaded = _load(self._empty(), upload) if self._preloaded is None else self._preloaded
         if isinstance(loaded, str):
@@ -150,6 +151,8 @@ class RestorableMachine(StagingMachine):
         if isinstance(loaded, KeyValueStore) and upload.begin.plan is not None:
             loaded.keyspace.revision = max(loaded.revision, reached)
             self.recovered(upload.begin.plan.wall_us)
+        if wall_ms:
+            self.advance_wall(wall_ms)  # the commands that follow in this entry must not count from the backup's
         _log.info("the state of %s was replaced by a backup", self.app)
         return ""
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_right
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from heapq import merge
 from itertools import chain, compress, groupby
 from operator import not_
@@ -209,6 +209,15 @@ class History:
         """The changes after a revision of the keys of a span, in order."""
         for block, first in self._since(revision):
             yield from map(block.change, block.places(span, first))
+
+    def within_but(self, span: Span, revision: int, is_skipped: Callable[[int], bool]) -> Iterator[KeyChange]:
+        """As `within`, but without some revisions, whose changes cost nothing."""
+        for block, first in self._since(revision):
+            while first < len(block.keys):
+                end = bisect_right(block.revisions, block.revisions[first], first)
+                if not is_skipped(block.revisions[first]):
+                    yield from (block.change(at) for at in range(first, end) if span[0] <= block.keys[at] < span[1])
+                first = end
 
     def is_surely_unchanged(self, span: Span, revision: int) -> bool:
         """Whether there are few changes after a revision, and none in a span. It is a quick test."""

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from attrs import define, field
 
 from storage.kv.etcd_protocol import KeyValue
-from storage.kv.history import History
+from storage.kv.history import History, KeyChange
 from storage.kv.indexes import DEFINITION_MARK, Indexes
 from storage.kv.keys import Span, is_one_key, is_text
 from storage.kv.leases import Lease, Leases
@@ -20,6 +20,7 @@ from storage.kv.protocol import OLD_VALUE_BYTES_MAX
 from storage.kv.read_views import CALL_VIEWS_MAX, UNDONE_CHANGES_MAX
 from storage.kv.records import (
     deadline_of,
+    deadlines_in,
     first_head,
     is_lock,
     key_value,
@@ -29,7 +30,7 @@ from storage.kv.records import (
     revision_of,
     with_deadline,
 )
-from storage.kv.timers import EXPIRED_KEYS_MAX, Cuts, RecordMap, View, unless_overdue, view_of
+from storage.kv.timers import EXPIRED_KEYS_MAX, Cuts, RecordMap, View, moves, unless_overdue, view_of
 
 CHECKED_KEYS_MAX = 262_144
 """How many keys are looked at to tell that a watch has missed nothing."""
@@ -175,6 +176,8 @@ class Keyspace:
 
     def _expire_all(self, keys: Sequence[bytes]) -> None:
         revision = self.revision + 1
+        if self.overdue_ms and not any(map(moves, keys)):
+            self.cuts.steps[revision] = max(deadlines_in(filter(None, self.records.get_all(keys))))
         for key in keys:
             self.expire(revision, key)
 
@@ -276,11 +279,16 @@ class Keyspace:
         self, span: Span, revision: int, cut_ms: int, *, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
         """`pairs` at a past revision at which keys were left over."""
-        changed = {one.key for one in self.history.within(span, revision) if unless_overdue(one.before, cut_ms)}
+        changed = {one.key for one in self._changes_above(span, revision, cut_ms) if unless_overdue(one.before, cut_ms)}
         present = map(itemgetter(0), view_of(self.records, cut_ms).pairs(*span, reverse=reverse))
         for key, _ in groupby(merge(present, sorted(changed, reverse=reverse), reverse=reverse)):
             if record := self.record(key, revision):
                 yield key, record
+
+    def _changes_above(self, span: Span, revision: int, cut_ms: int) -> Iterator[KeyChange]:
+        """The changes after a revision, without the steps that removed only what was overdue at this time."""
+        steps = self.cuts.steps
+        return self.history.within_but(span, revision, lambda later: 0 < steps.get(later, 0) <= cut_ms)
 
     def page_pairs(self, span: Span, revision: int, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """As `pairs`, but from the frozen view of the revision if there is one."""
@@ -340,7 +348,7 @@ class Keyspace:
             return self.records.count(*span) - self.history.growth(span, revision)
         growth = sum(
             bool(unless_overdue(one.after, cut_ms)) - bool(unless_overdue(one.before, cut_ms))
-            for one in self.history.within(span, revision)
+            for one in self._changes_above(span, revision, cut_ms)
         )
         return view_of(self.records, cut_ms).count(*span) - growth
 

@@ -12,7 +12,7 @@ Layout:
 That is QKV4. Level 3 writes QKV5, which has blocks in place of single changes (history_snapshot.py). Its rest has that
 of QKV4, the deletes in progress, the history's floor and tombstones, and the owners of leases.
 QKV6 is QKV5 with the wall time and its past (timers.py) in the rest, and how far each index is built (indexes.py). A
-store writes it once it has a wall time or an index.
+store writes it only while it has deadlines or an index.
 Level 1 (storage/levels.py) writes QKV3, which has each key as its text (keys.py), and no compaction.
 """
 
@@ -68,10 +68,11 @@ def write_snapshot(keys: Keyspace, *, with_history: bool = True) -> Iterator[byt
     if keys.finishes_steps:
         past = FrozenHistory(keys.history if with_history else History(), keys.size)
         indexes = keys.indexes.rows()
-        is_timed = bool(keys.wall_ms or indexes)
+        cuts = keys.cuts.after(past.floor) if with_history else []
+        is_timed = bool(keys.records.timed_count or cuts or indexes)
         header = _HEADER.pack(_TIMED_MAGIC if is_timed else _THIRD_MAGIC, keys.revision, len(keys.records), len(past))
         sweeps, owners = [*keys.sweeps], keys.leases.owner_rows()
-        times = keys.wall_ms, keys.overdue_ms, [*keys.cuts.rows] if with_history else [], indexes
+        times = keys.wall_ms, keys.overdue_ms, cuts, indexes
 
         def whole_rest() -> object:
             third = rest, sweeps, (past.floor, past.tombstones), owners

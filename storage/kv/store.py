@@ -266,6 +266,7 @@ class KeyValueStore(StateMachine):
         keys.has_versions |= self._keys.has_versions
         keys.has_wide_records, keys.value_bytes_max = self._keys.has_wide_records, self._keys.value_bytes_max
         keys.finishes_steps |= self._keys.finishes_steps
+        keys.wall_ms = keys.wall_ms or self._keys.wall_ms
         self._keys = self._etcd.keys = keys
         self.time_ms = keys.time_ms
         if not keys.indexes.is_on:

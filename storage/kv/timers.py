@@ -13,7 +13,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice, repeat
+from itertools import chain, islice, repeat, takewhile
 from operator import itemgetter
 from typing import Final, Self, TypeAlias
 
@@ -216,6 +216,12 @@ class Cuts:
     def __init__(self, rows: Iterable[tuple[int, int]] = ()) -> None:
         self.rows = [*rows]
         """(from this revision on, the time)."""
+        self.steps: dict[int, int] = {}
+        """Revisions that only removed overdue keys, each with their last deadline. Reads of the past skip them."""
+
+    def after(self, floor: int) -> list[tuple[int, int]]:
+        """The rows that reads from this revision on need."""
+        return [*self.rows] if self.rows and (self.rows[-1][1] or self.rows[-1][0] > floor) else []
 
     def at(self, revision: int) -> int:
         """The time for a revision that the history knows."""
@@ -226,3 +232,5 @@ class Cuts:
         """Note the time from a revision on, and forget what was before the floor of the history."""
         del self.rows[: max(0, bisect_right(self.rows, floor, key=itemgetter(0)) - 1)]
         self.rows.append((revision, cut_ms))
+        for old in [*takewhile(floor.__ge__, self.steps)]:
+            del self.steps[old]

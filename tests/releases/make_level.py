@@ -25,6 +25,8 @@ from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 
 STEPS = 4_000
+WALL_MS = 1_800_000_000_000
+"""From level 4 on, the wall time of a step is this plus the log's time."""
 KEYS = ("a", "b", "b/c", "d", "\U0001f512", "", "x" * 2049)
 ODD: tuple[Any, ...] = (None, True, 0, -1, 7, 1 << 63, 0.5, "", "a", b"", b"1", [], ["a"], {}, {"a": 1})
 """What may stand where something else belongs, and what a field may hold that nobody knows."""
@@ -214,6 +216,27 @@ def at_level_4(run: Callable[[int, Plain], Plain]) -> None:
             run(0, ["commit_txn", 0, [], [], [], [], {}, [[prefix, b"4"]]])
 
 
+def with_deadlines(run: Callable[[int, Plain], Plain]) -> None:
+    """Keys that expire in steps, and what writes and commits do while some are left over."""
+    for number in range(25):
+        keys = [f"t/{number:02d}/{row:03d}" for row in range(200)]
+        expiries = dict.fromkeys(keys, (0, 1_000, 1_000, 1_000, 60_000)[number % 5])
+        run(0, ["commit_timed", 0, [], [], [], [], dict.fromkeys(keys, b"1"), [], None, expiries])
+    revision = run(0, ["put", "t/04/000", b"kept"])[1]
+    run(1_000, ["commit_txn", revision, ["t/23/199"]])
+    run(0, ["commit_txn", revision, [], ["t/23/199"], [], [["t/", "t0", 2_000]], {"t/23/198": 5}])
+    run(0, ["delete", "t/23/197"])
+    run(0, ["e.put", b"t/23/196", b"new", 0, True])
+    run(0, ["commit_timed", 0, [], [], [], [], {"t/": b""}, [], None, {"t/": -1}])
+
+
+def advance(machine: SessionMachine, level: int, time_ms: int) -> None:
+    """Set the times of a step."""
+    machine.advance(time_ms)
+    if level > 3:
+        machine.advance_wall(WALL_MS + time_ms)
+
+
 def main(level: int, folder: Path) -> None:
     """Make the file of a level."""
     author, machine = Author(level), SessionMachine(KeyValueStore())
@@ -224,7 +247,7 @@ def main(level: int, folder: Path) -> None:
     time_ms = 0
     for number in range(STEPS * level):
         time_ms += author.rng.randrange(100)
-        machine.advance(time_ms)
+        advance(machine, level, time_ms)
         command = envelopes(author, sessions, number)
         result = machine.apply(command)
         steps.append((time_ms, command, result))
@@ -236,7 +259,7 @@ def main(level: int, folder: Path) -> None:
     def run(passed_ms: int, plain: Plain) -> Plain:
         nonlocal time_ms
         time_ms += passed_ms
-        machine.advance(time_ms)
+        advance(machine, level, time_ms)
         command = b"\x00" + encode(plain)
         result = machine.apply(command)
         steps.append((time_ms, command, result))
@@ -253,6 +276,7 @@ def main(level: int, folder: Path) -> None:
             run(0, ["put", "wide", b""])
     if level > 3:
         at_level_4(run)
+        with_deadlines(run)
     kept = encode((steps, b"".join(machine.snapshot())))
     (folder / f"level-{level}.xz").write_bytes(lzma.compress(kept, preset=9))
 

@@ -17,6 +17,7 @@ from storage.kv.protocol import COMMANDS, Put, commands_at, encode
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine
+from tests.releases.make_level import advance
 from tests.unit.project.sources import ROOT
 from tests.unit.storage.kv.harness import apply, code
 
@@ -40,7 +41,7 @@ def test_a_command_does_what_it_did(level: int) -> None:
     machine.at_cluster_level(level)
     steps, snapshot = kept(level)
     for time_ms, command, result in steps:
-        machine.advance(time_ms)
+        advance(machine, level, time_ms)
         assert machine.apply(command) == result, command
     assert b"".join(machine.snapshot()) == snapshot
 

@@ -26,9 +26,11 @@ if TYPE_CHECKING:
     from quorate.lease import Lease
     from quorate.lock import Lock
     from quorate.replicated.classes import Replicated
-    from quorate.replicated.containers import Counter, Queue, Table
+    from quorate.replicated.consumers import consume
+    from quorate.replicated.containers import Counter, Table
     from quorate.replicated.instances import delete_instance, instance_name, list_instances
     from quorate.replicated.methods import command, query
+    from quorate.replicated.queues import FailedItem, Queue
     from quorate.replicated.singletons import singleton
     from quorate.sync_client import SyncClient, SyncKeyValue, SyncLease, SyncLock, SyncWatch
     from quorate.watch import Update, Watch
@@ -73,6 +75,7 @@ __all__ = [
     "Counter",
     "Delete",
     "Diverged",
+    "FailedItem",
     "Found",
     "Get",
     "Hosted",
@@ -117,6 +120,7 @@ __all__ = [
     "Watch",
     "__version__",
     "command",
+    "consume",
     "delete_instance",
     "frozen_view",
     "hosted",
@@ -174,7 +178,15 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
         from quorate.replicated import classes
 
         return classes
-    if name in ("Counter", "Queue", "Table"):
+    if name == "consume":
+        from quorate.replicated import consumers
+
+        return consumers
+    if name in ("FailedItem", "Queue"):
+        from quorate.replicated import queues
+
+        return queues
+    if name in ("Counter", "Table"):
         from quorate.replicated import containers
 
         return containers

@@ -60,6 +60,12 @@ def read_own_blocking(
     return answer
 
 
+def second_client(client: Client) -> SyncClient:
+    """A client of the same servers with a loop of its own.  Any thread may call this."""
+    addresses = dict.fromkeys([*map(str, client._seeds), *client._links.copy()])
+    return SyncClient(*addresses, key=client._key, timeout_s=client._timeout_s)
+
+
 def loop_of(client: Client) -> asyncio.AbstractEventLoop:
     """The event loop on which the client was opened."""
     return client._loop

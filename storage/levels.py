@@ -47,6 +47,7 @@ NEW_AT: Final = {
         "repairs that count a copy and its descendants as one witness",
         "queues that append after restored items",
         "final backups",
+        "consumers of queues",
         "reservations of only the contested rows",
         "indexes",
         "rows that expire",

@@ -121,6 +121,11 @@ NOT_OF_STORE: Final = b"the backup is of another app than the key-value store"
 # --- since 0.4.0: results of commands ---------------------------------------------------------------------------------
 
 BAD_EXPIRY: Final = "a row expires in 1 to {} ms, or with 0 never"
+BAD_CLAIM: Final = (
+    "a claim needs the prefix of a replicated queue of up to {} bytes, up to {} items, tokens of letters and digits, "
+    "errors of up to {} characters, and times of up to {} ms"
+)
+QUEUE_BEING_DELETED: Final = "the instance of queue {} is being deleted"
 NO_KEY_FITS: Final = "cannot append after key {}: no key fits there; delete it"
 
 # --- since 0.2.0: etcd's errors, which its clients and Quorate recognize by their texts -------------------------------

@@ -6,7 +6,8 @@ The typed layer:
     methods.py          `@command` and `@query`
     instances.py        lists, deletes and names instances
     fields.py           the descriptors of fields
-    containers.py       `Table`, `Counter` and `Queue`
+    containers.py       `Table` and `Counter`
+    queues.py           `Queue`
     rows.py             the decoded rows of one run
     prefetch.py         foresees the keys that a run reads next
     layout.py           the format of keys
@@ -24,7 +25,9 @@ Reading, and work for one replica:
     local_copy.py       the copy that `stale` reads, which follows the store
     excerpt.py          what that copy knows at one revision
     singletons.py       `singleton`
-    fence.py            the lock that guards a singleton's calls
+    consumers.py        `consume`
+    handlers.py         runs a consumer's handler on a thread or a loop
+    fence.py            the lock or claim that guards their calls
     client_loop.py      runs coroutines on a client's loop from other threads
 
 Transactions on keys and bytes:

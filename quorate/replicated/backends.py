@@ -15,11 +15,11 @@ from quorate.client import Client
 from quorate.errors import LeaseLost
 from quorate.internals import async_client
 from quorate.memory import AsyncMemoryClient, MemoryClient, is_lost_in, memory_of
-from quorate.replicated.call import Outcome
+from quorate.replicated.call import CLAIM_LOST, Outcome
 from quorate.replicated.change_feed import until_changed
 from quorate.replicated.client_loop import submit
 from quorate.replicated.costs import is_counted
-from quorate.replicated.fence import FENCE, current_guard
+from quorate.replicated.fence import FENCE, ClaimFence, current_guard
 from quorate.replicated.runner import run_in_store, runner_of
 from quorate.replicated.stale import read_stale, read_stale_async
 from quorate.replicated.store_source import StoreSource
@@ -135,7 +135,11 @@ class MemoryBackend(_Backend):
     def _check_fence(self) -> None:
         """An object of `in_memory()` may serve a singleton of a real client, whose lock is in another store."""
         guard, fence = current_guard(), FENCE.get()
-        if guard and fence and is_lost_in(self._memory, fence.lock):
+        if isinstance(fence, ClaimFence):
+            is_here = getattr(fence.client, "_memory", None) is self._memory
+            if is_here and not self._memory.revision_of(fence.guard.key):
+                raise LeaseLost(CLAIM_LOST)
+        elif guard and fence and is_lost_in(self._memory, fence.lock):
             raise LeaseLost("the lock of this call is not held any more; nothing was written")
 
     async def run_async(self, call: Callable[[Transaction], R]) -> Outcome[R]:

@@ -21,6 +21,7 @@ from quorate.replicated.links import NO_DEADLINES, Link, decoded, is_unknown_com
 from quorate.replicated.snapshot import Question, is_long_scan
 from quorate.replicated.transaction import Pending, Restart, encode_commit
 from quorate.sync_client import run_at_once
+from storage.kv.claim_protocol import Claimed
 from storage.kv.commit_protocol import BEING_DELETED, Retry
 from storage.kv.protocol import Changed, encode
 from transport.client.errors import BadRequest, ClientError, NoLeader, OutcomeUnknown, Refused, TooLarge
@@ -260,8 +261,10 @@ class Batch:
             # The commit validates each row that was deleted and set again, so none can get a deadline meanwhile.
             self._contention.narrow()
             answer = await self._link.propose(ForStore(commit(self._contention.ticket(runs, took_s), is_old=True)))
-        result = decoded(answer, Changed | Retry)
+        result = decoded(answer, Changed | Claimed | Retry)
         self._contention.note_commit(result, monotonic() - sent)
+        if isinstance(result, Claimed):
+            runs[0].pending.claimed = result
         if not isinstance(result, Retry):
             for call in calls:
                 call.end(result.revision)

@@ -32,6 +32,8 @@ T = TypeVar("T")
 _GRACE_S: Final = 0.15
 """A caller waits this much past its time, since the error of the request itself says more than its own would."""
 
+CLAIM_LOST: Final = "the handler that makes this call does not have its item any more; nothing was written"
+
 is_in_method: Final = ContextVar("is_in_method", default=False)
 
 
@@ -39,7 +41,8 @@ class Guard(NamedTuple):
     """A lock's key and token. A call raises LeaseLost unless the key still has this revision."""
 
     key: str
-    revision: int
+    revision: int | None
+    """None for a consumer's claim, which holds as long as its key exists."""
 
 
 @dataclass(slots=True)
@@ -199,9 +202,7 @@ class Call:
         try:
             self._clock.stopped_at = monotonic()
             if self.guard:
-                transaction.get(self.guard.key)
-                if not 0 < self.guard.revision == snapshot.row(self.guard.key)[1]:
-                    raise LeaseLost("the lock of this call is not held any more; nothing was written")
+                self._check_guard(self.guard, snapshot)
             self.value = context.run(self._run, transaction)
         except Restart:
             return self.trail.stop(transaction)
@@ -222,6 +223,17 @@ class Call:
         if self._foreseen and self._foreseen[1] not in transaction.read and not transaction.saw_pending:
             self._foreseen[0].holds &= self.error is not None  # A bad argument says nothing about other calls.
         return self.trail.confirm(transaction, self.value, self.error)
+
+    def _check_guard(self, guard: Guard, snapshot: Snapshot) -> None:
+        transaction = self.transaction
+        if guard.revision is not None:
+            transaction.get(guard.key)
+            if not 0 < guard.revision == snapshot.row(guard.key)[1]:
+                raise LeaseLost("the lock of this call is not held any more; nothing was written")
+        elif not self.was_turned_back and guard.key not in transaction.pending.writes:
+            transaction.held = guard.key  # saves a fetch
+        elif not transaction.count(guard.key, guard.key + "\0"):
+            raise LeaseLost(CLAIM_LOST)
 
     def end(self, revision: int = 0, error: BaseException | Leave | None = None) -> None:
         """Hand the latest run, or this error instead, to the caller. The first ending counts."""

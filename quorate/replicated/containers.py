@@ -1,4 +1,4 @@
-"""`Table`, `Counter` and `Queue`: the fields of a replicated class that are more than one value.
+"""`Table` and `Counter`: fields of a replicated class that are more than one value, as is `Queue` (queues.py).
 
 A class declares them by annotation.  The objects are views that last for one run of a method.
 """
@@ -6,11 +6,10 @@ A class declares them by annotation.  The objects are views that last for one ru
 from __future__ import annotations
 
 import sys
-from collections import deque
 from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, MutableMapping, ValuesView
 from datetime import timedelta
 from itertools import islice, repeat
-from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
 from quorate.replicated.layout import KeyCodec
 from quorate.replicated.rows import ABSENT, Rows
@@ -18,7 +17,6 @@ from quorate.replicated.transaction import prefix_end
 from quorate.replicated.values import ValueCodec
 from storage.kv.protocol import NUMBER_MAX
 from transport.client.errors import BadRequest
-from transport.telemetry.logs import with_log_text
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -342,80 +340,3 @@ class Counter(Container):  # noqa: PLW1641 - it changes, so `self.stock in {0, 1
             raise TypeError(f"{self._codec.label} is changed with add(amount); calculate with its value")
 
         __isub__ = __iadd__
-
-
-class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
-    """Items in the order of their commits.  All processes can append without conflicts.
-
-    Declare it as `outbox: Queue[Mail]`.
-    """
-
-    __slots__ = ()
-
-    def append(self, item: V) -> None:
-        """Add an item at the end, without reading the queue."""
-        self._rows.append(self._key, self._codec, item)
-
-    def peek(self) -> V | None:
-        """The oldest item, or None if the queue is empty."""
-        return next(iter(self), None)
-
-    def popleft(self) -> V:
-        """Remove and return the oldest item.  Raises IndexError if the queue is empty."""
-        for key, item in self._items():
-            self._rows.delete(key, self._codec)
-            return item
-        raise IndexError(f"{self._codec.label} is empty")
-
-    def __delitem__(self, index: int) -> None:
-        """Remove an item without decoding it, so also one that does not fit the type.  The oldest has the index 0."""
-        if not isinstance(index, int):
-            raise TypeError(f"an index of {self._codec.label} is an int, not {index!r:.80}")
-        place = index + len(self) if index < 0 else index
-        for at, key in enumerate(self._rows.keys(self._key, prefix_end(self._key)) if place >= 0 else ()):
-            if at == place:
-                self._rows.delete(key, self._codec)
-                return
-        raise IndexError(f"{self._codec.label} has no item {index}")
-
-    def __iter__(self) -> Iterator[V]:
-        return (item for _, item in self._items())
-
-    def __len__(self) -> int:
-        return self._rows.count(self._key, prefix_end(self._key))
-
-    def __eq__(self, other: object) -> bool:
-        if not isinstance(other, Queue | list | tuple | deque):
-            return NotImplemented
-        items = list(other)
-        return list(islice(self, len(items) + 1)) == items
-
-    def __bool__(self) -> bool:
-        # Unlike `len`, this does not conflict with an append to a queue that has items.
-        for key in self._rows.keys(self._key, prefix_end(self._key)):
-            self._note_head(key)
-            return True
-        return False
-
-    def _items(self) -> Iterator[tuple[str, V]]:
-        passed = self._key
-        self._rows.note_scan(self._key, None, self._codec)
-        try:
-            for key, item in self._rows.items(self._key, prefix_end(self._key), self._codec):
-                self._note_head(key)
-                passed = key + "\0"
-                yield key, item
-        except TypeError as error:
-            # An error that is not about the item, such as the use of a view after its call, comes again here.
-            index = self._rows.count(self._key, passed)
-            name = self._codec.label.rpartition(".")[2]
-            remedy = f"to drop the item, catch this error in a command and run `del self.{name}[{index}]` there"
-            # A singleton's loop ends with this error, and only its log tells of that.
-            raise with_log_text(
-                TypeError(f"{error}; {remedy}, or remove its key with `quorate kv delete`"),
-                f"{self._codec.label} cannot read its item {index}; {remedy}",
-            ) from None
-
-    def _note_head(self, key: str) -> None:
-        """Keep the first key that the run sees, by which a watch tells equal items apart."""
-        self._rows.reader().heads.setdefault(self._key, key)

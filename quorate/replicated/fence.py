@@ -1,4 +1,4 @@
-"""The lock under which a singleton's work runs.  Calls of replicated objects find it in their context."""
+"""The lock of a singleton's work, or the claim of a consumer's handler.  Calls find it in their context."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from quorate.errors import LeaseLost
 from quorate.lock import Lock
-from quorate.replicated.call import Guard
+from quorate.replicated.call import CLAIM_LOST, Guard
 from quorate.replicated.client_loop import make_future, wait_for
 from transport.util.text import shortened
 
@@ -102,6 +102,22 @@ class Fence:
             yield
         finally:
             FENCE.reset(token)
+
+
+class ClaimFence(Fence):
+    """A consumer's claim of an item, from when this process gets it until the handler has to end."""
+
+    def __init__(self, client: object, key: str) -> None:
+        self.client = client
+        self.guard = Guard(key, None)
+        self.pid = os.getpid()
+        self.is_over = False
+        self.waits = set()
+
+    def check(self) -> None:
+        """Raise LeaseLost once the handler has ended, or is known to have lost its item."""
+        if self.is_over or self.pid != os.getpid():
+            raise LeaseLost(CLAIM_LOST)
 
 
 FENCE: Final[ContextVar[Fence | None]] = ContextVar("quorate fence", default=None)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any, get_args, get_origin
 
-from quorate.replicated.containers import Container, Counter, Queue, Table, is_view_of, open_view
+from quorate.replicated.containers import Container, Counter, Table, is_view_of, open_view
 from quorate.replicated.layout import KeyCodec
+from quorate.replicated.queues import Queue, QueueReference
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.values import ValueCodec
 
@@ -65,7 +66,9 @@ class ContainerField(Field):
     def __get__(self, state: Any, owner: type | None = None) -> Field | Container:
         if state is None:
             return self
-        rows = state._quorate_rows or self._rows_of(state)
+        if (rows := state._quorate_rows) is None and self._kind is Queue:
+            return QueueReference(state._quorate_backend, state._quorate_backend.prefix + self._suffix, self._codec)
+        rows = rows or self._rows_of(state)
         return open_view(self._kind, rows, state._quorate_backend.prefix + self._suffix, self._codec, self._keys)
 
     def __set__(self, state: Any, value: Any) -> None:

@@ -196,6 +196,12 @@ class Rows:
         # This reserves the place.  The value may still change, so `finish` writes it.
         self._rows[self.writer(codec.label).append(prefix, b"null")] = _Row(codec, value)
 
+    def put_new(self, key: str, codec: ValueCodec, value: Any) -> Transaction:
+        """Assign a row whose key is random, so that it replaces none; returns the transaction."""
+        transaction = self.writer(codec.label)
+        self._rows[key] = _Row(codec, value)
+        return transaction
+
     def finish(self) -> bool:
         """Write a command's changes to the transaction, or check that a query has made none.
 

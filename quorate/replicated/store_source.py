@@ -6,6 +6,7 @@ from itertools import islice
 
 from quorate.key_value import result_of
 from quorate.replicated.transaction import Transaction, encode_commit
+from storage.kv.claim_protocol import Claimed
 from storage.kv.commit_protocol import Rows
 from storage.kv.keys import key_bytes, key_text
 from storage.kv.protocol import Changed
@@ -41,4 +42,8 @@ class StoreSource:
         if not transaction.has_writes:
             return self.store.revision
         transaction.keep()
-        return result_of(self.store.apply(encode_commit([transaction], self, self.store.revision)), Changed).revision
+        answer = self.store.apply(encode_commit([transaction], self, self.store.revision))
+        if not transaction.claim:
+            return result_of(answer, Changed).revision
+        claimed = transaction.pending.claimed = result_of(answer, Claimed)
+        return claimed.revision

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 from msgspec.structs import asdict
 
 from quorate.key_value import check_key, checked_put, exception_of, refuse
+from storage.kv.claim_protocol import Claim, Claimed
 from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, TimedCommit, WideTicket, Write
 from storage.kv.commits import added, commit_error
 from storage.kv.keys import KEY_BYTES_MAX
@@ -74,6 +75,10 @@ def prefix_end(prefix: str) -> str:
 class Pending:
     """The writes of transactions that will be committed together."""
 
+    claims: Sequence[Claim] = ()
+    claimed: Claimed | None = None
+    """The store's answer to `claims`, after the commit."""
+
     def __init__(self) -> None:
         self.writes: dict[str, Write] = {}
         self.expiries: dict[str, int] = {}
@@ -128,6 +133,10 @@ class Transaction:
     """The prefixes of the instances that its method has called, apart from its own."""
     expiries: dict[str, int] = _NO_ITEMS
     """The TTL in ms of each key whose deadline it replaces; 0: none. Other keys keep theirs."""
+    held = ""
+    """The key of a consumer's claim that it takes to exist. The commit only counts it, so renewals do no harm."""
+    claim: Claim | None = None
+    """What its commit takes from a queue."""
     read_spans: list[Range] = _NO_RANGES
     counted: list[Range] = _NO_RANGES
     scanned: set[str] = _NO_KEYS
@@ -296,6 +305,11 @@ class Transaction:
         self.pending.appended[key] = prefix
         return key
 
+    def end_claim(self, key: str, take_next: Claim) -> None:
+        """Remove a claimed item, and have the commit claim another."""
+        self.writes[key] = None
+        self.claim = take_next
+
     def discard_writes(self) -> None:
         """Let a method begin again. What it has read still counts."""
         for state in (self.writes, self.expiries, self.heads, self._cursors, self._flips, self.guessed):
@@ -305,6 +319,8 @@ class Transaction:
     def keep(self) -> None:
         """Add its writes to the pending ones."""
         self.pending.writes.update(self.writes)
+        if self.claim:
+            self.pending.claims = [*self.pending.claims, self.claim]
         if self.expiries:
             self.pending.expiries.update(self.expiries)
         if self.guesses and self.guesses.shown:
@@ -424,6 +440,7 @@ def encode_commit(
             commit.scans.append((start, end, bisect_left(ordered, end) - bisect_left(ordered, start)))
     for start, end in counted:
         commit.counts.append((start, end, source.count(start, end)))
+    commit.counts.extend((run.held, run.held + "\0", 1) for run in runs if run.held)
     commit.writes.update(pending.writes)
     for key, prefix in pending.appended.items():
         if isinstance(value := commit.writes.pop(key, None), bytes):
@@ -437,7 +454,9 @@ def encode_commit(
         }
         if expiries:
             commit = TimedCommit(**asdict(commit), expiries=expiries)
-    commit = TimedCommit(**asdict(commit)) if type(ticket) is WideTicket else commit
+    if pending.claims or type(ticket) is WideTicket:
+        commit = TimedCommit(**asdict(commit))
+        commit.claims.extend(pending.claims)
     refuse(commit_error(commit))
     command = encode(commit)
     if len(command) > COMMAND_BYTES_MAX:

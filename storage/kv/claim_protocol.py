@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final, Literal
 
 from msgspec import Struct
@@ -9,7 +10,11 @@ from msgspec import Struct
 CLAIMS_MAX: Final = 2_000
 """Items that one command takes, renews and ends in all."""
 ERROR_CHARS_MAX: Final = 1_000
+QUEUE_BYTES_MAX: Final = 1_600
+"""The longest prefix of a queue that leaves room for the keys of its claims."""
 SIDE: Final = "~queue"
+WAITING_KEY: Final = re.compile(rb"(replicated/[^/]+/[^/]+/)~queue/([^/]+/)(delayed|claimed)/[^/]*/")
+"""The start of the key of an item that returns to its queue when it is due."""
 
 
 def side_prefix(queue: str) -> str:
@@ -31,7 +36,7 @@ class Ending(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
 
 
 class Claim(Struct, tag="claim", array_like=True, frozen=True, forbid_unknown_fields=True):
-    """End and renew claims, and then take the oldest items, all at one revision. The result is `Claimed`.
+    """End and renew claims, and then take the oldest items. The result is `Claimed`.
 
     It can be sent again after an unknown outcome: a token that has an item gets that one again.
     """

@@ -10,7 +10,9 @@ from typing import Final, Literal, TypeAlias
 
 from msgspec import Struct
 
+from storage.kv.claim_protocol import Claim
 from storage.kv.index_entries import table_of
+from storage.kv.keys import KEY_BYTES_MAX, key_bytes, key_text
 
 ROWS_READ_MAX: Final = 10_000
 """Keys that one commit validates, alone or in ranges."""
@@ -171,7 +173,8 @@ class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unkn
     def named_keys(self) -> list[str]:
         """The keys and prefixes that a client needs a right to."""
         reservations = self.ticket.keys if self.ticket else []
-        return [*self.present, *self.absent, *self.writes, *(prefix for prefix, _ in self.appends), *reservations]
+        queues = [key for claim in getattr(self, "claims", ()) for key in claim.named_keys]
+        return [*self.present, *self.absent, *self.writes, *dict(self.appends), *reservations, *queues]
 
     @property
     def named_spans(self) -> list[Range]:
@@ -185,6 +188,8 @@ class TimedCommit(Commit, tag="commit_timed", array_like=True, frozen=True, forb
     ticket: WideTicket | None = None
     expiries: dict[str, int] = {}
     """For keys that it writes: in how many milliseconds each ends; 0: never. Other keys keep their deadlines."""
+    claims: list[Claim] = []
+    """Carried out after the writes, if those are made. The result is then `Claimed`."""
     lookups: list[tuple[str, str, int]] = []
     """Ranges of virtual keys whose rows were read, each with their number. An empty one counts as one key."""
 
@@ -210,3 +215,21 @@ def guarded(start: str, end: str) -> Range:
 def appended_key(prefix: str, revision: int, position: int) -> str:
     """The key of an appended value. Such keys of one prefix sort in the order of their commits."""
     return f"{prefix}{revision:019d}{position:05d}"
+
+
+def stem_after(last: bytes, prefix: str, revision: int) -> str | None:
+    """A start of keys that puts this revision's numbers after the last key; None if all would be too long.
+
+    The last key's own stem comes first, so that keys do not grow with each append. The whole key comes next, because
+    clients of 0.3.0 expect a queue's keys to stay below the digits of NUMBER_MAX. A key that is too long for that is
+    cut off after the first character that can be raised.
+    """
+    rest = key_text(last)[len(prefix) :]
+    stems = [rest[: -len(appended_key("", 0, 0))], rest]
+    if tail := rest.lstrip("\U0010ffff"):
+        stems.append(rest[: -len(tail)] + ("\ue000" if tail[0] == "\ud7ff" else chr(ord(tail[0]) + 1)))
+    for stem in stems:
+        key = appended_key(prefix + stem, revision, 0)
+        if key_bytes(key) > last and len(key.encode()) <= KEY_BYTES_MAX:
+            return prefix + stem
+    return None

@@ -12,6 +12,8 @@ from collections.abc import Iterable, Iterator
 from itertools import accumulate, chain, islice
 from typing import Final
 
+from storage.kv.claim_protocol import Claimed
+from storage.kv.claims import apply_claims, claims_error
 from storage.kv.commit_protocol import (
     BEING_DELETED,
     RANGES_MAX,
@@ -28,9 +30,10 @@ from storage.kv.commit_protocol import (
     Unindexed,
     Write,
     appended_key,
+    stem_after,
 )
 from storage.kv.index_entries import is_lookup
-from storage.kv.keys import KEY_BYTES_MAX, Span, all_key_bytes, key_bytes, key_text, prefix_span
+from storage.kv.keys import Span, all_key_bytes, key_bytes, key_text, prefix_span
 from storage.kv.keyspace import Keyspace
 from storage.kv.lookups import Lookups, holds, touched
 from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
@@ -46,7 +49,6 @@ _ROW_BYTES: Final = 128
 _PAST_COUNTS: Final = 16
 """Counts at an earlier revision in one answer. Each one searches the changes since."""
 _SWEEP_WAIT_MS: Final = 50
-_NUMBER_CHARS: Final = len(appended_key("", 0, 0))
 
 
 def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | Unindexed | Failed:
@@ -114,7 +116,7 @@ def _fitting(sizes: Iterable[int], room: int) -> int:
     return bisect_left([*accumulate(sizes)], room) + 1
 
 
-def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Retry | Failed:
+def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Claimed | Retry | Failed:
     """Make all writes of a commit, or none, by the rules of the cluster's level."""
     if error := commit_error(commit):
         return error
@@ -142,6 +144,9 @@ def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Ret
         return error
     if reservations:
         reservations.leave(revision)
+    if isinstance(commit, TimedCommit) and commit.claims:
+        # The client knows its rows as of the commit's revision, which the claims come after.
+        return apply_claims(keys, commit.claims, keys.revision)
     return Changed(keys.revision)
 
 
@@ -159,29 +164,11 @@ def _stems(keys: Keyspace, commit: Commit, revision: int) -> dict[str, str] | Fa
             last = max(last, written[below - 1])
         if last < first:
             continue
-        stem = _stem_after(last, prefix, revision)
+        stem = stem_after(last, prefix, revision)
         if stem is None:
             return Failed("too_large", frozen_texts.NO_KEY_FITS.format(shown(key_text(last))))
         stems[prefix] = stem
     return stems
-
-
-def _stem_after(last: bytes, prefix: str, revision: int) -> str | None:
-    """A start of keys that puts this revision's numbers after the last key; None if all would be too long.
-
-    The last key's own stem comes first, so that keys do not grow with each append. The whole key comes next, because
-    clients of 0.3.0 expect a queue's keys to stay below the digits of NUMBER_MAX. A key that is too long for that is
-    cut off after the first character that can be raised.
-    """
-    rest = key_text(last)[len(prefix) :]
-    stems = [rest[:-_NUMBER_CHARS], rest]
-    if tail := rest.lstrip("\U0010ffff"):
-        stems.append(rest[: -len(tail)] + ("\ue000" if tail[0] == "\ud7ff" else chr(ord(tail[0]) + 1)))
-    for stem in stems:
-        key = appended_key(prefix + stem, revision, 0)
-        if key_bytes(key) > last and len(key.encode()) <= KEY_BYTES_MAX:
-            return prefix + stem
-    return None
 
 
 def _write(keys: Keyspace, writes: dict[str, Write], revision: int, expiries: dict[str, int]) -> Failed | None:
@@ -233,6 +220,8 @@ def commit_error(commit: Commit) -> Failed | None:
         return _over_limit(frozen_texts.READ_RANGES_LIMIT.format(RANGES_MAX))
     if isinstance(commit, TimedCommit) and not all(0 <= in_ms <= EXPIRY_MAX_MS for in_ms in commit.expiries.values()):
         return Failed("bad_request", frozen_texts.BAD_EXPIRY.format(EXPIRY_MAX_MS))
+    if isinstance(commit, TimedCommit) and commit.claims and (error := claims_error(commit.claims)):
+        return error
     return _ticket_error(commit.ticket.keys, commit) if commit.ticket else None
 
 

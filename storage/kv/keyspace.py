@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from attrs import define, field
 
+from storage.kv.claims import make_ready
 from storage.kv.etcd_protocol import KeyValue
 from storage.kv.history import History, KeyChange
 from storage.kv.indexes import DEFINITION_MARK, Indexes
@@ -182,8 +183,10 @@ class Keyspace:
             self.expire(revision, key)
 
     def expire(self, revision: int, key: bytes) -> None:
-        """End a key that is due."""
-        self._remove(revision, key)
+        """End a key that is due. A delayed or claimed item returns to its queue."""
+        record = self.records.get(key)
+        if self._remove(revision, key) and record and moves(key):
+            make_ready(self, revision, key, record)
 
     def _note_overdue(self) -> None:
         first = self.records.next_deadline()

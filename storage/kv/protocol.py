@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, TypeAlias, Union, get_args
 import msgspec
 
 from storage.kv import etcd_protocol as etcd
+from storage.kv.claim_protocol import Claim, Claimed
 from storage.kv.commit_protocol import (
     CloseView,
     Commit,
@@ -332,20 +333,20 @@ class Failed(msgspec.Struct, tag="failed", array_like=True, frozen=True, gc=Fals
 
 
 Command: TypeAlias = (
-    Put | PutMany | Delete | Cas | PutIf | DeleteIf | Txn | Grant | Renew | Revoke | Commit | TimedCommit
+    Put | PutMany | Delete | Cas | PutIf | DeleteIf | Txn | Grant | Renew | Revoke | Commit | TimedCommit | Claim
 )
 COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     1: (Put, PutMany, Delete, Cas, PutIf, DeleteIf, Txn, Grant, Renew, Revoke),
     2: get_args(etcd.Command),
     3: (Limited, Commit),
-    4: (TimedCommit,),
+    4: (TimedCommit, Claim),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (storage/levels.py)."""
 Query: TypeAlias = (
     Get | List | ListDown | Watch | ChangesIn | LeaseOf | Fetch | ViewFetch | IndexFetch | Duplicates | CloseView
 )
 KvResult: TypeAlias = (
-    Changed | Found | Leased | Answered | Page | Changes | Fetched | Unindexed | Duplicated | Retry | Failed
+    Changed | Found | Leased | Answered | Page | Changes | Fetched | Unindexed | Duplicated | Claimed | Retry | Failed
 )
 
 encode = msgspec.msgpack.Encoder().encode

@@ -13,6 +13,8 @@ from typing import Any, Final, get_args
 import msgspec
 
 from storage.kv import etcd_protocol as etcd
+from storage.kv.claim_protocol import Claim
+from storage.kv.claims import apply_claim
 from storage.kv.commit_protocol import CloseView, Commit, Duplicates, Fetch, Fetched, IndexFetch, TimedCommit, ViewFetch
 from storage.kv.commits import apply_commit, fetch
 from storage.kv.etcd_commands import EtcdKv
@@ -109,6 +111,7 @@ class KeyValueStore(StateMachine):
             Txn: self._txn,
             Commit: self._commit,
             TimedCommit: self._commit,
+            Claim: self._claim,
             Fetch: self._fetch,
             ViewFetch: self._view_fetch,
             IndexFetch: self._index_fetch,
@@ -339,6 +342,9 @@ class KeyValueStore(StateMachine):
 
     def _commit(self, command: Commit) -> KvResult:
         return apply_commit(self._keys, command, level=self._level)
+
+    def _claim(self, command: Claim) -> KvResult:
+        return apply_claim(self._keys, command)
 
     def _holds(self, compare: Compare) -> bool:
         record = self._record(compare.key)

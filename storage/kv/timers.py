@@ -17,6 +17,7 @@ from itertools import chain, islice, repeat, takewhile
 from operator import itemgetter
 from typing import Final, Self, TypeAlias
 
+from storage.kv.claim_protocol import WAITING_KEY
 from storage.kv.records import IS_TIMED, deadline_of, deadlines_in
 from storage.kv.sorted_map import SortedMap
 
@@ -32,7 +33,7 @@ _END: Final = b"\xff"
 
 def moves(key: bytes) -> bool:
     """Whether a key goes somewhere else when it is due (`Keyspace.expire`). Such keys go first in a step."""
-    return False
+    return WAITING_KEY.match(key) is not None
 
 
 class RecordMap(SortedMap):

@@ -1,0 +1,402 @@
+"""`consume`, which works off the items of a queue in every process that runs it.
+
+All requests are made on the client's loop. A *slot* there handles one item after another, and ends each claim in the
+request that takes the next. When the queue is empty its slots end, and one watch waits for an item. What the store
+does: storage/kv/claims.py. Where handlers run: handlers.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import random
+import secrets
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from math import ceil
+from time import monotonic
+from traceback import format_exception_only
+from typing import Final, Self, TypeVar
+
+from msgspec.structs import replace
+
+from quorate.client import Client
+from quorate.errors import Compacted, LeaseLost
+from quorate.internals import async_client, loop_of, next_changes, second_client
+from quorate.key_value import check_ttl, result_of
+from quorate.memory import AsyncMemoryClient
+from quorate.replicated.client_loop import call_soon, submit, wait_for
+from quorate.replicated.handlers import Handler, Job, Workers
+from quorate.replicated.links import is_unknown_command
+from quorate.replicated.queues import Queue, QueueReference, delay_ms_of
+from quorate.sync_client import SyncClient
+from quorate.watch import Watch, is_transient
+from storage.kv.claim_protocol import CLAIMS_MAX, ERROR_CHARS_MAX, Claim, Claimed, Ending
+from storage.kv.protocol import encode
+from transport.client.errors import ClientError, Refused, Unreachable
+from transport.protocol import ForStore
+from transport.telemetry.logs import logger
+from transport.util.forks import is_uwsgi_master
+
+V = TypeVar("V")
+
+CONCURRENCY_MAX: Final = CLAIMS_MAX // 2
+PAUSE_MAX_S: Final = 3_600.0
+"""Pauses between retries grow up to this, or `retry_s` if that is more."""
+STOP_S: Final = 1.0
+"""How long a stop lets running handlers go on. Each that ends in time saves its item a second run."""
+_RENEWALS: Final = 6
+"""How often in `ttl_s` claims are looked at. Those of short jobs never need a renewal."""
+_RESEND_FIRST_S: Final = 0.02
+_RESEND_MAX_S: Final = 1.0
+_REFUSED_MAX_S: Final = 3.0
+_LOST: Final = "its claim ran out: the consumer died, stood still or was cut off"
+
+_log = logger("quorate.consume")
+
+
+@dataclass(frozen=True)
+class _Settings:
+    queue: QueueReference
+    handler: Handler
+    concurrency: int
+    attempts: int
+    retry_s: float
+    ttl_s: float
+
+
+class consume:  # noqa: N801 - it is used like a function, as contextlib's classes are
+    """Call `handler(item)` for the items of a queue, in the background.  Any number of processes can share the work.
+
+        async with consume(site.outbox, send_mail):
+            await serve()
+
+    With a SyncClient, `with` and `start` work too.  Entering does not wait for the cluster.
+
+    handler: a function or a coroutine function, which gets each item at least once.  Or a `@command` of an object on
+    the same client, which commits together with the item's removal, and so takes effect exactly once.
+    concurrency: how many items this consumer has at a time.
+    attempts: an item that has failed so often is set aside, where the queue's `failed` shows it.
+    retry_s: the pause after an item's first failure.  Each further one is twice as long, up to an hour.
+    ttl_s: if this process dies or stands still, its items count as failed after this time.
+
+    Commands of replicated objects that the handler calls take effect only while it has its item.  When it loses the
+    item, a coroutine is cancelled, and a function gets LeaseLost from its next call of such an object.
+    """
+
+    def __init__(
+        self,
+        queue: Queue[V],
+        handler: Callable[[V], object],
+        *,
+        concurrency: int = 1,
+        attempts: int = 10,
+        retry_s: float = 1.0,
+        ttl_s: float = 10.0,
+    ) -> None:
+        if not isinstance(queue, QueueReference):
+            raise TypeError(
+                f"consume takes a queue of a replicated object, as in `site.outbox` outside of its methods, "
+                f"not {type(queue).__name__}"
+            )
+        if type(concurrency) is not int or not 1 <= concurrency <= CONCURRENCY_MAX:
+            raise ValueError(f"concurrency is a number of items from 1 to {CONCURRENCY_MAX}, not {concurrency!r:.80}")
+        if type(attempts) is not int or attempts < 1:
+            raise ValueError(f"attempts is a number, 1 or more, not {attempts!r:.80}")
+        delay_ms_of(retry_s, "retry_s")
+        check_ttl(ttl_s)
+        self._client: Client | SyncClient = queue.backend.client
+        self._settings = _Settings(queue, Handler(handler, self._client), concurrency, attempts, retry_s, ttl_s)
+        self._ended: Future[None]
+        self._ask_to_stop: Callable[[], None]
+        self._pid = 0
+
+    async def __aenter__(self) -> Self:
+        self._begin(asyncio.get_running_loop())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        with suppress(Unreachable):  # closing the client has ended it
+            if ended := self._end():
+                await asyncio.wrap_future(ended)
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def start(self) -> Self:
+        """Take items until `stop` or the end of this process.  A forked child takes none."""
+        if not isinstance(self._client, SyncClient):
+            raise TypeError("with a Client, write `async with consume(...)`")
+        self._begin(None)
+        atexit.register(self.stop)
+        return self
+
+    def stop(self) -> None:
+        """Take no more items, let running handlers go on for up to a second, and give their items back."""
+        if not isinstance(self._client, SyncClient):
+            raise TypeError("with a Client, a consumer stops at the end of its `async with`")
+        atexit.unregister(self.stop)
+        with suppress(Unreachable):  # closing the client has ended it
+            if ended := self._end():
+                wait_for(ended)
+
+    def _begin(self, home: asyncio.AbstractEventLoop | None) -> None:
+        if self._pid == os.getpid():
+            raise RuntimeError("this consumer is started already")
+        if is_uwsgi_master():
+            _log.warning("a consumer in uWSGI's master can hang the workers that it forks: give uWSGI --lazy-apps")
+        client, stopping = async_client(self._client), asyncio.Event()
+        consumer = _Consumer(self._settings, client, Workers(loop_of(client), home))
+        self._ended = submit(client, partial(consumer.serve, stopping))
+        self._ask_to_stop = partial(call_soon, loop_of(client), stopping.set)
+        self._pid = os.getpid()
+
+    def _end(self) -> Future[None] | None:
+        """Ask it to stop; returns what to wait for, if it runs in this process."""
+        if self._pid != os.getpid():
+            return None
+        self._pid = 0
+        self._ask_to_stop()
+        return self._ended
+
+
+class _Consumer:
+    """One consumer from its start to its stop."""
+
+    def __init__(self, settings: _Settings, client: Client, workers: Workers) -> None:
+        self._settings, self._client, self._workers = settings, client, workers
+        self._queue, self._ttl_s = settings.queue.prefix, settings.ttl_s
+        self._tokens: dict[str, Job | None] = {}
+        """The tokens that have an item, or may have one because a request with them is under way."""
+        self._slots: set[asyncio.Task[None]] = set()
+        self._has_room = asyncio.Event()
+        self._empty_at: int | None = None
+        """A revision at which the queue was empty; None if it had items at the last look."""
+        self._trouble: type[ClientError] | None = None
+        self._is_stopping = False
+
+    async def serve(self, stopping: asyncio.Event) -> None:
+        """Work until told to stop, or until the client is closed."""
+        taking, renewing = asyncio.create_task(self._take()), asyncio.create_task(self._renew())
+        has_ended = threading.Event()
+        # A SyncClient's loop runs no code of the program, and in memory no time passes.
+        if self._settings.queue.backend.client is self._client and not isinstance(self._client, AsyncMemoryClient):
+            threading.Thread(target=self._renew_while_blocked, args=(has_ended,), daemon=True).start()
+        try:
+            await stopping.wait()
+            self._is_stopping = True
+            taking.cancel()
+            if self._slots:
+                await asyncio.wait(self._slots, timeout=STOP_S)
+            self._cancel(renewing)
+            await self._give_back()
+            await self._workers.wait_for_tasks(self._ttl_s)
+        finally:
+            has_ended.set()
+            self._cancel(taking, renewing)
+            self._workers.close()
+
+    def _cancel(self, *tasks: asyncio.Task[None]) -> None:
+        for job in self._jobs():
+            job.cancel()
+        for task in (*tasks, *self._slots):
+            task.cancel()
+
+    async def _give_back(self) -> None:
+        endings = [(job and job.ending) or Ending(token, "give_back") for token, job in self._tokens.items()]
+        try:
+            if endings:
+                await self._send(self._claim(endings=endings))
+        except ClientError as error:
+            _log.warning("a consumer of %s has stopped, and its claims have to run out: %s", self._queue, error)
+
+    def _jobs(self) -> list[Job]:
+        return [job for job in self._tokens.copy().values() if job]
+
+    # --- taking and handling ------------------------------------------------------------------------------------------
+
+    async def _take(self) -> None:
+        """Start a slot for each item that there is room for."""
+        while True:
+            while len(self._slots) >= self._settings.concurrency:
+                self._has_room.clear()
+                await self._has_room.wait()
+            if self._empty_at is not None:
+                await self._until_item(self._empty_at)
+            tokens = [self._new_token() for _ in range(self._settings.concurrency - len(self._slots))]
+            for job in self._accept(await self._insist(self._claim(tokens)), tokens):
+                slot = asyncio.create_task(self._work(job))
+                self._slots.add(slot)
+                slot.add_done_callback(self._end_slot)
+
+    def _end_slot(self, slot: asyncio.Task[None]) -> None:
+        self._slots.discard(slot)
+        self._has_room.set()
+
+    async def _until_item(self, revision: int) -> None:
+        """Wait until the queue may have an item."""
+        try:
+            while True:
+                watch = Watch(self._client, self._queue, is_prefix=True, after=revision, result=result_of)
+                answer = await next_changes(watch)
+                if any({change.key: change.value is not None for change in answer.changes}.values()):
+                    return
+                revision = max(revision, answer.revision)
+        except Compacted:
+            pass
+        except ClientError as error:
+            self._report(error)
+            await asyncio.sleep(_RESEND_MAX_S)
+
+    async def _work(self, first: Job) -> None:
+        """Handle one item after another, until none is ready."""
+        jobs = [first]
+        while jobs and not self._is_stopping:
+            job, token = jobs[0], self._new_token()
+            result = await self._attempt(job, token)
+            job.end()
+            if isinstance(result, Ending):
+                job.ending = result
+                result = await self._insist(self._claim([] if self._is_stopping else [token], [result]))
+                if job.claim in result.lost and not job.may_have_committed:
+                    _log.warning("a consumer of %s has lost an item that it was handling", self._queue)
+            del self._tokens[job.token]
+            jobs = self._accept(result, [token])
+
+    async def _attempt(self, job: Job, token: str) -> Ending | Claimed:
+        """Run the handler. A command ends the claim itself, and takes the next item with this token."""
+        settings = self._settings
+        if job.name.is_lost:
+            return self._failure(job, _LOST)
+        try:
+            item = settings.queue.codec.decode(job.value, self._queue + job.name.place)
+        except Exception as error:
+            _log.error("an item of %s does not fit its type, and is set aside", self._queue)
+            return Ending(job.claim, "set_aside", error=_text_of(error))
+        claimed, raised = await settings.handler.run(self._workers, job, item, self._claim([token]))
+        if raised is None:
+            return claimed or Ending(job.claim, "done")
+        if job.is_over or (settings.handler.is_command and isinstance(raised, LeaseLost) and job.may_have_committed):
+            return Ending(job.claim, "give_back")
+        return self._failure(job, raised)
+
+    def _failure(self, job: Job, why: BaseException | str) -> Ending:
+        settings, failures = self._settings, job.name.failures + 1
+        error, text = (None, why) if isinstance(why, str) else (why, _text_of(why))
+        # An exception's text may be private, so only the store gets it.
+        what = f"an item of {self._queue} has failed attempt {failures} of {settings.attempts}"
+        cause = "" if error else f": {text}"
+        if failures >= settings.attempts:
+            _log.error("%s, and is set aside%s", what, cause, exc_info=error)
+            return Ending(job.claim, "set_aside", error=text)
+        # Chance parts the items that were lost together, of which one may kill its process.
+        pause_s = min(settings.retry_s * 2 ** min(failures - 1, 32), max(PAUSE_MAX_S, settings.retry_s))
+        pause_s *= 1 + random.random() / 2
+        _log.warning("%s, and comes again in %.3g s%s", what, pause_s, cause, exc_info=error)
+        return Ending(job.claim, "retry", ceil(pause_s * 1_000))
+
+    def _new_token(self) -> str:
+        token = secrets.token_hex(10)
+        self._tokens[token] = None
+        return token
+
+    def _accept(self, claimed: Claimed, tokens: list[str]) -> list[Job]:
+        """The items that these tokens have got."""
+        self._empty_at = claimed.revision if self._queue in claimed.drained else None
+        jobs = []
+        for token in tokens:
+            if token in claimed.items:
+                job = self._tokens[token] = Job(self._client, self._queue, *claimed.items[token])
+                jobs.append(job)
+            else:
+                del self._tokens[token]
+        return jobs
+
+    # --- renewals -----------------------------------------------------------------------------------------------------
+
+    async def _renew(self) -> None:
+        while True:
+            await asyncio.sleep(self._ttl_s / _RENEWALS)
+            if not (jobs := self._unrenewed(self._ttl_s / _RENEWALS)):
+                continue
+            sent = monotonic()
+            timeout_s = max(_RESEND_MAX_S, min(job.renewed_at for job in jobs) + self._ttl_s - sent)
+            try:
+                _note_renewal(jobs, sent, await self._send(self._claim(renewed=jobs), timeout_s))
+            except ClientError as error:
+                self._report(error)
+                for job in self._unrenewed(self._ttl_s):
+                    job.cancel()
+
+    def _renew_while_blocked(self, has_ended: threading.Event) -> None:
+        """Renew claims from a thread, over a connection of its own, while the program blocks the client's loop."""
+        spare, loop = None, loop_of(self._client)
+        try:
+            while not has_ended.wait(self._ttl_s / _RENEWALS) and not loop.is_closed():
+                if loop.is_running() and self._unrenewed(2.5 * self._ttl_s / _RENEWALS):
+                    spare, jobs, sent = spare or second_client(self._client), self._unrenewed(0), monotonic()
+                    with suppress(ClientError):
+                        result = spare.propose(ForStore(encode(self._claim(renewed=jobs))))
+                        _note_renewal(jobs, sent, result_of(result, Claimed))
+        finally:
+            if spare:
+                spare.close()
+
+    def _unrenewed(self, age_s: float) -> list[Job]:
+        since = monotonic() - age_s
+        return [job for job in self._jobs() if job.renewed_at <= since and (job.ending or not job.is_over)]
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    def _claim(self, tokens: Sequence[str] = (), endings: Sequence[Ending] = (), renewed: Sequence[Job] = ()) -> Claim:
+        return Claim(self._queue, round(self._ttl_s * 1_000), [*tokens], [*endings], [job.claim for job in renewed])
+
+    async def _send(self, claim: Claim, timeout_s: float | None = None) -> Claimed:
+        answer = await self._client.propose(ForStore(encode(claim)), timeout_s=timeout_s)
+        if is_unknown_command(answer):
+            raise Refused("consume needs a cluster of level 4: upgrade every server, then see `quorate status`")
+        claimed = result_of(answer, Claimed)
+        self._trouble = None
+        return claimed
+
+    async def _insist(self, claim: Claim) -> Claimed:
+        """Send a claim until it has an answer."""
+        pause_s, may_be_applied = _RESEND_FIRST_S, False
+        while True:
+            try:
+                claimed = await self._send(claim)
+            except ClientError as error:
+                self._report(error)
+                may_be_applied |= not error.certainly_not_applied
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, _RESEND_MAX_S if is_transient(error) else _REFUSED_MAX_S)
+            else:
+                return replace(claimed, lost=[]) if may_be_applied else claimed
+
+    def _report(self, error: ClientError) -> None:
+        """Log an outage once, and a refusal once."""
+        kind = Unreachable if is_transient(error) else type(error)
+        if kind is not self._trouble and self._client.is_open:
+            _log.warning("a consumer of %s waits, and keeps trying: %s", self._queue, error)
+        self._trouble = kind
+
+
+def _note_renewal(jobs: list[Job], sent: float, claimed: Claimed) -> None:
+    for job in jobs:
+        if job.claim in claimed.lost:
+            job.cancel()
+        else:
+            job.renewed_at = max(job.renewed_at, sent)
+
+
+def _text_of(error: BaseException) -> str:
+    text = "".join(format_exception_only(error)).strip()
+    return text.encode(errors="backslashreplace").decode()[:ERROR_CHARS_MAX]

@@ -1,0 +1,207 @@
+"""`Queue`, as a method sees it, and as a handle names it for `consume`.  Its keys: storage/kv/claims.py."""
+
+from __future__ import annotations
+
+import secrets
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from itertools import count, islice
+from math import ceil
+from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
+
+from quorate.replicated.containers import Container
+from quorate.replicated.transaction import prefix_end
+from quorate.replicated.values import ValueCodec
+from storage.kv.claims import Failure, state_prefix
+from transport.telemetry.logs import with_log_text
+
+if TYPE_CHECKING:
+    from quorate.replicated.backends import Backend
+
+V = TypeVar("V")
+
+_DELAY_MAX_S: Final = 3_660 * 86_400
+"""A Unix time that is given by mistake is above this."""
+
+_numbers: Final = count()
+
+
+@dataclass(frozen=True)
+class FailedItem(Generic[V]):
+    """An item that consumers have set aside.
+
+    id: names it for the queue's `resend` and `drop`.
+    item: None if it does not fit the queue's type.
+    error: the class and text of the last exception, or what else ended the last attempt.
+    """
+
+    id: str
+    item: V | None
+    error: str
+    attempts: int
+
+
+class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
+    """Items in the order of their commits.  All processes can append without conflicts.
+
+    Declare it as `outbox: Queue[Mail]`.  `peek`, `popleft`, `len` and loops see only the items that are ready: none
+    that is delayed, claimed by `consume`, or set aside.  Outside of a method, `site.outbox` serves only for `consume`.
+    """
+
+    __slots__ = ()
+
+    def append(self, item: V, *, delay_s: float = 0) -> None:
+        """Add an item at the end, without reading the queue.
+
+        delay_s: the item joins the queue so long after the commit, in real time.  Until then nothing shows it.
+        """
+        if type(delay_s) is int and not delay_s:
+            delay_ms = 0
+        else:
+            delay_ms = delay_ms_of(delay_s, f"the delay_s of {self._codec.label}.append")
+        if not delay_ms:
+            self._rows.append(self._key, self._codec, item)
+            return
+        # Items that are due together join the queue in the order of their keys.
+        key = f"{state_prefix(self._key, 'delayed')}{next(_numbers):016x}{secrets.token_hex(8)}/"
+        self._rows.put_new(key, self._codec, item).expire(key, delay_ms)
+
+    def peek(self) -> V | None:
+        """The oldest item, or None if the queue is empty."""
+        return next(iter(self), None)
+
+    def popleft(self) -> V:
+        """Remove and return the oldest item.  Raises IndexError if the queue is empty."""
+        for key, item in self._items():
+            self._rows.delete(key, self._codec)
+            return item
+        raise IndexError(f"{self._codec.label} is empty")
+
+    def failed(self) -> Iterator[FailedItem[V]]:
+        """The items that consumers have set aside, in the order of that."""
+        rows, prefix = self._rows, state_prefix(self._key, "failed")
+        errors = state_prefix(self._key, "errors")
+        transaction, whys = rows.flushed(), rows.flushed().scan(errors, prefix_end(errors))
+        why_key, why = "", b""
+        for key, raw in transaction.scan(prefix, prefix_end(prefix)):
+            item_id = key[len(prefix) :]
+            while why_key < errors + item_id:
+                why_key, why = next(whys, (prefix_end(errors), b""))
+            failure = Failure.of(why if why_key == errors + item_id else None)
+            item = None
+            with suppress(TypeError):
+                item = self._codec.decode(raw, key)
+            yield FailedItem(item_id, item, failure.error, failure.attempts)
+            rows.reader()
+
+    def resend(self, item_id: str) -> None:
+        """Move a failed item to the end of the queue, with all its attempts ahead.  Raises KeyError for no such id."""
+        self._rows.writer(self._codec.label).append(self._key, self._take_failed(item_id))
+
+    def drop(self, item_id: str) -> None:
+        """Delete a failed item.  Raises KeyError for no such id."""
+        self._take_failed(item_id)
+
+    def _take_failed(self, item_id: str) -> bytes:
+        if not isinstance(item_id, str):
+            raise TypeError(f"a failed item of {self._codec.label} is named by its id, not by {item_id!r:.80}")
+        transaction, key = self._rows.writer(self._codec.label), state_prefix(self._key, "failed") + item_id
+        if (raw := transaction.get(key)) is None:
+            raise KeyError(item_id)
+        transaction.delete(key)
+        transaction.delete(state_prefix(self._key, "errors") + item_id)
+        return raw
+
+    def __delitem__(self, index: int) -> None:
+        """Remove an item without decoding it, so also one that does not fit the type.  The oldest has the index 0."""
+        if not isinstance(index, int):
+            raise TypeError(f"an index of {self._codec.label} is an int, not {index!r:.80}")
+        place = index + len(self) if index < 0 else index
+        for at, key in enumerate(self._rows.keys(self._key, prefix_end(self._key)) if place >= 0 else ()):
+            if at == place:
+                self._rows.delete(key, self._codec)
+                return
+        raise IndexError(f"{self._codec.label} has no item {index}")
+
+    def __iter__(self) -> Iterator[V]:
+        return (item for _, item in self._items())
+
+    def __len__(self) -> int:
+        return self._rows.count(self._key, prefix_end(self._key))
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Queue | list | tuple | deque):
+            return NotImplemented
+        items = list(other)
+        return list(islice(self, len(items) + 1)) == items
+
+    def __bool__(self) -> bool:
+        # Unlike `len`, this does not conflict with an append to a queue that has items.
+        for key in self._rows.keys(self._key, prefix_end(self._key)):
+            self._note_head(key)
+            return True
+        return False
+
+    def _items(self) -> Iterator[tuple[str, V]]:
+        passed = self._key
+        self._rows.note_scan(self._key, None, self._codec)
+        try:
+            for key, item in self._rows.items(self._key, prefix_end(self._key), self._codec):
+                self._note_head(key)
+                passed = key + "\0"
+                yield key, item
+        except TypeError as error:
+            # An error that is not about the item, such as the use of a view after its call, comes again here.
+            index = self._rows.count(self._key, passed)
+            name = self._codec.label.rpartition(".")[2]
+            remedy = f"to drop the item, catch this error in a command and run `del self.{name}[{index}]` there"
+            # A singleton's loop ends with this error, and only its log tells of that.
+            raise with_log_text(
+                TypeError(f"{error}; {remedy}, or remove its key with `quorate kv delete`"),
+                f"{self._codec.label} cannot read its item {index}; {remedy}",
+            ) from None
+
+    def _note_head(self, key: str) -> None:
+        """Keep the first key that the run sees, by which a watch tells equal items apart."""
+        self._rows.reader().heads.setdefault(self._key, key)
+
+
+class QueueReference(Queue[Any]):
+    """A queue outside of a method, as in `consume(site.outbox, send)`.  It cannot be read or changed."""
+
+    __slots__ = ("backend",)
+
+    def __init__(self, backend: Backend, prefix: str, codec: ValueCodec) -> None:
+        self.backend, self._key, self._codec = backend, prefix, codec
+
+    @property
+    def prefix(self) -> str:
+        """The prefix of the ready items."""
+        return self._key
+
+    @property
+    def codec(self) -> ValueCodec:
+        """Decodes the items."""
+        return self._codec
+
+    if not TYPE_CHECKING:
+
+        @property
+        def _rows(self) -> NoReturn:
+            raise AttributeError(
+                f"{self._codec.label} can be used only inside a @command or a @query, through its `self`, "
+                "or be given to `consume`"
+            )
+
+
+def delay_ms_of(seconds: object, what: str) -> int:
+    """A delay in milliseconds, rounded up.  what: its name in an error."""
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+        hint = "; write its total_seconds()" if isinstance(seconds, timedelta) else ""
+        raise TypeError(f"{what} is a number of seconds, not {seconds!r:.80}{hint}")
+    if not 0 <= seconds <= _DELAY_MAX_S:
+        raise ValueError(f"{what} is from 0 to {_DELAY_MAX_S:,} seconds (10 years), not {seconds!r:.80}")
+    return ceil(round(seconds * 1_000, 6))

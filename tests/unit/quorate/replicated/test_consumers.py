@@ -1,0 +1,293 @@
+"""`consume` handles each item, with one valid claim at a time, and a command exactly once."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Iterator
+from functools import partial
+from queue import SimpleQueue
+from typing import Any
+
+import pytest
+
+from quorate import (
+    Client,
+    Counter,
+    FailedItem,
+    LeaseLost,
+    OutcomeUnknown,
+    Queue,
+    Replicated,
+    SyncClient,
+    command,
+    consume,
+    query,
+)
+from quorate.replicated import consumers
+from quorate.testing import MemoryClient, Servers
+from storage.kv.claim_protocol import Claim
+from storage.kv.claims import state_prefix
+from storage.kv.protocol import decode_command
+from tests.support.waiting import wait_until
+
+
+class Work(Replicated, name="work"):
+    jobs: Queue[int]
+    total: Counter
+
+    @command
+    def add(self, *jobs: int, delay_s: float = 0) -> None:
+        for job in jobs:
+            self.jobs.append(job, delay_s=delay_s)
+
+    @command
+    def count(self, job: int, times: int = 1) -> None:
+        self.total.add(job * times)
+        if job < 0:
+            raise ValueError(f"{job} is negative")
+
+    @command
+    def settle(self, item_id: str, *, again: bool) -> None:
+        (self.jobs.resend if again else self.jobs.drop)(item_id)
+
+    @query
+    def state(self) -> tuple[list[int], int]:
+        return list(self.jobs), self.total.value
+
+    @query
+    def failed(self) -> list[FailedItem[int]]:
+        return list(self.jobs.failed())
+
+
+@pytest.fixture
+def client(quorate_servers: Servers) -> Iterator[SyncClient]:
+    with SyncClient(*quorate_servers.addresses, timeout_s=30) as client:
+        yield client
+
+
+@pytest.fixture
+def memory() -> Iterator[MemoryClient]:
+    with MemoryClient() as client:
+        yield client
+
+
+def keys(client: SyncClient, instance: str, state: Any) -> list[str]:
+    return [one.key for one in client.kv.list(state_prefix(f"replicated/work/{instance}/jobs/", state)).items]
+
+
+async def until(condition: Any) -> None:
+    await asyncio.to_thread(wait_until, "the consumers are done", condition)
+
+
+@pytest.mark.parametrize("is_command", [False, True])
+async def test_six_consumers_need_one_request_for_a_job_and_none_while_idle(
+    quorate_servers: Servers, client: SyncClient, monkeypatch: pytest.MonkeyPatch, is_command: bool
+) -> None:
+    work, seen, requests = Work.on(client, f"six {is_command}"), list[int](), list[object]()
+    work.add(*range(40))
+    async with Client(*quorate_servers.addresses, timeout_s=30) as own:
+        begin = own._begin
+        monkeypatch.setattr(own, "_begin", lambda call: (requests.append(call.op), begin(call)))
+        shared = Work.on(own, f"six {is_command}")
+        six = [consume(shared.jobs, shared.count if is_command else seen.append, ttl_s=60) for _ in range(6)]
+        for one in six:
+            await one.__aenter__()
+        await until(lambda: work.state() == ([], 780) if is_command else sorted(seen) == [*range(40)])
+        await until(lambda: requests.count("watch") >= 6)
+        assert 40 + 6 + 6 <= len(requests) <= 40 + 6 + 6 + 6
+        idle = len(requests)
+        await asyncio.sleep(0.1)
+        for one in six:
+            await one.__aexit__()
+        assert set(requests[idle:]) <= {"watch"}
+        assert len(requests) - idle <= 6
+
+
+def test_a_consumer_holds_no_more_than_its_concurrency_and_a_stop_gives_items_back(
+    client: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consumers, "STOP_S", 0)
+    work, begun, ended, release = Work.on(client, "stop"), list[int](), list[type](), threading.Event()
+
+    def handle(job: int) -> None:
+        begun.append(job)
+        release.wait(30)
+        try:
+            work.count(job)
+        except LeaseLost as error:
+            ended.append(type(error))
+
+    with consume(work.jobs, handle, concurrency=3, attempts=1):
+        work.add(1, 2, 3, 4, 5)
+        wait_until("three have begun", lambda: len(begun) == 3)
+        assert work.state() == ([4, 5], 0)
+    assert work.state() == ([1, 2, 3, 4, 5], 0)
+    release.set()
+    wait_until("their commands are refused", lambda: ended == [LeaseLost] * 3)
+
+    with consume(work.jobs, work.count, attempts=1):
+        wait_until("the stop has cost no attempt", lambda: work.state() == ([], 15))
+
+
+def test_a_coroutine_runs_on_a_loop_of_its_own_and_cleans_up_at_the_stop(
+    client: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consumers, "STOP_S", 0)
+    work, events = Work.on(client, "own loop"), list[str]()
+
+    async def handle(job: int) -> None:
+        await work.count.aio(job)
+        try:
+            events.append("waits")
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.01)
+            events.append("cleans up")
+
+    work.add(7)
+    with consume(work.jobs, lambda job: handle(job)):  # noqa: PLW0108 - it is no coroutine function
+        wait_until("it waits", lambda: events)
+    assert (events, work.state()) == (["waits", "cleans up"], ([7], 7))
+
+
+def test_the_store_refuses_a_handler_that_has_not_noticed_its_loss(client: SyncClient) -> None:
+    work, results = Work.on(client, "fenced"), SimpleQueue[object]()
+
+    def handle(job: int) -> None:
+        work.count(job)
+        client.kv.delete(*keys(client, "fenced", "claimed"))
+        try:
+            work.count(job)
+        except LeaseLost as error:
+            results.put(type(error))
+
+    work.add(1)
+    with consume(work.jobs, handle, ttl_s=600):
+        assert results.get(timeout=30) is LeaseLost
+    assert work.state() == ([], 1)
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+async def test_a_command_takes_effect_once_when_answers_are_lost(
+    quorate_servers: Servers, client: SyncClient, monkeypatch: pytest.MonkeyPatch, is_applied: bool
+) -> None:
+    name, sent = f"lost {is_applied}", list[bytes]()
+    async with Client(*quorate_servers.addresses, timeout_s=30) as own:
+        propose = own.propose
+
+        async def lose_some(command: bytes, **options: Any) -> bytes:
+            sent.append(command)
+            is_lost = len(sent) in (1, 3)
+            answer = await propose(command, **options) if is_applied or not is_lost else b""
+            if is_lost:
+                raise OutcomeUnknown("lost")
+            return answer
+
+        monkeypatch.setattr(own, "propose", lose_some)
+        work, other = Work.on(own, name), Work.on(own, name + " too")
+        Work.on(client, name).add(1, 10, 100)
+        async with consume(work.jobs, partial(other.count, times=2), attempts=1, ttl_s=600):
+            await until(lambda: Work.on(client, name + " too").state()[1] >= 222)
+        assert isinstance(decode_command(sent[0]), Claim)
+        assert (await work.state.aio(), await other.state.aio(), await work.failed.aio()) == (([], 0), ([], 222), [])
+
+
+def test_a_delayed_item_is_unseen_until_its_time_and_keeps_its_order(memory: MemoryClient) -> None:
+    work = Work.on(memory)
+    work.add(*range(20), delay_s=60)
+    work.add(99)
+    memory.advance(59.999)
+    assert work.state() == ([99], 0)
+    memory.advance(0.001)
+    assert work.state() == ([99, *range(20)], 0)
+
+
+def test_a_failing_item_comes_after_growing_pauses_and_is_then_set_aside(memory: MemoryClient) -> None:
+    work = Work.on(memory)
+    work.add(-1, 5)
+    with consume(work.jobs, work.count, attempts=4, retry_s=10):
+        for failures, pause_s in enumerate([10, 20, 40], 1):
+            waits = lambda n=failures: any(key.endswith(f"={n}") for key in keys(memory, "default", "delayed"))  # noqa: E731
+            wait_until("it waits", waits)
+            memory.advance(pause_s - 0.001)
+            assert waits()
+            memory.advance(pause_s / 2 + 0.002)
+        wait_until("it is set aside", work.failed)
+    (failed,) = work.failed()
+    assert (failed.item, failed.error, failed.attempts) == (-1, "ValueError: -1 is negative", 4)
+    assert work.state() == ([], 5)
+
+    work.settle(failed.id, again=True)
+    assert (work.state(), work.failed(), keys(memory, "default", "errors")) == (([-1], 5), [], [])
+    with pytest.raises(KeyError):
+        work.settle(failed.id, again=False)
+
+
+def test_an_item_that_does_not_decode_is_set_aside_and_blocks_nothing(memory: MemoryClient) -> None:
+    work = Work.on(memory)
+    memory.kv.put("replicated/work/default/jobs/!" + "x" * 2_000, b"\xff")
+    work.add(3)
+    with consume(work.jobs, work.count):
+        wait_until("the next is done", lambda: work.state()[1] == 3)
+    (failed,) = work.failed()
+    assert failed.item is None
+    assert failed.error.startswith("TypeError: Work.jobs")
+    work.settle(failed.id, again=False)
+    assert [one.key for one in memory.kv.list("").items] == ["replicated/work/default/total"]
+
+
+def test_a_consumer_below_level_4_waits_and_says_so_once(
+    memory: MemoryClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    work, store, commands = Work.on(memory), memory._memory.store, list[bytes]()
+    work.add(4)
+    store.at_cluster_level(3)
+    apply = store.apply
+    monkeypatch.setattr(store, "apply", lambda command: (commands.append(command), apply(command))[1])
+    with consume(work.jobs, work.count):
+        wait_until("it has tried again", lambda: len(commands) >= 3)
+        store.at_cluster_level(4)
+        wait_until("it works", lambda: work.state() == ([], 4))
+    assert caplog.text.count("needs a cluster of level 4") == 1
+
+
+@pytest.mark.slow
+async def test_a_handler_that_blocks_the_loop_keeps_its_item(quorate_servers: Servers, client: SyncClient) -> None:
+    work, runs = Work.on(client, "blocked"), list[int]()
+    work.add(1)
+    async with Client(*quorate_servers.addresses, timeout_s=30) as own:
+        shared = Work.on(own, "blocked")
+
+        async def handle(job: int) -> None:
+            runs.append(job)
+            time.sleep(6.5)  # noqa: ASYNC251 - the fault under test
+            await shared.count.aio(job)
+
+        async with consume(shared.jobs, handle, ttl_s=6, attempts=1):
+            await until(lambda: work.state()[1] or work.failed())
+    assert (runs, work.state(), work.failed()) == ([1], ([], 1), [])
+
+
+def test_mistakes_are_refused_at_once(memory: MemoryClient) -> None:
+    work, stranger = Work.on(memory), Work.in_memory()
+    untyped: Any = consume
+    for queue, handler, why in [
+        (Work.jobs, print, "takes a queue of a replicated object"),
+        (work.jobs, None, "takes a function"),
+        (work.jobs, lambda: None, "with one item"),
+        (work.jobs, work.settle, "with one item"),
+        (work.jobs, work.state, "is a query"),
+        (work.jobs, stranger.count, "the same client"),
+    ]:
+        with pytest.raises(TypeError, match=why):
+            untyped(queue, handler)
+    for name in ("concurrency", "attempts", "retry_s", "ttl_s"):
+        with pytest.raises(ValueError, match=name):
+            untyped(work.jobs, print, **{name: -1})
+    with pytest.raises(ValueError, match="delay_s"):
+        work.add(1, delay_s=float("nan"))
+    for use in (len, list, Queue.peek, partial(Queue.append, item=1)):
+        with pytest.raises(AttributeError, match="only inside"):
+            use(work.jobs)

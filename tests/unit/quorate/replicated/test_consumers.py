@@ -96,7 +96,7 @@ async def test_six_consumers_need_one_request_for_a_job_and_none_while_idle(
             await one.__aenter__()
         await until(lambda: work.state() == ([], 780) if is_command else sorted(seen) == [*range(40)])
         await until(lambda: requests.count("watch") >= 6)
-        assert 40 + 6 + 6 <= len(requests) <= 40 + 6 + 6 + 6
+        assert len(requests) - requests.count("watch") <= 40 + 6 + 1  # the first claims, and the session
         idle = len(requests)
         await asyncio.sleep(0.1)
         for one in six:

@@ -265,7 +265,7 @@ class _Consumer:
             job.end()
             if isinstance(result, Ending):
                 job.ending = result
-                result = await self._insist(self._claim([] if self._is_stopping else [token], [result]))
+                result = await self._insist(self._claim(self._unless_stopping(token), [result]))
                 if job.claim in result.lost and not job.may_have_committed:
                     _log.warning("a consumer of %s has lost an item that it was handling", self._queue)
             del self._tokens[job.token]
@@ -274,10 +274,10 @@ class _Consumer:
     async def _attempt(self, job: Job, token: str) -> Ending | Claimed:
         """Run the handler. A command ends the claim itself, and takes the next item with this token."""
         settings = self._settings
-        if job.name.is_lost:
+        if job.item_name.is_lost:
             return self._failure(job, _LOST)
         try:
-            item = settings.queue.codec.decode(job.value, self._queue + job.name.place)
+            item = settings.queue.codec.decode(job.value, self._queue + job.item_name.place)
         except Exception as error:
             _log.error("an item of %s does not fit its type, and is set aside", self._queue)
             return Ending(job.claim, "set_aside", error=_text_of(error))
@@ -289,7 +289,7 @@ class _Consumer:
         return self._failure(job, raised)
 
     def _failure(self, job: Job, why: BaseException | str) -> Ending:
-        settings, failures = self._settings, job.name.failures + 1
+        settings, failures = self._settings, job.item_name.failures + 1
         error, text = (None, why) if isinstance(why, str) else (why, _text_of(why))
         # An exception's text may be private, so only the store gets it.
         what = f"an item of {self._queue} has failed attempt {failures} of {settings.attempts}"
@@ -302,6 +302,9 @@ class _Consumer:
         pause_s *= 1 + random.random() / 2
         _log.warning("%s, and comes again in %.3g s%s", what, pause_s, cause, exc_info=error)
         return Ending(job.claim, "retry", ceil(pause_s * 1_000))
+
+    def _unless_stopping(self, token: str) -> list[str]:
+        return [] if self._is_stopping else [token]
 
     def _new_token(self) -> str:
         token = secrets.token_hex(10)

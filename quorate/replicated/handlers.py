@@ -42,7 +42,7 @@ class Job(ClaimFence):
     def __init__(self, client: Client, queue: str, claim: str, value: bytes) -> None:
         super().__init__(client, state_prefix(queue, "claimed") + claim)
         self.claim, self.value = claim, value
-        self.token, self.name = claim.partition("/")[0], Name.of_claim(claim)
+        self.token, self.item_name = claim.partition("/")[0], Name.of_claim(claim)
         self.renewed_at = monotonic()
         self.ending: Ending | None = None
         """What the store is being told about it."""

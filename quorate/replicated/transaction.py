@@ -454,9 +454,7 @@ def encode_commit(
         }
         if expiries:
             commit = TimedCommit(**asdict(commit), expiries=expiries)
-    if pending.claims or type(ticket) is WideTicket:
-        commit = TimedCommit(**asdict(commit))
-        commit.claims.extend(pending.claims)
+    commit = _with_claims(commit, pending.claims) if pending.claims or type(ticket) is WideTicket else commit
     refuse(commit_error(commit))
     command = encode(commit)
     if len(command) > COMMAND_BYTES_MAX:
@@ -465,6 +463,12 @@ def encode_commit(
             "work into several calls; nothing was written"
         )
     return command
+
+
+def _with_claims(commit: Commit, claims: Sequence[Claim]) -> TimedCommit:
+    timed = TimedCommit(**asdict(commit))
+    timed.claims.extend(claims)
+    return timed
 
 
 def _joined(spans: list[Range]) -> list[Range]:

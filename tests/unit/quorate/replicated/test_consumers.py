@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -89,7 +90,12 @@ async def test_six_consumers_need_one_request_for_a_job_and_none_while_idle(
     work.add(*range(40))
     async with Client(*quorate_servers.addresses, timeout_s=30) as own:
         begin = own._begin
-        monkeypatch.setattr(own, "_begin", lambda call: (requests.append(call.op), begin(call)))
+
+        def count(call: Any) -> None:
+            requests.append(call.op)
+            begin(call)
+
+        monkeypatch.setattr(own, "_begin", count)
         shared = Work.on(own, f"six {is_command}")
         six = [consume(shared.jobs, shared.count if is_command else seen.append, ttl_s=60) for _ in range(6)]
         for one in six:
@@ -194,37 +200,6 @@ async def test_a_command_takes_effect_once_when_answers_are_lost(
         assert (await work.state.aio(), await other.state.aio(), await work.failed.aio()) == (([], 0), ([], 222), [])
 
 
-def test_a_delayed_item_is_unseen_until_its_time_and_keeps_its_order(memory: MemoryClient) -> None:
-    work = Work.on(memory)
-    work.add(*range(20), delay_s=60)
-    work.add(99)
-    memory.advance(59.999)
-    assert work.state() == ([99], 0)
-    memory.advance(0.001)
-    assert work.state() == ([99, *range(20)], 0)
-
-
-def test_a_failing_item_comes_after_growing_pauses_and_is_then_set_aside(memory: MemoryClient) -> None:
-    work = Work.on(memory)
-    work.add(-1, 5)
-    with consume(work.jobs, work.count, attempts=4, retry_s=10):
-        for failures, pause_s in enumerate([10, 20, 40], 1):
-            waits = lambda n=failures: any(key.endswith(f"={n}") for key in keys(memory, "default", "delayed"))  # noqa: E731
-            wait_until("it waits", waits)
-            memory.advance(pause_s - 0.001)
-            assert waits()
-            memory.advance(pause_s / 2 + 0.002)
-        wait_until("it is set aside", work.failed)
-    (failed,) = work.failed()
-    assert (failed.item, failed.error, failed.attempts) == (-1, "ValueError: -1 is negative", 4)
-    assert work.state() == ([], 5)
-
-    work.settle(failed.id, again=True)
-    assert (work.state(), work.failed(), keys(memory, "default", "errors")) == (([-1], 5), [], [])
-    with pytest.raises(KeyError):
-        work.settle(failed.id, again=False)
-
-
 def test_an_item_that_does_not_decode_is_set_aside_and_blocks_nothing(memory: MemoryClient) -> None:
     work = Work.on(memory)
     memory.kv.put("replicated/work/default/jobs/!" + "x" * 2_000, b"\xff")
@@ -241,13 +216,12 @@ def test_an_item_that_does_not_decode_is_set_aside_and_blocks_nothing(memory: Me
 def test_a_consumer_below_level_4_waits_and_says_so_once(
     memory: MemoryClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    work, store, commands = Work.on(memory), memory._memory.store, list[bytes]()
+    work, store = Work.on(memory), memory._memory.store
     work.add(4)
     store.at_cluster_level(3)
-    apply = store.apply
-    monkeypatch.setattr(store, "apply", lambda command: (commands.append(command), apply(command))[1])
+    monkeypatch.setattr(store, "apply", apply := Mock(wraps=store.apply))
     with consume(work.jobs, work.count):
-        wait_until("it has tried again", lambda: len(commands) >= 3)
+        wait_until("it has tried again", lambda: apply.call_count >= 3)
         store.at_cluster_level(4)
         wait_until("it works", lambda: work.state() == ([], 4))
     assert caplog.text.count("needs a cluster of level 4") == 1

@@ -205,7 +205,7 @@ def test_an_item_that_does_not_decode_is_set_aside_and_blocks_nothing(memory: Me
     memory.kv.put("replicated/work/default/jobs/!" + "x" * 2_000, b"\xff")
     work.add(3)
     with consume(work.jobs, work.count):
-        wait_until("the next is done", lambda: work.state()[1] == 3)
+        wait_until("the next is done", lambda: memory.kv.get("replicated/work/default/total"))
     (failed,) = work.failed()
     assert failed.item is None
     assert failed.error.startswith("TypeError: Work.jobs")

@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from datetime import UTC, date, datetime
+from enum import Enum
 from operator import call
 from typing import Any, NewType, get_args, get_origin
 from urllib.parse import quote, unquote
@@ -85,6 +86,20 @@ _PLAIN: dict[type, tuple[str, Callable[[str], Any]]] = {
     datetime: (r"[0-9]{4}-[0-9]{2}-[0-9]{2}T(?!24)[0-9]{2}:[0-9]{2}:[0-9]{2}\.[0-9]{6}Z", datetime.fromisoformat),
 }
 """Texts without escapes that are written back as they are, and how to read them.  They need no other check."""
+_NEVER_PLAIN = "(?!)", str
+
+
+def enum_base(kind: Any) -> type | None:
+    """`str` or `int` for an enum whose values all have that type."""
+    if not (isinstance(kind, type) and issubclass(kind, Enum)):
+        return None
+    bases = {type(member.value) for member in kind.__members__.values()}
+    return bases.pop() if bases in ({str}, {int}) else None
+
+
+def _enum_format(kind: Any, base: type) -> tuple[Callable[[Any], str], Callable[[str], Any]]:
+    write, read = _FORMATS[base]
+    return lambda member: write(member.value), lambda text: kind(read(text))
 
 
 class KeyCodec:
@@ -99,10 +114,15 @@ class KeyCodec:
         self._types: list[Any] = [
             real_class(part.__supertype__ if isinstance(part, NewType) else part) for part in parts
         ]
-        if not parts or any(kind not in _FORMATS for kind in self._types):
-            raise TypeError(f"{label}: a key is a str, int, UUID, date, datetime or a tuple of them, not {annotation}")
-        self._is_plain = re.compile(_SEPARATOR.join(_PLAIN[kind][0] for kind in self._types)).fullmatch
-        self._readers = [_PLAIN[kind][1] for kind in self._types]
+        self._formats = _FORMATS | {kind: _enum_format(kind, base) for kind in self._types if (base := enum_base(kind))}
+        if not parts or any(kind not in self._formats for kind in self._types):
+            raise TypeError(
+                f"{label}: a key is a str, int, UUID, date, datetime, an enum of str or of int, or a tuple of them, "
+                f"not {annotation}"
+            )
+        plain = [_PLAIN.get(kind, _NEVER_PLAIN) for kind in self._types]
+        self._is_plain = re.compile(_SEPARATOR.join(pattern for pattern, _ in plain)).fullmatch
+        self._readers = [reader for _, reader in plain]
 
     def encode(self, key: Any) -> str:
         """The text of a whole key."""
@@ -123,6 +143,12 @@ class KeyCodec:
         if not self._is_tuple and self._types[0] is str:
             return self.encode(prefix)
         raise TypeError(f"{self._label}: a prefix is the start of a str key, or a tuple shorter than a tuple key")
+
+    def encode_bound(self, bound: Any) -> str:
+        """The text of a range's start or stop. The first parts of a tuple sort before all keys that have them."""
+        if self._is_tuple and isinstance(bound, tuple) and len(bound) < len(self._types):
+            return self.encode_prefix(bound)
+        return self.encode(bound)
 
     def decode(self, row: str, start: int = 0) -> Any:
         """The key whose text is `row[start:]`.  Raises TypeError if no key has exactly this text."""
@@ -149,9 +175,9 @@ class KeyCodec:
 
     def _parsed(self, text: str) -> Any:
         if not self._is_tuple:
-            return _FORMATS[self._types[0]][1](text)
+            return self._formats[self._types[0]][1](text)
         parts = zip(self._types, text.split(_SEPARATOR), strict=True)
-        return tuple(_FORMATS[kind][1](unquote(part)) for kind, part in parts)
+        return tuple(self._formats[kind][1](unquote(part)) for kind, part in parts)
 
     def _joined(self, parts: tuple[Any, ...]) -> str:
         texts = map(self._part, self._types, parts)
@@ -166,6 +192,6 @@ class KeyCodec:
         ):
             raise TypeError(f"{self._label}: expected a key of type {kind.__name__}, got {key!r:.80}")
         try:
-            return _FORMATS[kind][0](key)
+            return self._formats[kind][0](key)
         except (ValueError, OverflowError) as error:
             raise ValueError(f"{self._label}: {error}") from None

@@ -11,6 +11,7 @@ from collections import defaultdict, deque
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date
+from enum import Enum
 from itertools import chain, islice, repeat
 from types import FrameType
 from typing import Any, Final
@@ -28,7 +29,7 @@ _GROWTH: Final = 3
 """A miss brings so many keys for each that the run has read. So all restarts together cost about one more run."""
 _COLUMN_MAX: Final = 20_000
 _DEPTH_MAX: Final = 6
-_KEY_PARTS: Final = (str, int, UUID, date)
+_KEY_PARTS: Final = (str, int, UUID, date, Enum)
 _PLAIN_PARTS: Final = frozenset({str, int, UUID})
 
 

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from actors.server.node import Node
     from actors.server.status_types import Member, Status
     from quorate.client import Client
-    from quorate.errors import Compacted, Conflict, LeaseLost, LockBusy, StoreFull
+    from quorate.errors import Compacted, Conflict, Duplicate, LeaseLost, LockBusy, StoreFull
     from quorate.hosting.api import Hosted, hosted
     from quorate.key_value import KeyValue
     from quorate.lease import Lease
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from quorate.replicated.classes import Replicated
     from quorate.replicated.consumers import consume
     from quorate.replicated.containers import Counter, Table
+    from quorate.replicated.indexes import Index
     from quorate.replicated.instances import delete_instance, instance_name, list_instances
     from quorate.replicated.methods import command, query
     from quorate.replicated.queues import FailedItem, Queue
@@ -75,10 +76,12 @@ __all__ = [
     "Counter",
     "Delete",
     "Diverged",
+    "Duplicate",
     "FailedItem",
     "Found",
     "Get",
     "Hosted",
+    "Index",
     "KeyFileError",
     "KeyValue",
     "Lease",
@@ -194,6 +197,10 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
         from quorate.replicated import instances
 
         return instances
+    if name == "Index":
+        from quorate.replicated import indexes
+
+        return indexes
     if name in ("command", "query"):
         from quorate.replicated import methods
 
@@ -206,7 +213,7 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
         from quorate import watch
 
         return watch
-    if name in ("Compacted", "Conflict", "LeaseLost", "LockBusy", "StoreFull"):
+    if name in ("Compacted", "Conflict", "Duplicate", "LeaseLost", "LockBusy", "StoreFull"):
         from quorate import errors
 
         return errors

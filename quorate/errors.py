@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from transport.client.errors import ClientError
+from transport.errors import QuorateError
 from transport.util.public import public
 
 
@@ -35,6 +38,19 @@ class StoreFull(ClientError):  # noqa: N818 - as above
     """The store has reached its quota, and takes no puts or new leases.  Nothing was changed."""
 
     exit_code = 6
+
+
+@public
+class Duplicate(QuorateError, ValueError):  # noqa: N818 - as above
+    """A row would have a value of a unique index that another row has.  It was not assigned.
+
+    attributes: those of the index, such as `("email",)`.
+    key: the other row's key.
+    """
+
+    def __init__(self, text: str, attributes: tuple[str, ...] = (), key: Any = None) -> None:
+        super().__init__(text)
+        self.attributes, self.key = attributes, key
 
 
 @public

@@ -30,7 +30,7 @@ Import these names from `quorate`, and those for tests from `quorate.testing`. T
 other modules may change. `quorate.__version__` is the release. The guides to [replicated classes](replicated.md),
 [hosting](hosted.md) and [clients](programs.md) show them at work."""
 SECTIONS: Final = {
-    "Replicated classes": "Replicated command query BoundMethod BoundQuery Table Counter Queue singleton",
+    "Replicated classes": "Replicated command query BoundMethod BoundQuery Table Index Counter Queue singleton",
     "Instances": "instance_name list_instances delete_instance",
     "Hosting": "hosted Hosted",
     "Clients": "Client KeyValue Watch Lease Lock CallLimits ClusterKey",
@@ -41,7 +41,7 @@ SECTIONS: Final = {
     "Tests": "MemoryClient quorate_servers Servers count_requests RequestCount check_state_machine",
     "Errors": (
         "QuorateError ClientError Unreachable TurnedAway NoLeader Diverged ClusterReplaced OutcomeUnknown "
-        "SessionExpired RequestFailed Overloaded Refused BadRequest TooLarge NotFound Conflict Compacted StoreFull "
+        "SessionExpired RequestFailed Overloaded Refused BadRequest TooLarge NotFound Conflict Duplicate Compacted StoreFull "
         "LockBusy LeaseLost AddressError ConfigError KeyFileError"
     ),
 }
@@ -60,8 +60,8 @@ TITLES: Final = {"BoundMethod": "Calling a method", "BoundQuery": "Calling a que
 """Classes whose names a program never writes."""
 NOT_CONSTRUCTED: Final = {
     *TITLES,
-    *("Replicated", "Table", "Counter", "Queue", "Hosted", "KeyValue", "Watch", "Lease", "Lock"),
-    *("SyncKeyValue", "SyncWatch", "SyncLease", "SyncLock", "Conflict", "Compacted", "RequestCount"),
+    *("Replicated", "Table", "Index", "Counter", "Queue", "Hosted", "KeyValue", "Watch", "Lease", "Lock"),
+    *("SyncKeyValue", "SyncWatch", "SyncLease", "SyncLock", "Conflict", "Duplicate", "Compacted", "RequestCount"),
 }
 """Classes whose objects a program gets from Quorate."""
 INTERNAL: Final = {

@@ -8,6 +8,8 @@ The typed layer:
     fields.py           the descriptors of fields
     containers.py       `Table` and `Counter`
     queues.py           `Queue`
+    indexes.py          `Index`, and the checks of unique ones
+    index_layout.py     turns an index's attributes into its definition
     rows.py             the decoded rows of one run
     prefetch.py         foresees the keys that a run reads next
     layout.py           the format of keys
@@ -33,6 +35,8 @@ Reading, and work for one replica:
 Transactions on keys and bytes:
 
     transaction.py      the reads and writes of one run
+    index_reads.py      its lookups in an index
+    index_builds.py     defines a missing index, and waits for its build
     call.py             one call, from its caller to its outcome
     runner.py           takes a call from its caller to its outcome
     lanes.py            gathers the calls of one instance into batches

@@ -17,7 +17,8 @@ from quorate.replicated.call import Call
 from quorate.replicated.contention import Contention
 from quorate.replicated.costs import traced_for
 from quorate.replicated.fetcher import Cache, Fetcher
-from quorate.replicated.links import NO_DEADLINES, Link, decoded, is_unknown_command
+from quorate.replicated.index_builds import prepare_index
+from quorate.replicated.links import NO_DEADLINES, IndexUnready, Link, decoded, is_unknown_command
 from quorate.replicated.snapshot import Question, is_long_scan
 from quorate.replicated.transaction import Pending, Restart, encode_commit
 from quorate.sync_client import run_at_once
@@ -117,6 +118,10 @@ class Batch:
                 raise
             self._snapshot.forget_runs()
             await self._link.sleep(_DELETION_POLL_S)
+        except IndexUnready as unready:
+            self._cache.hot.clear()
+            self._snapshot.forget_runs()
+            await prepare_index(self._link, self._snapshot, self._open_calls(), unready.answer)
 
     async def _attempt(self) -> None:
         began = monotonic()

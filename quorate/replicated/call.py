@@ -113,6 +113,8 @@ class Call:
     """Whether no batch may run or send it any more: it has ended, or its caller is leaving."""
     is_sent = False
     """Whether it is in a commit that may have been applied."""
+    is_alone = False
+    """Whether it has left its lane, so that its waiting holds up no other call."""
     was_turned_back = False
     """Whether a commit with it has lost, or has met a reservation."""
     label = "a transaction"
@@ -245,6 +247,11 @@ class Call:
         if self.wake:
             self.wake()
 
+    def extend(self, seconds: float) -> None:
+        """Leave a wait out of its time."""
+        self._limit += seconds
+        self.began += seconds
+
     def end_as_long(self) -> None:
         """Hand the call back to its caller, to be run alone."""
         self.end(error=Leave.LONG)
@@ -284,6 +291,7 @@ class Call:
         call.ending = call.wake = None
         call.trail = Trail()
         call.is_over = call.is_sent = False
+        call.is_alone = True
         call._clock, call._limit = Clock(), self.deadline
         return call
 

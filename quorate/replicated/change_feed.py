@@ -37,6 +37,7 @@ UNREAD_MAX: Final = 16
 """A poll is split after so many changes that nobody has read."""
 GATHER_S: Final = 0.025
 RECENT_KEYS_MAX: Final = 1_024
+_RECENT_VALUE_BYTES_MAX: Final = 1_024
 REWIND_MAX: Final = 4_096
 """A shared poll goes back by at most so many revisions for a new reader."""
 LINGER_S: Final = 5.0
@@ -97,7 +98,8 @@ def _feed_for(client: Client, scope: str, revision: int) -> _Feed:
 
 def _targets(read: Transaction) -> set[_Target]:
     spans = {(key_bytes(start), key_bytes(end)) for start, end in read.read_spans + read.counted if start < end}
-    prefixes = {_Target(key_text(_whole_characters(shared_prefix(span))), True) for span in spans}
+    tables = {_Target(reads.index.table, True) for reads in read.indexes.values()}
+    prefixes = tables | {_Target(key_text(_whole_characters(shared_prefix(span))), True) for span in spans}
     return prefixes | {_Target(key, False) for key in read.read}
 
 
@@ -212,6 +214,8 @@ class _Poll:
         """No reader has missed a change up to here."""
         self._recent: OrderedDict[str, int] = OrderedDict()
         """The revision of each key that has changed after `recent_after`, the latest last."""
+        self._values: dict[str, bytes | None] = {}
+        """The small ones among their values, which tell whether a lookup would show them."""
         self.recent_after = after
         self._task: asyncio.Task[None] | None = spawn(self._feed.client, self._follow())
         self._task.add_done_callback(self._ended)
@@ -245,7 +249,8 @@ class _Poll:
         if not place.target.is_prefix:
             return self._recent.get(place.target.key, 0) > place.revision
         later = takewhile(lambda key: self._recent[key] > place.revision, reversed(self._recent))
-        return any(map(place.reader.read.has_read, later))
+        read, values = place.reader.read, self._values
+        return any(read.is_changed_by(key, values[key]) if key in values else read.has_read(key) for key in later)
 
     def remove(self, target: _Target, reader: _Reader) -> None:
         """Let a reader go."""
@@ -286,21 +291,26 @@ class _Poll:
         """Wake the readers of these changes; returns how many had none."""
         unread = 0
         for change in changes:
-            readers = [*self._readers_of(change.key)]
+            readers = [*self._readers_of(change.key, change.value)]
             unread += not readers
             for reader in readers:
                 if reader.revision < change.revision:
                     reader.wake()
             self._recent[change.key] = change.revision
             self._recent.move_to_end(change.key)
+            self._values[change.key] = change.value
+            if len(change.value or b"") > _RECENT_VALUE_BYTES_MAX:
+                del self._values[change.key]
             if len(self._recent) > RECENT_KEYS_MAX:
-                self.recent_after = self._recent.popitem(last=False)[1]
+                key, self.recent_after = self._recent.popitem(last=False)
+                self._values.pop(key, None)
         return unread
 
-    def _readers_of(self, key: str) -> Iterator[_Reader]:
+    def _readers_of(self, key: str, value: bytes | None) -> Iterator[_Reader]:
         yield from self.readers.get(_Target(key, False), ())
         for length in self._prefix_lengths:
-            yield from (one for one in self.readers.get(_Target(key[:length], True), ()) if one.read.has_read(key))
+            readers = self.readers.get(_Target(key[:length], True), ())
+            yield from (one for one in readers if one.read.is_changed_by(key, value))
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         error = None if task.cancelled() else task.exception()

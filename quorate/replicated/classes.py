@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, get_args,
 from quorate.client import Client
 from quorate.memory import client_in_real_time
 from quorate.replicated.backends import Backend, MemoryBackend, backend_for
+from quorate.replicated.containers import Table
 from quorate.replicated.fields import Field, make_field
 from quorate.replicated.layout import instance_prefix, path_segment
 from quorate.replicated.methods import Method
@@ -140,7 +141,7 @@ def _add_fields(cls: type[Replicated], local_names: dict[str, Any]) -> None:
         )
     for name, value in vars(cls).items():
         if (
-            isinstance(value, list | dict | set)
+            isinstance(value, list | dict | set | Table)
             and name not in annotations
             and not name.startswith("__")
             and not name.isupper()

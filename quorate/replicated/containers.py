@@ -11,12 +11,16 @@ from datetime import timedelta
 from itertools import islice, repeat
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self, TypeVar, overload
 
+from quorate.replicated.index_layout import Declared, declared
 from quorate.replicated.layout import KeyCodec
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transaction import prefix_end
 from quorate.replicated.values import ValueCodec
 from storage.kv.protocol import NUMBER_MAX
 from transport.client.errors import BadRequest
+
+if TYPE_CHECKING:
+    from quorate.replicated.indexes import Index
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -68,10 +72,34 @@ class Table(Container, MutableMapping[K, V]):
 
         seats: Table[str, Booking]
 
-    A key is a str, int, UUID, date or datetime, or a tuple of them.  Loops read the rows in pages; `len` reads none.
+    A key is a str, int, UUID, date, datetime or enum, or a tuple of them.
+    Loops read the rows in pages; `len` reads none.
+
+        users: Table[int, User] = Table(unique=["email"], index=["plan", ("team", "name")])
+
+    index: the attributes, or tuples of them, by which `by` finds rows.
+    unique: the same, and a row is refused with Duplicate if another one has its value.
     """
 
-    __slots__ = ()
+    __slots__ = ("_declared",)
+
+    def __init__(
+        self,
+        *,
+        unique: Iterable[str | tuple[str, ...]] | None = None,
+        index: Iterable[str | tuple[str, ...]] | None = None,
+    ) -> None:
+        if unique is None and index is None:
+            super().__init__()
+        self._key, self._declared = (
+            "of a class",
+            declared([] if unique is None else unique, [] if index is None else index),
+        )
+
+    def by(self, *attributes: str | tuple[str, ...]) -> Index[K, V]:
+        """The index on these attributes, as the class declares it: `self.users.by("email").find(email)`."""
+        wanted = attributes[0] if len(attributes) == 1 else attributes
+        raise TypeError(f"{self._codec.label} has no index; declare one with `= Table(index=[{wanted!r:.80}])`")
 
     def __getitem__(self, key: K) -> V:
         rows, stored = self._rows, self._key + self._keys.encode(key)
@@ -185,8 +213,8 @@ class Table(Container, MutableMapping[K, V]):
 
     def range(
         self,
-        start: K | None = None,
-        stop: K | None = None,
+        start: K | tuple[Any, ...] | None = None,
+        stop: K | tuple[Any, ...] | None = None,
         *,
         prefix: str | tuple[Any, ...] | None = None,
         reverse: bool = False,
@@ -194,6 +222,7 @@ class Table(Container, MutableMapping[K, V]):
     ) -> Iterator[tuple[K, V]]:
         """The keys and values with `start <= key < stop`, at most `limit` of them.
 
+        start, stop: a key, or the first parts of a tuple key, which sort before all keys that have them.
         prefix: the start of a str key, or the first parts of a tuple key.
         reverse: begin with the highest key.
         """
@@ -202,9 +231,9 @@ class Table(Container, MutableMapping[K, V]):
         low = self._key if prefix is None else self._key + self._keys.encode_prefix(prefix)
         high = prefix_end(low)
         if start is not None:
-            low = max(low, self._key + self._keys.encode(start))
+            low = max(low, self._key + self._keys.encode_bound(start))
         if stop is not None:
-            high = min(high, self._key + self._keys.encode(stop))
+            high = min(high, self._key + self._keys.encode_bound(stop))
         if low >= high:
             return iter(())
         self._rows.note_scan(self._key, self._keys, self._codec)
@@ -233,6 +262,11 @@ def _ttl_ms(ttl_s: object, label: str) -> int:
             "give None for a row that never expires, or delete the row"
         )
     return max(1, round(ttl_s * 1000))
+
+
+def declared_indexes(default: object) -> Declared | None:
+    """The indexes of a field whose default is `Table(...)`."""
+    return getattr(default, "_declared", None) if isinstance(default, Table) else None
 
 
 class _Keys(KeysView[K]):

@@ -13,6 +13,9 @@ from copy import copy
 from itertools import chain, islice
 from typing import Final
 
+from quorate.replicated.index_reads import StoredIndex
+from quorate.replicated.transaction import prefix_end
+from storage.kv.commit_protocol import PageRequest, Rows
 from storage.kv.history import KeyChange
 from storage.kv.keys import ALL_KEYS, Span, key_bytes, key_text
 from storage.kv.records import deadline_of, value_of
@@ -39,6 +42,8 @@ class Excerpt:
         self._edges: list[bytes] = []
         """Start, end, start, end, ... of the spans in which every row is known, in order."""
         self._counts: dict[Span, int] = {}
+        self._places: dict[str, list[tuple[str, bytes]]] = {}
+        """The indexes that queries have made of tables which it knows whole, by their keys."""
         self._hand = b""
         """Eviction goes round the keys, and goes on here."""
 
@@ -47,6 +52,7 @@ class Excerpt:
         made = copy(self)
         made._rows, made._absent = self._rows.copy(), self._absent.copy()
         made._edges, made._counts = self._edges.copy(), self._counts.copy()
+        made._places = {}
         return made
 
     # --- reading ------------------------------------------------------------------------------------------------------
@@ -80,6 +86,19 @@ class Excerpt:
         if self._known_part(span) != span:
             raise Miss
         return self._rows.count(*span)
+
+    def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows:
+        """A page of an index's places, if it knows the whole table."""
+        if (places := self._places.get(index.key)) is None:
+            span = key_bytes(index.table), key_bytes(prefix_end(index.table))
+            if self._known_part(span) != span:
+                raise Miss
+            rows = ((index.place(key_text(key), index.entry(value)), value) for key, value in self._rows.pairs(*span))
+            places = self._places[index.key] = sorted((place, value) for place, value in rows if place)
+        start, end, reverse, limit = page
+        low, high = bisect_left(places, (start,)), bisect_left(places, (end,))
+        found = places[max(low, high - limit) : high][::-1] if reverse else places[low : min(high, low + limit)]
+        return found, high - low > limit
 
     def _is_in_span(self, key: bytes) -> bool:
         return bisect_right(self._edges, key) % 2 == 1

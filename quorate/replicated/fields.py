@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any, get_args, get_origin
+from typing import Any, TypeVar, get_args, get_origin
 
-from quorate.replicated.containers import Container, Counter, Table, is_view_of, open_view
+from quorate.replicated.containers import Container, Counter, Table, declared_indexes, is_view_of, open_view
+from quorate.replicated.index_layout import Declared, IndexLayout
+from quorate.replicated.indexes import open_indexed
 from quorate.replicated.layout import KeyCodec
 from quorate.replicated.queues import Queue, QueueReference
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.values import ValueCodec
+from storage.kv.indexes import INDEXES_MAX
 
 
 class Field:
@@ -54,7 +57,7 @@ class ContainerField(Field):
     def __init__(self, name: str, label: str, annotation: Any, default: Any) -> None:
         super().__init__(name, label, annotation, default)
         kind, arguments = get_origin(annotation) or annotation, get_args(annotation)
-        if default is not ABSENT:
+        if default is not ABSENT and (kind is not Table or declared_indexes(default) is None):
             raise TypeError(f"{label} is a {kind.__name__}, which starts empty; remove its default")
         if kind is not Counter and len(arguments) != (2 if kind is Table else 1):
             raise TypeError(f"{label} needs its types, as in Table[str, Booking] or Queue[Mail]")
@@ -79,10 +82,42 @@ class ContainerField(Field):
         raise AttributeError(f"{self._label} cannot be assigned; change it through its methods")
 
 
+class IndexedField(ContainerField):
+    """A table with indexes."""
+
+    def __init__(self, name: str, label: str, annotation: Any, default: Any, indexes: Declared) -> None:
+        super().__init__(name, label, annotation, default)
+        self.indexes = indexes
+        rows = get_args(annotation)[1]
+        # A generic base leaves the check to the class that names the type.
+        declared = {} if isinstance(rows, TypeVar) else indexes
+        self._layouts = [IndexLayout(rows, names, label, is_unique=is_unique) for names, is_unique in declared.items()]
+        if len(indexes) > INDEXES_MAX:
+            raise TypeError(f"{label} has {len(indexes)} indexes, and a table may have {INDEXES_MAX}")
+
+    def __get__(self, state: Any, owner: type | None = None) -> Field | Container:
+        if state is None or state._quorate_rows is None or self._keys is None:
+            return super().__get__(state, owner)
+        prefix = state._quorate_backend.prefix + self._suffix
+        return open_indexed(state._quorate_rows, prefix, self._codec, self._keys, self._layouts)
+
+
 def make_field(owner: type, name: str, annotation: Any, default: Any) -> Field:
     """The descriptor for an annotation.  Raises TypeError if such a field cannot be stored."""
+    if (get_origin(annotation) or annotation) is Table and (indexes := _indexes_of(owner, name)):
+        return IndexedField(name, f"{owner.__name__}.{name}", annotation, default, indexes)
     kind = ContainerField if _is_container(annotation) else ValueField
     return kind(name, f"{owner.__name__}.{name}", annotation, default)
+
+
+def _indexes_of(owner: type, name: str) -> Declared:
+    """Those that a class and its bases declare for a table. The methods of a base rely on its own."""
+    found: Declared = {}
+    for base in reversed(owner.__mro__):
+        member = vars(base).get(name)
+        own = member.indexes if isinstance(member, IndexedField) else declared_indexes(member) or {}
+        found |= {names: is_unique or found.get(names, False) for names, is_unique in own.items()}
+    return found
 
 
 def _is_container(annotation: Any) -> bool:

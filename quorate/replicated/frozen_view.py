@@ -11,9 +11,9 @@ from contextlib import suppress
 from typing import Final
 
 from quorate.errors import Compacted
-from quorate.key_value import result_of
-from quorate.replicated.links import Link, decoded
-from storage.kv.commit_protocol import CloseView, Fetch, Fetched, ViewFetch
+from quorate.replicated.links import IndexUnready, Link, decoded
+from storage.kv.commit_protocol import CloseView, Fetch, Fetched, IndexFetch, Unindexed, ViewFetch
+from storage.kv.index_entries import index_of, is_lookup
 from storage.kv.protocol import encode
 from transport.client.errors import BadRequest, ClientError, Refused
 from transport.protocol import LOCAL, ForStore
@@ -48,8 +48,8 @@ class FrozenView:
         self._is_at_own |= bool(self._reader)
         result = await self._link.read_own(self._encoded(query), consistency)
         try:
-            return None if result is None else result_of(result, Fetched)
-        except ClientError:
+            return None if result is None else decoded(result, Fetched)
+        except (ClientError, IndexUnready):
             return None
 
     async def ask_leader(self, query: Fetch) -> Fetched:
@@ -60,6 +60,12 @@ class FrozenView:
             self._want()
             raise
         except (BadRequest, Refused):
+            if isinstance(query, IndexFetch):
+                # Servers before 0.4.0 know no indexes. If the rest of the fetch is at fault, this raises again.
+                pages = [page for page in query.pages if not is_lookup(page[0])]
+                await self.ask_leader(Fetch(query.keys, pages, query.counts, query.revision))
+                key = next(index_of(page[0]) for page in query.pages if is_lookup(page[0]))
+                raise IndexUnready(Unindexed(key, "unavailable")) from None
             if not self._reader:
                 raise
             # Servers before 0.4.0 know no views. If the fetch itself is at fault, this raises again.
@@ -83,5 +89,6 @@ class FrozenView:
 
     def _encoded(self, query: Fetch) -> bytes:
         if self._reader:
-            return encode(ViewFetch(query.keys, query.pages, query.counts, query.revision, self._reader))
+            kind = IndexFetch if isinstance(query, IndexFetch) else ViewFetch
+            return encode(kind(query.keys, query.pages, query.counts, query.revision, self._reader))
         return encode(query)

@@ -3,18 +3,22 @@
 No fetch helps with such a key: the next run makes up another. A place in a method is *trusted* to make up keys once two
 runs of one call have read the same, and have then asked there for different keys, of which the first was absent.
 
+A value of a unique index is taken to be free, too, unless such a guess has lately been wrong.
+
 A commit validates the guesses of the runs in it. A run that writes nothing is held until a fetch has confirmed them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, Final, TypeAlias
 
 from quorate.key_value import check_key
+from quorate.replicated.index_reads import StoredIndex
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending, Restart, Transaction
-from storage.kv.commit_protocol import ROWS_WRITTEN_MAX, Range
+from storage.kv.commit_protocol import ROWS_WRITTEN_MAX, PageRequest, Range
 
 _USES_MAX: Final = 4 * ROWS_WRITTEN_MAX
 _PROOFS_AFTER_ERROR: Final = 32
@@ -27,12 +31,18 @@ _Past: TypeAlias = tuple[list[bytes | None], list[Range], int | None]
 class Trust:
     """What one place in a method has shown about the keys that it asks for."""
 
-    def __init__(self) -> None:
-        self.proofs_needed = 1
+    def __init__(self, proofs_needed: int = 1) -> None:
+        self.proofs_needed = proofs_needed
 
     def lose(self) -> None:
         """Note that one of its keys existed."""
         self.proofs_needed = _PROOFS_AFTER_ERROR
+
+
+@lru_cache(maxsize=1_024)
+def _trust_of(_index_key: str) -> Trust:
+    """What the writes of this process have shown about the values that they give a unique index."""
+    return Trust(0)
 
 
 class Guesses:
@@ -43,13 +53,14 @@ class Guesses:
     _declined: tuple[Trust, Sequence[str]] | None = None
     """The last keys about which it did not guess."""
     _uses = 0
+    _doubts_free = False
 
     def __init__(self, snapshot: Snapshot, earlier: Guesses | None, *, is_allowed: bool) -> None:
         self.snapshot = snapshot
         self._is_allowed = is_allowed and snapshot.may_guess
         self.revision, self.attempt = snapshot.revision, snapshot.attempt
-        self.shown: dict[str, Trust | None] = {}
-        """The keys that the method was told are absent."""
+        self.shown: dict[str | PageRequest, Trust | None] = {}
+        """The keys that the method was told are absent, and the lookups that it was told are empty."""
         self._earlier_past = earlier.past if earlier else None
         self._earlier_declined = earlier._declined if earlier else None
 
@@ -61,6 +72,8 @@ class Guesses:
     def past_of(self, run: Transaction) -> _Past | None:
         """None if it depends on other calls of the batch."""
         ranges = [*run.read_spans, *run.counted]
+        if run.indexes:
+            ranges += [span[:2] for reads in run.indexes.values() for span in reads.spans]
         return None if run.saw_pending else ([*run.read.values()], ranges, self.revision if ranges else None)
 
     def is_trusted(self, run: Transaction, trust: Trust, keys: Sequence[str]) -> bool:
@@ -84,6 +97,36 @@ class Guesses:
         self.snapshot.guessed.update(keys)
         self.shown.update(dict.fromkeys(keys, trust))
         run.read.update(dict.fromkeys(keys))
+
+    def takes_as_free(self, index: StoredIndex, lookup: PageRequest) -> bool:
+        """Whether to guess that the lookup of a unique value finds no row."""
+        snapshot, trust = self.snapshot, _trust_of(index.key)
+        if lookup in self.shown:
+            return True
+        if index.key in snapshot.unready:
+            return False
+        if snapshot.knows(lookup):
+            if trust.proofs_needed and snapshot.exists(lookup):
+                trust.lose()
+            elif trust.proofs_needed:
+                trust.proofs_needed -= 1
+            return False
+        snapshot.indexes[index.key] = index
+        snapshot.guessed.add(lookup)
+        self.shown[lookup] = trust
+        self._doubts_free |= bool(trust.proofs_needed) or not self._is_allowed
+        return True
+
+    def check_free(self) -> bool:
+        """At the end of a run: fetch together the values that are in doubt; returns whether they were free."""
+        if not self._doubts_free:
+            return True
+        self.snapshot.require([lookup for lookup in self.shown if not isinstance(lookup, str)])
+        return not self.is_refuted()
+
+    def forget_free(self) -> None:
+        """Drop the guesses about unique values."""
+        self.shown = {key: trust for key, trust in self.shown.items() if isinstance(key, str)}
 
     def note_use(self, key: str) -> None:
         """Count a look at a guessed key. A method that draws keys until one exists would never end."""
@@ -122,7 +165,7 @@ class Trail:
         if last is None or not last.shown or last.is_refuted() or held is None or last.snapshot is not snapshot:
             return None
         run = held[0]
-        has_only_guessed = len(run.read) == len(last.shown) and not (run.read_spans or run.counted)
+        has_only_guessed = len(run.read) == len(last.shown) and not (run.read_spans or run.counted or run.indexes)
         return (
             held if has_only_guessed or (last.revision, last.attempt) == (snapshot.revision, snapshot.attempt) else None
         )

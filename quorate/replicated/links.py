@@ -17,7 +17,9 @@ from quorate.internals import async_client, has_own_server, read_own, read_own_b
 from quorate.key_value import result_of
 from quorate.replicated.call import Call
 from quorate.replicated.client_loop import submit
+from quorate.replicated.store_source import finish_builds
 from quorate.sync_client import SyncClient
+from storage.kv.commit_protocol import Fetched, Unindexed
 from storage.kv.protocol import Failed, decode_result
 from transport.client.entered_loop import rest_loops
 from transport.client.errors import BadRequest, OutcomeUnknown, Refused
@@ -25,6 +27,8 @@ from transport.frozen_texts import NOT_A_COMMAND
 
 _REQUEST_MIN_S: Final = 0.1
 """A commit that had no time for its answer would only make the outcome unknown."""
+
+_FETCH_ANSWERS: Final[Any] = Fetched | Unindexed
 
 _Request = Callable[..., Any]
 """A call of a client, which takes `timeout_s`."""
@@ -144,6 +148,7 @@ class StoreLink(BlockingLink):
         return result
 
     async def _send(self, request: _Request, body: bytes, _timeout_s: float, /) -> Any:
+        finish_builds(self._client)
         return request(body)
 
 
@@ -155,11 +160,22 @@ def is_unknown_command(result: bytes) -> bool:
     return False
 
 
+class IndexUnready(Exception):  # noqa: N818 - no error: the batch makes the index, waits for it, or does without
+    """A fetch has asked an index that cannot answer."""
+
+    def __init__(self, answer: Unindexed) -> None:
+        self.answer = answer
+
+
 def decoded(result: bytes, kind: Any) -> Any:
     """The answer to a fetch or a commit, which must be of this kind."""
     try:
-        return result_of(result, kind)
+        answer = result_of(result, _FETCH_ANSWERS if kind is Fetched else kind)
     except BadRequest as error:
         if not str(error).startswith(NOT_A_COMMAND):
             raise
+    else:
+        if isinstance(answer, Unindexed):
+            raise IndexUnready(answer)
+        return answer
     raise Refused("replicated classes need a cluster of level 3: upgrade every server, then see `quorate status`")

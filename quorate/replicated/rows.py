@@ -6,8 +6,10 @@ run, the rows that have changed are checked and written to the transaction.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Any, Final
+from collections.abc import Callable, Iterator, Mapping
+from itertools import islice
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final
 
 from quorate.replicated.alignment import has_objects
 from quorate.replicated.layout import KeyCodec
@@ -15,6 +17,9 @@ from quorate.replicated.prefetch import Habits, Prefetch
 from quorate.replicated.transaction import Transaction
 from quorate.replicated.unknown_fields import Draft, Part, UnknownFields
 from quorate.replicated.values import SCALARS, ValueCodec, to_json
+
+if TYPE_CHECKING:
+    from quorate.replicated.indexes import RunIndex
 
 ABSENT: Final[Any] = object()
 
@@ -46,6 +51,8 @@ class Rows:
 
     classes: dict[str, set[type]] | None = None
     """The classes through which the run has reached each instance, once it has called through a handle."""
+    indexes: Mapping[tuple[str, ValueCodec], dict[tuple[str, ...], RunIndex]] = MappingProxyType({})
+    """Those of each table that the run has used, by their attributes."""
 
     def __init__(
         self, transaction: Transaction, scope: str, query: str | None, habits: Habits, arguments: tuple[Any, ...]
@@ -57,7 +64,7 @@ class Rows:
         """Gets each value that is handed to a query which a command has called."""
         self.refusal: TypeError | None = None
         """Why the run must write nothing, even if its method catches the error."""
-        self._is_command = query is None
+        self.is_command = query is None
         self._transaction = transaction
         self._rows: dict[str, _Row] = {}
         self._assigned: dict[str, _Row] = {}
@@ -152,6 +159,26 @@ class Rows:
             if not self.is_open:
                 self.reader()
 
+    def found(self, key: str, codec: ValueCodec, raw: bytes) -> Any:
+        """The value of a row that a lookup has brought."""
+        value = self._rows[key].value if key in self._rows else self._load(key, codec, raw)
+        if self.on_read:
+            self.on_read(value)
+        return value
+
+    def holds(self, key: str) -> bool:
+        """Whether the run has this row as an object, or has deleted it."""
+        return key in self._rows
+
+    def value(self, key: str) -> Any:
+        """That object, or ABSENT."""
+        row = self._rows.get(key)
+        return ABSENT if row is None else row.value
+
+    def keys_after(self, first: int) -> list[str]:
+        """The keys that the run holds, without so many that came first."""
+        return [*islice(reversed(self._rows), len(self._rows) - first)][::-1]
+
     def held(self) -> Iterator[tuple[str, Any]]:
         """The values that the run has read or assigned, each after the label of its field."""
         return ((row.codec.label, row.value) for row in self._rows.values())
@@ -205,9 +232,10 @@ class Rows:
     def finish(self) -> bool:
         """Write a command's changes to the transaction, or check that a query has made none.
 
-        Returns False if the method must run again: it has met its first unknown field, and cannot tell whose that is.
+        Returns False if the method must run again: it has met its first unknown field, and cannot tell whose that is,
+        or it has taken a unique value to be free that is not.
         """
-        if not self._is_command:
+        if not self.is_command:
             for row in self._rows.values():
                 if to_json(row.value) != row.saved:
                     raise self.query_error(row.codec.label)
@@ -218,23 +246,30 @@ class Rows:
             if self._unknown.has_skipped:
                 return False
             self._save_with_unknown_fields()
-            return True
-        for key, row in self._rows.items():
-            if row.value is not ABSENT and (raw := row.codec.encode(row.value)) != row.saved:
-                self._transaction.put(key, raw)
-        return True
+        else:
+            for key, row in self._rows.items():
+                if row.value is not ABSENT and (raw := row.codec.encode(row.value)) != row.saved:
+                    self._transaction.put(key, raw)
+        return not self.indexes or self._check_indexes()
 
     def query_error(self, label: str) -> TypeError:
         """The error for a change of the field `label` by the query that is running."""
         return TypeError(f"{self.query} is a query and cannot change {label}; make it a @command")
 
+    def _check_indexes(self) -> bool:
+        for table in self.indexes.values():
+            for index in table.values():
+                index.finish()
+        guesses = self._transaction.guesses
+        return guesses is None or guesses.check_free()
+
     def _load(self, key: str, codec: ValueCodec, raw: bytes) -> Any:
         value = codec.decode(raw, key)
-        if type(value) not in SCALARS and (self._is_command or len(self._rows) < _QUERY_ROWS_KEPT):
+        if type(value) not in SCALARS and (self.is_command or len(self._rows) < _QUERY_ROWS_KEPT):
             # The stored bytes cannot show a change: another process orders a set differently, or knows other fields.
             known = to_json(value)
             row = self._rows[key] = _Row(codec, value, known)
-            if self._is_command:
+            if self.is_command:
                 row.objects, row.before = self._unknown.read(value, raw, known)
                 if known != raw and to_json(codec.decode(raw, key)) != known:
                     # A default such as `uuid4` has filled a new field.  The next call must read the same.

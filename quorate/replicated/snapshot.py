@@ -7,11 +7,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
+from time import monotonic
 from typing import Any, Final, TypeAlias
 
 from quorate.key_value import check_key
+from quorate.replicated.index_reads import StoredIndex
 from quorate.replicated.transaction import FULL_PAGE_ROWS, Pending, Restart
-from storage.kv.commit_protocol import RANGES_MAX, ROWS_READ_MAX, Fetch, Fetched, PageRequest, Range, Row, Rows
+from storage.kv.commit_protocol import (
+    RANGES_MAX,
+    ROWS_READ_MAX,
+    Fetch,
+    Fetched,
+    IndexFetch,
+    PageRequest,
+    Range,
+    Row,
+    Rows,
+)
+from storage.kv.index_entries import is_lookup
 from transport.limits import COMMAND_BYTES_MAX
 
 Question: TypeAlias = str | PageRequest | Range
@@ -29,7 +42,7 @@ class Snapshot:
         self.revision = 0
         self.used: set[Question] = set()
         self.missed: list[Question] = []
-        self.guessed: set[str] = set()
+        self.guessed: set[str | PageRequest] = set()
         self.changed: list[Question] = []
         """What was used or guessed, and did not hold in the latest answer."""
         self.may_guess = True
@@ -41,14 +54,18 @@ class Snapshot:
         self._was_cut = False
         self.on_miss: Callable[[], None] | None = None
         self._known: dict[Question, Any] = {}
+        self.indexes: dict[str, StoredIndex] = {}
+        """Those that its runs have used, by their keys."""
+        self.unready: dict[str, float] = {}
+        """Those that the store has lately been without, each with the time until which runs scan its table."""
 
-    def knows(self, key: str) -> bool:
+    def knows(self, key: Question) -> bool:
         """Whether a key can be read without a fetch."""
         return key in self._known
 
-    def exists(self, key: str) -> bool:
-        """Whether a key is known to have a value. This does not count as a use."""
-        return key in self._known and self._known[key][0] is not None
+    def exists(self, key: str | PageRequest) -> bool:
+        """Whether a key is known to have a value, or a page to have rows. This does not count as a use."""
+        return key in self._known and _is_found(self._known[key])
 
     def row(self, key: str) -> Row:
         """A key's value and revision."""
@@ -69,6 +86,15 @@ class Snapshot:
             # A query may scan more than fits into memory.
             del self._known[question]
             self.used.remove(question)
+        return rows
+
+    def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
+        """A page of an index's places; None if the store has no such index."""
+        if self.unready and monotonic() < self.unready.get(index.key, 0):
+            return None
+        self.indexes[index.key] = index
+        rows = self.page(*page)
+        self.unready.pop(index.key, None)
         return rows
 
     def count(self, start: str, end: str) -> int:
@@ -104,7 +130,8 @@ class Snapshot:
         while questions := [question for question in questions if question not in self._known]:
             for question in questions:
                 for key in (question,) if isinstance(question, str) else question[:2]:
-                    check_key(key.removesuffix("\0"))  # a range may begin just after the longest key
+                    if not asks_index(question):
+                        check_key(key.removesuffix("\0"))  # a range may begin just after the longest key
             self.missed += questions
             if self.on_miss is None:
                 raise Restart
@@ -124,7 +151,7 @@ class Snapshot:
         self.missed.clear()
         self.expected.clear()
         self._was_cut = len(answer.pages) < len(query.pages)
-        self.changed = [key for key in self.guessed if key in new and new[key][1]]
+        self.changed = [key for key in self.guessed if key in new and _is_found(new[key])]
         if answer.revision == self.revision:
             self._known.update(new)
             return not self.changed
@@ -164,6 +191,15 @@ class Snapshot:
         self.attempt += 1
 
 
+def _is_found(answer: Row | Rows) -> bool:
+    return answer[0] is not None and answer[0] != []
+
+
+def asks_index(question: Question) -> bool:
+    """Whether it is a page of an index."""
+    return not isinstance(question, str) and is_lookup(question[0])
+
+
 def is_long_scan(question: Question) -> bool:
     """Whether a scan has gone on until its pages have the full size."""
     return not isinstance(question, str) and question[-1] == FULL_PAGE_ROWS
@@ -184,4 +220,6 @@ def fetch_of(questions: Iterable[Question], revision: int | None) -> Fetch:
             room -= len(question[0]) + len(question[1])
         if room < 0:
             break
+    if query.pages and any(map(asks_index, query.pages)):
+        return IndexFetch(query.keys, query.pages, query.counts, revision)
     return query

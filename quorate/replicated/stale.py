@@ -19,13 +19,16 @@ from quorate.internals import copies_of
 from quorate.key_value import check_key, result_of
 from quorate.replicated.client_loop import submit, wait_for
 from quorate.replicated.excerpt import Excerpt, Miss
+from quorate.replicated.index_builds import definition_put
+from quorate.replicated.index_reads import StoredIndex
+from quorate.replicated.links import IndexUnready, decoded
 from quorate.replicated.local_copy import View, load, open_view
 from quorate.replicated.snapshot import fetch_of
 from quorate.replicated.transaction import Transaction
-from storage.kv.commit_protocol import Fetch, Fetched, Rows
+from storage.kv.commit_protocol import Fetch, Fetched, IndexFetch, PageRequest, Rows
 from storage.kv.keys import key_bytes
 from storage.kv.protocol import encode
-from transport.client.errors import BadRequest, ClientError
+from transport.client.errors import BadRequest, ClientError, Refused
 from transport.protocol import ForStore, Stale
 from transport.util.clock import boot_time
 
@@ -120,6 +123,24 @@ class _FetchingSource:
         with suppress(Miss):
             return self._excerpt.count(start, end)
         return self._fetch(Fetch([], [], [(start, end)], self._excerpt.revision)).counts[0]
+
+    def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
+        """The copy does not keep the answer: only the whole table would show which rows come into the range."""
+        with suppress(Miss):
+            return self._excerpt.lookup(index, page)
+        query = ForStore(encode(IndexFetch([], [page], [], self._excerpt.revision)))
+        try:
+            stale = wait_for(submit(self._client, partial(self._client.read_stale, query)))
+            rows: Rows = decoded(stale.answer, Fetched).pages[0]
+        except IndexUnready as unready:
+            if unready.answer.state == "missing":  # It is for later queries: this one must not wait for a quorum.
+                submit(self._client, partial(self._client.propose, definition_put(index)))
+            return None
+        except Refused:  # Servers before 0.4.0 know no indexes. The scan meets any other refusal too.
+            return None
+        except ClientError as error:
+            raise _FetchFailed(error) from None
+        return rows
 
     def _fetch(self, request: Fetch) -> Fetched:
         try:

@@ -5,14 +5,22 @@ from __future__ import annotations
 from itertools import islice
 
 from quorate.key_value import result_of
+from quorate.replicated.index_reads import StoredIndex
 from quorate.replicated.transaction import Transaction, encode_commit
 from storage.kv.claim_protocol import Claimed
-from storage.kv.commit_protocol import Rows
+from storage.kv.commit_protocol import Fetched, IndexFetch, PageRequest, Rows, Unindexed
 from storage.kv.keys import key_bytes, key_text
-from storage.kv.protocol import Changed
+from storage.kv.protocol import Changed, Put, decode_result, encode
 from storage.kv.records import value_of
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
+
+
+def finish_builds(store: KeyValueStore) -> None:
+    """Build all indexes at once. Servers do it by the log's time, which does not pass during a call in memory."""
+    keys = store.keyspace
+    while keys.indexes.building:
+        keys.indexes.step(keys.records, 1_000)
 
 
 class StoreSource:
@@ -36,6 +44,17 @@ class StoreSource:
     def count(self, start: str, end: str) -> int:
         """How many rows a range has."""
         return self.store.keyspace.count((key_bytes(start), key_bytes(end)))
+
+    def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
+        """A page of an index's places; None if the store cannot have this index."""
+        query = encode(IndexFetch([], [page], []))
+        answer = decode_result(self.store.read(query))
+        if isinstance(answer, Unindexed) and answer.state != "unavailable":
+            if answer.state == "missing":
+                self.store.apply(encode(Put(index.key, index.definition.value)))
+            finish_builds(self.store)
+            answer = decode_result(self.store.read(query))
+        return answer.pages[0] if isinstance(answer, Fetched) else None
 
     def commit(self, transaction: Transaction) -> int:
         """Make the writes of a transaction; returns the store's revision."""

@@ -17,8 +17,19 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 from msgspec.structs import asdict
 
 from quorate.key_value import check_key, checked_put, exception_of, refuse
+from quorate.replicated.index_reads import IndexReads, Overlay, StoredIndex
 from storage.kv.claim_protocol import Claim, Claimed
-from storage.kv.commit_protocol import ROWS_READ_MAX, Commit, Range, Rows, Ticket, TimedCommit, WideTicket, Write
+from storage.kv.commit_protocol import (
+    ROWS_READ_MAX,
+    Commit,
+    PageRequest,
+    Range,
+    Rows,
+    Ticket,
+    TimedCommit,
+    WideTicket,
+    Write,
+)
 from storage.kv.commits import added, commit_error
 from storage.kv.keys import KEY_BYTES_MAX
 from storage.kv.protocol import LIST_LIMIT_MAX, Failed, encode
@@ -46,6 +57,7 @@ and has as many bytes as the revision that takes its place."""
 _SHORT_KEY: Final = KEY_BYTES_MAX // 4
 """So many characters always fit into a key."""
 
+_Found: TypeAlias = list[tuple[str, str, bytes]]
 _Candidates: TypeAlias = Iterator[tuple[str, bytes | None]]
 
 
@@ -65,6 +77,9 @@ class Source(Protocol):
     def count(self, start: str, end: str, /) -> int:
         """How many rows a range has."""
 
+    def lookup(self, index: StoredIndex, page: PageRequest, /) -> Rows | None:
+        """A page of an index's places; None if the store has no such index."""
+
 
 def prefix_end(prefix: str) -> str:
     """The end of the range of all keys with a prefix, which must not be empty."""
@@ -78,6 +93,8 @@ class Pending:
     claims: Sequence[Claim] = ()
     claimed: Claimed | None = None
     """The store's answer to `claims`, after the commit."""
+    overlays: dict[str, Overlay] = _NO_ITEMS
+    """Where they put rows in each index that a later transaction has used, by the index's key."""
 
     def __init__(self) -> None:
         self.writes: dict[str, Write] = {}
@@ -143,6 +160,8 @@ class Transaction:
     """The source's keys in `read_spans`, until they are too many for a commit."""
     heads: dict[str, str] = _NO_ITEMS
     """The key of the item that it has seen at the head of a queue, by the queue's prefix."""
+    indexes: dict[str, IndexReads] = _NO_ITEMS
+    """Its lookups, by the key of their index. The rows that they have found are in `scanned`."""
     _cursors: dict[tuple[str, str, bool], _Candidates] = _NO_ITEMS
     """Scans that are past the deleted rows at their start. Without them, draining a queue takes quadratic time."""
     _flips: dict[str, list[int]] = _NO_ITEMS
@@ -166,7 +185,60 @@ class Transaction:
 
     def has_read(self, key: str) -> bool:
         """Whether a change of this key could change what it has read."""
+        return self._has_read_key(key) or any(key.startswith(one.index.table) for one in self.indexes.values())
+
+    def is_changed_by(self, key: str, value: bytes | None) -> bool:
+        """The same for a key's new value, which most lookups would not have shown."""
+        if not self.indexes or len(self.scanned) > ROWS_READ_MAX:
+            return self.has_read(key)
+        is_shown = key in self.scanned or any(one.would_show(key, value) for one in self.indexes.values())
+        return is_shown or self._has_read_key(key)
+
+    def _has_read_key(self, key: str) -> bool:
         return key in self.read or any(start <= key < end for start, end in self.read_spans + self.counted)
+
+    def reads_of(self, index: StoredIndex) -> IndexReads:
+        """Its lookups in an index."""
+        if index.key not in self.indexes:
+            self._begin_ranges()
+            self.indexes = {**self.indexes, index.key: IndexReads(self, index)}
+        return self.indexes[index.key]
+
+    def before(self, key: str) -> Write:
+        """The value of a key without its own writes."""
+        if key not in self.pending.writes:
+            return self._read(key)
+        self.saw_pending = True
+        return self.pending.writes[key]
+
+    def knows_before(self, key: str) -> bool:
+        """Whether `before` needs no fetch."""
+        is_here = self.guesses is None or self.guesses.snapshot.knows(key)
+        return is_here or key in self.pending.writes or self._has_stored(key)
+
+    def lookup_pages(self, index: StoredIndex, span: Range, wanted: int, *, reverse: bool) -> Iterator[_Found | None]:
+        """The pages of a range of stored places, with each row's key. They end with None if there is no such index."""
+        (start, end), limit = span, min(max(wanted, _FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
+        while page := self._source.lookup(index, (start, end, reverse, limit)):
+            rows = [(place, index.row_key(place), value) for place, value in page[0]]
+            if rows:
+                self.pages = self.pages or Pages()
+                self.pages.add([row[1:] for row in rows], ("", ""))
+            yield rows
+            if not page[1]:
+                return
+            start, end = (start, rows[-1][0]) if reverse else (rows[-1][0] + "\0", end)
+            limit = min(limit * _PAGE_GROWTH, FULL_PAGE_ROWS)
+        yield None
+
+    def stored_rows(self, prefix: str) -> Iterator[tuple[str, bytes]]:
+        """All of the source's rows with a prefix. The caller must take them all."""
+        span = prefix, prefix_end(prefix)
+        for rows in self._stored_pages(*span, LIST_LIMIT_MAX, reverse=False):
+            if len(self.scanned) <= ROWS_READ_MAX:
+                self.scanned.update(map(itemgetter(0), rows))
+            yield from rows
+        self.read_spans.append(span)
 
     def get(self, key: str) -> bytes | None:
         """The value of a key, or None."""
@@ -315,16 +387,20 @@ class Transaction:
         for state in (self.writes, self.expiries, self.heads, self._cursors, self._flips, self.guessed):
             if state:
                 state.clear()
+        for reads in self.indexes.values():
+            reads.forget_guesses()
 
     def keep(self) -> None:
         """Add its writes to the pending ones."""
         self.pending.writes.update(self.writes)
         if self.claim:
             self.pending.claims = [*self.pending.claims, self.claim]
+        for overlay in self.pending.overlays.values():
+            overlay.add_writes(self.writes)
         if self.expiries:
             self.pending.expiries.update(self.expiries)
         if self.guesses and self.guesses.shown:
-            self.pending.absent.update(self.guesses.shown)
+            self.pending.absent.update(key for key in self.guesses.shown if isinstance(key, str))
 
     def _begin_ranges(self) -> None:
         if self.read_spans is _NO_RANGES:
@@ -422,16 +498,17 @@ def encode_commit(
     """
     commit, pending = Commit(revision, ticket=ticket), runs[0].pending
     scanned, present, absent = set[str](), set[str](), set[str]()
-    spans, counted = list[Range](), set[Range]()
+    spans, counted, lookups = list[Range](), set[Range](), set[tuple[str, str, int]]()
     for run in runs:
         # After a wrong guess a key is both present and absent, and the commit loses.
         for key, stored in run.read.items():
             (absent if stored is None else present).add(key)
         absent |= run.guessed
-        if run.read_spans or run.counted:
+        if run.read_spans or run.counted or run.indexes:
             scanned |= run.scanned
             spans += run.read_spans
             counted.update(run.counted)
+            lookups.update(chain.from_iterable(reads.validated() for reads in run.indexes.values()))
     commit.present.extend(present - scanned)
     commit.absent.extend(absent)
     if spans:
@@ -445,15 +522,15 @@ def encode_commit(
     for key, prefix in pending.appended.items():
         if isinstance(value := commit.writes.pop(key, None), bytes):
             commit.appends.append((prefix, value))
-    if pending.expiries:
+    if pending.expiries or lookups:
         writes = commit.writes
         expiries = {
             key: ttl_ms
             for key, ttl_ms in pending.expiries.items()
             if writes.get(key) is not None and (ttl_ms or not (is_old or key in absent))
         }
-        if expiries:
-            commit = TimedCommit(**asdict(commit), expiries=expiries)
+        if expiries or lookups:
+            commit = TimedCommit(**asdict(commit), expiries=expiries, lookups=[*lookups])
     commit = _with_claims(commit, pending.claims) if pending.claims or type(ticket) is WideTicket else commit
     refuse(commit_error(commit))
     command = encode(commit)

@@ -42,6 +42,7 @@ SURVIVOR = "cluster/test_recover_running.py::test_the_commands_of_the_pages_save
 RECOVERY = COMMANDS + "test_a_recovery_is_undone_and_made_again_with_two_survivors"
 REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes_see_bookings_and_send_mail"
 FAST = "unit/quorate/replicated/test_costs.py::test_the_manuals_shop_takes_the_requests_that_it_says"
+INDEXES = "unit/quorate/replicated/test_indexes.py::test_the_manuals_site_works"
 ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
 GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
 
@@ -173,6 +174,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/reference-config.md": {"Configuration": [COMMANDS + "test_the_example_of_a_configuration_file"]},
     "docs/reference-http.md": {"`POST /v1/txn`": [COMMANDS + "test_the_example_of_a_transaction"]},
+    "docs/indexes.md": {"Indexes": [INDEXES], "Duplicates from other writers": [INDEXES]},
     "docs/fast-methods.md": {"Writing fast methods": [FAST], "Count requests in a test": [FAST]},
     "docs/replicas.md": {
         # make replicas runs the Dockerfile's lines.

@@ -30,7 +30,7 @@ def page() -> SimpleNamespace:
     return SimpleNamespace(**names)
 
 
-async def test_the_migration_indexes_what_old_code_has_booked(address, page) -> None:
+async def test_the_migration_issues_tickets_for_what_old_code_has_booked(address, page) -> None:
     """It takes more than one page, and leaves other instances alone."""
     seats = [f"{n:03}" for n in range(520)]
     async with Client(address, timeout_s=60) as client:
@@ -41,10 +41,13 @@ async def test_the_migration_indexes_what_old_code_has_booked(address, page) -> 
 
     def upgrade() -> None:
         with SyncClient(address, timeout_s=60) as client:
-            new = page.IndexedDesk.on(client, "a/b")
+            new = page.TicketDesk.on(client, "a/b")
             new.book("Z", "ann")
             page.migrate(new)
-            assert new.seats_of("ann") == [*seats, "Z"]
+            tickets = new.all_tickets()
+            page.migrate(new)
+            assert [*tickets] == [*seats, "Z"]
+            assert new.all_tickets() == tickets
             assert page.Desk.on(client, "a").count() == 0
             assert client.kv.get("replicated/desk/a%2Fb/seats/Z").value == b'{"who":"ann"}'
 
@@ -54,12 +57,12 @@ async def test_the_migration_indexes_what_old_code_has_booked(address, page) -> 
 def test_no_answer_or_exception_rests_on_a_deleted_row(address, page) -> None:
     """The client has seen the rows before another one deletes them."""
     with SyncClient(address, timeout_s=60) as client, SyncClient(address, timeout_s=60) as other:
-        desk = page.IndexedDesk.on(client)
+        desk = page.TicketDesk.on(client)
         for seat in "ABC":
             desk.book(seat, "ann")
-        assert desk.seats_of("ann") == ["A", "B", "C"]
-        other.kv.delete("replicated/desk/default/by_person/ann#B")
-        assert desk.seats_of("ann") == ["A", "C"]
+        assert [*desk.all_tickets()] == ["A", "B", "C"]
+        other.kv.delete("replicated/desk/default/tickets/B")
+        assert [*desk.all_tickets()] == ["A", "C"]
         with pytest.raises(ValueError, match="taken"):
             desk.book("B", "bob")
         other.kv.delete("replicated/desk/default/seats/B")

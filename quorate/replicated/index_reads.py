@@ -1,0 +1,175 @@
+"""`IndexReads`: the lookups of one transaction in one index.
+
+An index is a range of virtual keys, here called *places*, each with the value of its row (storage/kv/index_entries.py).
+So a lookup is fetched in pages and validated as a scan is. Without such an index, the run scans the table.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from heapq import merge
+from typing import TYPE_CHECKING, Final
+
+from storage.kv.commit_protocol import ROWS_READ_MAX, Range, Write
+from storage.kv.index_entries import Definition
+
+if TYPE_CHECKING:
+    from quorate.replicated.transaction import Transaction
+
+_HOLDERS_PAGE: Final = 32
+"""As the first page of a `find`, so that one answer serves both."""
+
+
+@dataclass(frozen=True, eq=False, slots=True)
+class StoredIndex:
+    """An index of the table with this prefix. key: where its definition is stored."""
+
+    table: str
+    definition: Definition
+    key: str
+
+    def span(self, text: str = "") -> Range:
+        """The places whose entries begin with the text of whole parts."""
+        start = f"{self.key}/{text}"
+        return start, start[:-1] + chr(ord(start[-1]) + 1)
+
+    def place(self, key: str, entry: str | None) -> str | None:
+        """Where a row with this entry is."""
+        return None if entry is None else f"{self.key}/{entry}{key[len(self.table) :]}"
+
+    def entry(self, write: Write) -> str | None:
+        """The entry of a row's JSON, if it has one."""
+        return self.definition.entry(write) if isinstance(write, bytes) else None
+
+    def row_key(self, place: str) -> str:
+        """The key of the row at a place."""
+        return self.table + place[len(self.key) + 1 :].split("#", len(self.definition.parts))[-1]
+
+
+class Overlay:
+    """Where rows are in an index that the store does not have in this form."""
+
+    def __init__(self, index: StoredIndex) -> None:
+        self._index = index
+        self.places: dict[str, str | None] = {}
+        """By the rows' keys. None: the row is deleted, or has no entry."""
+        self._sorted: list[tuple[str, str]] = []
+
+    def set(self, key: str, entry: str | None) -> None:
+        """Move a row."""
+        if old := self.places.get(key):
+            del self._sorted[bisect_left(self._sorted, (old, key))]
+        place = self.places[key] = self._index.place(key, entry)
+        if place:
+            insort(self._sorted, (place, key))
+
+    def add_writes(self, writes: dict[str, Write]) -> None:
+        """Move the table's rows among these."""
+        for key, write in writes.items():
+            if key.startswith(self._index.table):
+                self.set(key, self._index.entry(write))
+
+    def between(self, start: str, end: str, *, reverse: bool = False) -> list[tuple[str, str]]:
+        """The places in a range, each with its row's key."""
+        found = self._sorted[bisect_left(self._sorted, (start,)) : bisect_left(self._sorted, (end,))]
+        return found[::-1] if reverse else found
+
+
+class IndexReads:
+    """Shows an index as it is after the earlier calls of the batch, and without the run's own writes."""
+
+    def __init__(self, run: Transaction, index: StoredIndex) -> None:
+        self._run, self.index = run, index
+        self.spans: list[tuple[str, str, int]] = []
+        """The ranges of places that it has read, each with the number of stored rows."""
+        self._guessed: set[Range] = set()
+        """Those that it has taken to be empty."""
+        self._whole: list[tuple[str, str, bytes]] | None = None
+        """The whole index, if the run has had to make it from the table."""
+
+    def rows(self, span: Range, *, reverse: bool = False, wanted: int = 0) -> Iterator[tuple[str, str, bytes]]:
+        """The place, key and value of each row in a range. Only the part that is consumed counts as read."""
+        return self._with_pending(self._stored(span, wanted, reverse=reverse), span, reverse=reverse)
+
+    def holders(self, entry: str) -> Iterator[tuple[str, str, bytes]]:
+        """The rows with an entry that a write needs to be free. Where that costs a fetch, it is guessed."""
+        span, guesses = self.index.span(entry), self._run.guesses
+        question = (*span, False, _HOLDERS_PAGE)
+        if guesses is None or self._whole is not None or not guesses.takes_as_free(self.index, question):
+            return self.rows(span)
+        self._guessed.add(span)
+        return self._with_pending((), span, reverse=False)
+
+    def validated(self) -> list[tuple[str, str, int]]:
+        """What a commit has to find."""
+        return [one for one in self.spans if one[0] < one[1]] + [(*span, 0) for span in self._guessed]
+
+    def forget_guesses(self) -> None:
+        """The method begins again."""
+        self._guessed.clear()
+        if self._run.guesses:
+            self._run.guesses.forget_free()
+
+    def would_show(self, key: str, value: bytes | None) -> bool:
+        """Whether a row with this value is in a range that it has read."""
+        if not key.startswith(self.index.table):
+            return False
+        place = self.index.place(key, self.index.entry(value))
+        return place is not None and any(start <= place < end for start, end, _ in self.spans)
+
+    def _with_pending(
+        self, stored: Iterable[tuple[str, str, bytes]], span: Range, *, reverse: bool
+    ) -> Iterator[tuple[str, str, bytes]]:
+        pending = self._run.pending
+        if not pending.writes:
+            return iter(stored)
+        if (overlay := pending.overlays.get(self.index.key)) is None:
+            overlay = Overlay(self.index)
+            pending.overlays = {**pending.overlays, self.index.key: overlay}
+            overlay.add_writes(pending.writes)
+        moved = overlay.between(*span, reverse=reverse)
+        self._run.saw_pending |= bool(moved)
+        written = [(place, key, value) for place, key in moved if isinstance(value := pending.writes[key], bytes)]
+        return iter(merge(self._not_written(stored), written, reverse=reverse))
+
+    def _not_written(self, stored: Iterable[tuple[str, str, bytes]]) -> Iterator[tuple[str, str, bytes]]:
+        for row in stored:
+            if row[1] in self._run.pending.writes:
+                self._run.saw_pending = True
+            else:
+                yield row
+
+    def _stored(self, span: Range, wanted: int, *, reverse: bool) -> Iterator[tuple[str, str, bytes]]:
+        (start, end), at, count, rest = span, len(self.spans), 0, span
+        scanned = self._run.scanned
+        self.spans.append((start, start, 0))
+        for page in (
+            self._run.lookup_pages(self.index, span, wanted, reverse=reverse) if self._whole is None else [None]
+        ):
+            if page is None:
+                yield from self._from_table(*rest)[:: -1 if reverse else 1]
+                return
+            for row in page:
+                count += 1
+                after = row[0] + "\0"
+                self.spans[at] = (row[0], end, count) if reverse else (start, after, count)
+                rest = (start, row[0]) if reverse else (after, end)
+                if len(scanned) <= ROWS_READ_MAX:
+                    scanned.add(row[1])
+                yield row
+        self.spans[at] = start, end, count
+
+    def _from_table(self, start: str, end: str) -> list[tuple[str, str, bytes]]:
+        """A range, from a scan. A small table is kept for further lookups; a large one may not fit into memory."""
+        index, rows = self.index, self._whole
+        if rows is None:
+            rows, is_whole = [], True
+            for key, value in self._run.stored_rows(index.table):
+                if (place := index.place(key, index.entry(value))) and (is_whole or start <= place < end):
+                    rows.append((place, key, value))
+                is_whole &= len(rows) <= ROWS_READ_MAX
+            rows.sort()
+            self._whole = rows if is_whole else None
+        return rows[bisect_left(rows, (start,)) : bisect_left(rows, (end,))]

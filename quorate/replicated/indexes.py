@@ -1,0 +1,270 @@
+"""Indexes as a method sees them: `Index`, and the table that has some.
+
+A run's own rows are objects that it may change at any time. So each lookup puts them where their attributes say, over
+what the store has (index_reads.py). An assignment checks its own row's uniqueness, and the end of the run checks all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import lru_cache
+from heapq import merge
+from itertools import groupby, islice
+from typing import Any, Generic, TypeVar
+
+from quorate.errors import Duplicate
+from quorate.replicated.containers import Container, Table
+from quorate.replicated.index_layout import IndexLayout
+from quorate.replicated.index_reads import Overlay, StoredIndex
+from quorate.replicated.layout import KeyCodec
+from quorate.replicated.rows import ABSENT, Rows
+from quorate.replicated.transaction import prefix_end
+from quorate.replicated.values import ValueCodec
+from storage.kv.commit_protocol import Range
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+@lru_cache(maxsize=4_096)
+def _stored(layout: IndexLayout, table: str) -> StoredIndex:
+    return StoredIndex(table, layout.definition, layout.definition.key(table))
+
+
+class RunIndex:
+    """One index in one run."""
+
+    def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
+        self.layout, self.stored = layout, _stored(layout, table)
+        self._rows, self._keys, self._codec = rows, keys, codec
+        self._own = Overlay(self.stored)
+        self._values: dict[str, Any] = {}
+        """For each of the table's rows that the run holds, the value by which it is in `_own`."""
+        self._rows_seen = 0
+
+    def items(self, span: Range, *, reverse: bool, wanted: int) -> Iterator[tuple[Any, Any]]:
+        """The rows that are in a range both when the loop begins and when it gets to them."""
+        rows, table = self._rows, self.stored.table
+        rows.note_scan(table, self._keys, self._codec)
+        if rows.is_command:
+            self._follow_rows()
+        held, run = {*self._values}, rows.reader()
+        own = [(place, key, b"") for place, key in self._own.between(*span, reverse=reverse)]
+        stored = run.reads_of(self.stored).rows(span, reverse=reverse, wanted=wanted and wanted + len(held))
+        others = (row for row in stored if row[1] not in held)
+        for _, key, raw in merge(others, own, reverse=reverse) if own else others:
+            if rows.is_command and (rows.holds(key) or key in run.writes):
+                place = self.stored.place(key, self._entry(self._value(key)))
+                if place is None or not span[0] <= place < span[1]:
+                    continue
+            yield self._keys.decode(key, len(table)), rows.found(key, self._codec, raw)
+            rows.reader()
+
+    def check(self, records: dict[str, Any]) -> None:
+        """Raise Duplicate if these records, at these keys, would give a row a value that another one has."""
+        run, stored = self._rows.reader(), self.stored
+        claims: dict[str, list[str]] = {}
+        for key, record in records.items():
+            value = self._value_of(record)
+            if (entry := self._entry(value)) is not None and self.layout.counts_as_unique(value):
+                claims.setdefault(entry, []).append(key)
+        for entry, keys in claims.items():
+            for key in keys:
+                # A row that came as a duplicate stays free to change in all else.
+                if run.knows_before(key) and stored.entry(run.before(key)) == entry:
+                    continue
+                rival = next((other for other in keys if other != key), None) or self._holder(entry, records)
+                if rival and stored.entry(run.before(key)) != entry:
+                    raise self._duplicate(rival, self._value_of(records[key]))
+
+    def _holder(self, entry: str, ignored: dict[str, Any]) -> str | None:
+        """The key of a row that has an entry now."""
+        rows, run = self._rows, self._rows.reader()
+        for _, key in self._own.between(*self.stored.span(entry)):
+            if key not in ignored and self._entry(self._value(key)) == entry:
+                return key
+        for _, key, _ in run.reads_of(self.stored).holders(entry):
+            is_own = rows.holds(key) or key in run.writes
+            if key not in ignored and (not is_own or self._entry(self._value(key)) == entry):
+                return key
+        return None
+
+    def note(self, key: str) -> None:
+        """Put a row of the run where it is now."""
+        value = self._values[key] = self._value(key)
+        self._own.set(key, self._entry(value))
+
+    def finish(self) -> None:
+        """Check the rows that the run has written, which it may have changed in place."""
+        if not (self.layout.is_unique or self.layout.has_time):
+            return
+        self._follow_rows()
+        run = self._rows.reader()
+        written = [key for key, value in self._values.items() if value is not ABSENT and key in run.writes]
+        for key in written:
+            if self._own.places[key] is None:
+                before = run.before(key)
+                if before is None or self.stored.entry(before) is not None:
+                    self.layout.entry(self._values[key])  # It raises why no lookup would find the row.
+        if self.layout.is_unique:
+            self.check({key: self._rows.value(key) for key in written})
+
+    def _follow_rows(self) -> None:
+        values, table = self._values, self.stored.table
+        for key, value in values.items():
+            if (now := self._value(key)) is not value and (now != value or self.layout.has_time):
+                self.note(key)
+        for key in self._rows.keys_after(self._rows_seen):
+            self._rows_seen += 1
+            if key not in values and key.startswith(table):
+                self.note(key)
+
+    def _value(self, key: str) -> Any:
+        return self._value_of(self._rows.value(key))
+
+    def _value_of(self, record: Any) -> Any:
+        try:
+            return self.layout.values_of(record)
+        except AttributeError:  # The row is deleted, or the end of the run will refuse it.
+            return ABSENT
+
+    def _entry(self, value: Any) -> str | None:
+        try:
+            return None if value is ABSENT else self.layout.entry(value)
+        except (TypeError, ValueError):  # The method may yet complete the record.
+            return None
+
+    def _duplicate(self, other: str, value: Any) -> Duplicate:
+        try:
+            key = self._keys.decode(other, len(self.stored.table))
+        except TypeError:
+            key = other[len(self.stored.table) :]
+        return Duplicate(
+            f"{self.layout.label} is unique, and the row {key!r:.80} has {value!r:.80}", self.layout.names, key
+        )
+
+
+class _Found(Iterator[tuple[K, V]]):
+    """The rows of a lookup. A plain iterator would make `if index.find(value)` always true."""
+
+    def __init__(self, items: Iterator[tuple[K, V]]) -> None:
+        self._items = items
+        self._ahead: tuple[K, V] | None = None
+
+    def __next__(self) -> tuple[K, V]:
+        item, self._ahead = self._ahead, None
+        return item or next(self._items)
+
+    def __bool__(self) -> bool:
+        self._ahead = self._ahead or next(self._items, None)
+        return self._ahead is not None
+
+
+class Index(Container, Generic[K, V]):
+    """The rows of a table in the order of some attributes, and then of their keys.  `Table.by` returns it.
+
+    A value of an index on several attributes is a tuple.
+    """
+
+    __slots__ = ("_index",)
+    _index: RunIndex
+
+    def find(self, value: object, *, reverse: bool = False, limit: int | None = None) -> Iterator[tuple[K, V]]:
+        """The keys and rows that have this value, at most `limit` of them.  The result is false if there are none."""
+        return self._items(self._index.stored.span(self._index.layout.entry(value)), reverse, limit)
+
+    def range(
+        self,
+        start: object = None,
+        stop: object = None,
+        *,
+        prefix: str | tuple[Any, ...] | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+    ) -> Iterator[tuple[K, V]]:
+        """The keys and rows with `start <= value < stop`, at most `limit` of them.  A bound leaves out None.
+
+        start, stop: a value, or the first parts of a tuple.
+        prefix: the start of a str, or the first parts of a tuple.
+        reverse: begin with the highest value.
+        """
+        layout, base = self._index.layout, self._index.stored.span()[0]
+        low = base if prefix is None else base + layout.prefix(prefix)
+        high = prefix_end(low)
+        if start is not None:
+            low = max(low, base + layout.bound(start))
+        if stop is not None:
+            high = min(high, base + layout.bound(stop))
+            # None sorts first, but a job without a date is not overdue.
+            fixed = prefix if isinstance(prefix, tuple) else ()
+            if start is None and len(fixed) < len(layout.names):
+                nothing = layout.prefix((*fixed, None)) if len(layout.names) > 1 else layout.entry(None)
+                low = max(low, prefix_end(base + nothing))
+        return self._items((low, high), reverse, limit)
+
+    def duplicates(self) -> Iterator[list[K]]:
+        """The keys of each group of rows that share a value other than None.  This reads the whole index."""
+        layout = self._index.layout
+        for value, items in groupby(self.range(), lambda item: layout.values_of(item[1])):
+            if layout.counts_as_unique(value) and len(keys := [key for key, _ in items]) > 1:
+                yield keys
+
+    def _items(self, span: Range, reverse: bool, limit: int | None) -> Iterator[tuple[K, V]]:
+        if limit is not None and limit < 0:
+            raise ValueError(f"limit is a number of rows, 0 or more, not {limit}")
+        if span[0] >= span[1]:
+            return _Found(iter(()))
+        return _Found(islice(self._index.items(span, reverse=reverse, wanted=limit or 0), limit))
+
+
+class IndexedTable(Table[K, V]):
+    """The view of a table that has indexes."""
+
+    __slots__ = ("_indexes",)
+    _indexes: dict[tuple[str, ...], RunIndex]
+
+    def by(self, *attributes: str | tuple[str, ...]) -> Index[K, V]:
+        """The index on these attributes."""
+        names: Any = attributes[0] if len(attributes) == 1 and isinstance(attributes[0], tuple) else attributes
+        if names not in self._indexes:
+            known = ", ".join(f"by({', '.join(map(repr, one))})" for one in self._indexes)
+            raise TypeError(f"{self._codec.label} has no index on {names!r:.80}; it has {known}")
+        view: Index[K, V] = object.__new__(Index)
+        view._rows, view._key, view._codec, view._index = self._rows, self._key, self._codec, self._indexes[names]
+        return view
+
+    def __setitem__(self, key: K, value: V) -> None:
+        self._assign({self._key + self._keys.encode(key): value})
+
+    def setdefault(self, key: K, default: Any = None) -> Any:
+        """The value of a key.  If the table has no such row, the default is assigned first."""
+        if (value := self._rows.get(self._checked(key), self._codec)) is not ABSENT:
+            return value
+        self[key] = default
+        return default
+
+    def update(self, other: Any = (), /, **more: Any) -> None:
+        """Assign several rows, or none if one is a duplicate.  They may swap their values."""
+        self._assign({self._key + self._keys.encode(key): value for key, value in dict(other, **more).items()})
+
+    def _assign(self, records: dict[str, Any]) -> None:
+        self._rows.writer(self._codec.label)
+        unique = [index for index in self._indexes.values() if index.layout.is_unique]
+        for index in unique:
+            index.check(records)
+        for key, value in records.items():
+            self._rows.put(key, self._codec, value)
+            for index in unique:
+                index.note(key)
+
+
+def open_indexed(rows: Rows, key: str, codec: ValueCodec, keys: KeyCodec, layouts: list[IndexLayout]) -> Container:
+    """A view of the table at `key`.  All views of one run share what it knows about the indexes."""
+    view: IndexedTable[Any, Any] = object.__new__(IndexedTable)
+    view._rows, view._key, view._codec, view._keys = rows, key, codec, keys
+    # A run may reach one table through two classes, whose indexes differ.
+    if (key, codec) not in rows.indexes:
+        made = {layout.names: RunIndex(rows, key, keys, codec, layout) for layout in layouts}
+        rows.indexes = {**rows.indexes, (key, codec): made}
+    view._indexes = rows.indexes[key, codec]
+    return view

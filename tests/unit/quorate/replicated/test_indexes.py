@@ -1,0 +1,687 @@
+"""A lookup finds what a loop over the table would, in one request, and a unique index admits one row for a value."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from datetime import UTC, date, datetime, timedelta, timezone
+from enum import Enum, IntEnum
+from random import Random
+from typing import Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
+from uuid import UUID, uuid4
+
+import attrs
+import msgspec
+import pydantic
+import pytest
+
+from quorate import Client, Duplicate, Refused, Replicated, SyncClient, Table, command, query
+from quorate.testing import MemoryClient, Servers, count_requests
+from storage.kv import protocol as kv
+from storage.kv.store import KeyValueStore
+from tests.support.pages import programs
+
+T = TypeVar("T")
+
+
+class Plan(Enum):
+    """An enum of text."""
+
+    PRO = "pro"
+    FREE = "free"
+
+
+class Rank(IntEnum):
+    """An enum of numbers."""
+
+    HIGH = 10
+    LOW = -1
+
+
+@dataclass
+class User:
+    """A row."""
+
+    email: str | None
+    plan: Plan = Plan.FREE
+    age: int | None = None
+    note: str = ""
+
+
+class Runs(Replicated):
+    """Its methods run any function."""
+
+    @command
+    def change(self, function: Callable[..., Any], *args: Any) -> Any:
+        """As a command."""
+        return function(self, *args)
+
+    @query
+    def ask(self, function: Callable[..., Any], *args: Any) -> Any:
+        """As a query."""
+        return function(self, *args)
+
+
+class OldSite(Runs, name="site"):
+    """Code that knows no index."""
+
+    users: Table[int, User]
+
+
+class Site(Runs, name="site"):
+    """The same table, with indexes."""
+
+    users: Table[int, User] = Table(unique=["email"], index=["plan", "age", ("plan", "age")])
+
+
+def put(site: Any, key: Any, row: Any) -> None:
+    """Assign a row."""
+    site.users[key] = row
+
+
+def fill(site: Any, rows: dict[Any, Any]) -> None:
+    """Assign many."""
+    site.users.update(rows)
+
+
+def found(site: Any, attributes: Any, value: Any) -> list[Any]:
+    """The keys of the rows with a value."""
+    return [key for key, _ in site.users.by(attributes).find(value)]
+
+
+def ranged(site: Any, attributes: Any, options: dict[str, Any]) -> list[Any]:
+    """The keys of the rows in a range."""
+    return [key for key, _ in site.users.by(attributes).range(**options)]
+
+
+def people(count: int) -> dict[int, User]:
+    """Rows that all differ."""
+    return {number: User(f"{number}@x", age=number) for number in range(count)}
+
+
+class Local(Client):
+    """A client without a network."""
+
+    def __init__(self, store: KeyValueStore | None = None, level: int = 4, timeout_s: float = 30) -> None:
+        super().__init__(timeout_s=timeout_s)
+        self.store = KeyValueStore() if store is None else store
+        self.store.at_cluster_level(level)
+        self.requests = self.commits = 0
+        self.ms_per_request = 10
+        self.may_write = True
+        self.before_commit: Callable[[], Any] | None = None
+
+    async def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
+        await self._pass_time()
+        return self.store.read(query)
+
+    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
+        await self._pass_time()
+        self.commits += 1
+        if not self.may_write:
+            raise Refused("this key only reads")
+        rival, self.before_commit = self.before_commit, None
+        if rival:
+            await rival()
+        return self.store.apply(command)
+
+    async def _pass_time(self) -> None:
+        await asyncio.sleep(0)
+        self.requests += 1
+        self.store.advance(self.store.time_ms + self.ms_per_request)
+
+
+def site_of(row_type: Any, key_type: Any = int, **indexes: Any) -> Any:
+    """A class whose table has these rows."""
+    members = {"__annotations__": {"users": Table[key_type, row_type]}}
+    return type("Made", (Runs,), members | ({"users": Table(**indexes)} if indexes else {}), name="site")
+
+
+# --- declaring --------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Data:
+    """Each kind of record has a field that old rows lack."""
+
+    id: int
+    team: str = "none"
+
+
+@attrs.define
+class Attrs:
+    """As `Data`."""
+
+    id: int
+    team: str = "none"
+
+
+class Renamed(msgspec.Struct, rename="upper", omit_defaults=True):
+    """As `Data`."""
+
+    id: int
+    team: str = "none"
+
+
+class Array(msgspec.Struct, array_like=True, tag="a"):
+    """As `Data`."""
+
+    id: int
+    team: str = "none"
+
+
+class Model(pydantic.BaseModel, validate_by_name=True):
+    """As `Data`."""
+
+    id: int
+    team: str = pydantic.Field("none", alias="Team")
+
+
+class Named(NamedTuple):
+    """As `Data`."""
+
+    id: int
+    team: str = "none"
+
+
+class Typed(TypedDict):
+    """As `Data`, but a missing key is None."""
+
+    id: int
+    team: NotRequired[str]
+
+
+@pytest.mark.parametrize(
+    ("kind", "old_row"),
+    [
+        *((kind, '{"id":9}') for kind in (Data, Attrs, Model, Typed)),
+        (Renamed, '{"ID":9}'),
+        (Array, '["a",9]'),
+        (Named, "[9]"),
+    ],
+)
+def test_each_kind_of_record_is_indexed_with_the_defaults_of_old_rows(kind: Any, old_row: str) -> None:
+    """The servers find the attribute wherever the JSON has it."""
+    with MemoryClient() as client:
+        site = site_of(kind, str, unique=["id"], index=["team", ("team", "id")]).on(client)
+        client.kv.put("replicated/site/default/users/old", old_row)
+        client.kv.put("replicated/site/default/users/junk", "no JSON")
+        site.change(fill, {"a": kind(id=2, team="red"), "b": kind(id=1, team="red")})
+
+        assert site.ask(found, "team", "red") == ["a", "b"]
+        assert site.ask(ranged, ("team", "id"), {"prefix": ("red",)}) == ["b", "a"]
+        assert site.ask(found, "team", None if kind is Typed else "none") == ["old"]
+        with pytest.raises(Duplicate, match="the row 'old' has 9"):
+            site.change(put, "c", kind(id=9))
+
+
+@dataclass
+class Odd:
+    """Few of its fields can be indexed."""
+
+    price: float
+    tags: list[str]
+    either: int | str
+
+
+class Serialized(pydantic.BaseModel):
+    """Its JSON does not have the attribute's value."""
+
+    name: str
+
+    @pydantic.field_serializer("name")
+    def _reversed(self, name: str) -> str:
+        return name[::-1]
+
+
+@pytest.mark.parametrize(
+    ("kind", "indexes", "text"),
+    [
+        (User, {"unique": ["emial"]}, "User has no field 'emial' to index; did you mean 'email'"),
+        (Model, {"index": ["Team"]}, "did you mean 'team'"),
+        (User, {"unique": "email"}, "unique takes a list"),
+        (User, {"index": ("plan", "age")}, "index takes a list"),
+        (User, {"index": [("age", "age")]}, "a tuple of different ones"),
+        (User, {"index": [()]}, "an index is an attribute's name"),
+        (str, {"index": ["email"]}, "only a table of records"),
+        (Serialized, {"index": ["name"]}, "has a serializer"),
+        *((Odd, {"index": [name]}, f"Odd.{name} cannot be indexed") for name in ("price", "tags", "either")),
+    ],
+)
+def test_a_wrong_index_is_refused_when_the_class_is_defined(kind: Any, indexes: dict[str, Any], text: str) -> None:
+    """No cluster is needed to find a typo."""
+    with pytest.raises(TypeError, match=text):
+        site_of(kind, **indexes)
+
+
+def test_a_subclass_inherits_indexes_and_adds_its_own() -> None:
+    """A base's methods rely on its indexes, and its type may be a parameter."""
+
+    class Base(Runs, Generic[T]):
+        users: Table[int, T] = Table(unique=["email"])
+
+    class Child(Base[User], name="site"):
+        users: Table[int, User] = Table(index=["age", "email"])
+
+    class Grandchild(Child, name="site"):
+        pass
+
+    site = Grandchild.in_memory()
+    site.change(fill, people(3))
+    assert site.ask(found, "age", 1) == site.ask(found, "email", "1@x") == [1]
+    with pytest.raises(Duplicate):
+        site.change(put, 7, User("1@x"))
+    with pytest.raises(TypeError, match=r"has no index on \('plan',\); it has by\('email'\), by\('age'\)"):
+        site.ask(found, "plan", Plan.PRO)
+    with pytest.raises(TypeError, match="annotate it"):
+        type("Bare", (Runs,), {"users": Table(index=["age"])})
+
+
+# --- order ------------------------------------------------------------------------------------------------------------
+
+NOON = datetime(2030, 1, 2, 12, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("kind", "values"),
+    [
+        (int, [-(10**20), -10, -9, 0, 9, 10]),
+        (str, ["", "\0", "a", "a b", "a#", "a%", "ab", "é", "\ufffd", "😀"]),
+        (bool, [False, True]),
+        (Plan, [Plan.FREE, Plan.PRO]),
+        (Rank, [Rank.LOW, Rank.HIGH]),
+        (Literal["a", "b"], ["a", "b"]),
+        (UUID, [UUID(int=9), UUID(int=10), UUID(int=2**127)]),
+        (date, [date(999, 1, 1), date(2030, 1, 2)]),
+        (datetime, [NOON.astimezone(timezone(timedelta(hours=5))), NOON + timedelta(microseconds=1)]),
+    ],
+)
+def test_values_are_in_order_in_the_store_and_among_own_writes(kind: Any, values: list[Any]) -> None:
+    """None comes first, but no bound includes it."""
+    row = msgspec.defstruct("Row", [("value", kind | None)])
+    site = site_of(row, index=["value"]).in_memory()
+    keys = [*range(len(values), 0, -1)]
+
+    def check(state: Any) -> None:
+        assert ranged(state, "value", {}) == [99, *keys]
+        for at, value in enumerate(values):
+            assert found(state, "value", value) == [keys[at]]
+            assert ranged(state, "value", {"stop": value}) == keys[:at]
+            assert ranged(state, "value", {"start": value, "reverse": True}) == keys[at:][::-1]
+
+    site.change(
+        lambda state: (fill(state, {99: row(None), **dict(zip(keys, map(row, values), strict=True))}), check(state))
+    )
+    site.ask(check)
+
+
+def test_enums_are_keys_and_a_range_ends_at_the_first_parts_of_a_tuple() -> None:
+    """They compare as tuples do in Python."""
+    site = site_of(int, tuple[Plan, Rank, str]).in_memory()
+    keys = [(Plan.FREE, Rank.LOW, "z"), (Plan.FREE, Rank.HIGH, ""), (Plan.PRO, Rank.LOW, "a")]
+    site.change(fill, dict.fromkeys(keys, 0))
+
+    def between(*bounds: Any) -> Any:
+        return site.ask(lambda state: [key for key, _ in state.users.range(*bounds)])
+
+    assert between() == keys
+    assert between(None, (Plan.PRO,)) == keys[:2]
+    assert between((Plan.FREE, Rank.HIGH), (Plan.PRO, Rank.HIGH)) == keys[1:]
+    with pytest.raises(TypeError, match="expected a key of type Plan"):
+        between(("free",))
+
+
+def test_a_value_of_the_wrong_type_is_refused_and_not_just_absent() -> None:
+    """So is a row that no lookup would find."""
+    site = Site.in_memory()
+    for attributes, value in (("age", "1"), ("age", True), ("plan", Rank.LOW), (("plan", "age"), (Plan.PRO,))):
+        with pytest.raises(TypeError, match=r"Site\.users\.by"):
+            site.ask(found, attributes, value)
+    row = msgspec.defstruct("Row", [("at", datetime)])
+    with pytest.raises(ValueError, match="needs a time zone"):
+        site_of(row, index=["at"]).in_memory().change(put, 1, row(NOON.replace(tzinfo=None)))
+
+
+def test_a_lookup_is_false_without_rows_and_long_texts_are_found() -> None:
+    """`if index.find(value)` means what it says."""
+    site, long = Site.in_memory(), "x" * 5_000
+    site.change(fill, {1: User(long + "a"), 2: User(long + "b")})
+
+    assert site.ask(lambda state: [bool(state.users.by("email").find(long + end)) for end in "ac"]) == [True, False]
+    assert site.ask(ranged, "email", {"prefix": "xx", "limit": 5}) in ([1, 2], [2, 1])
+
+
+# --- uniqueness -------------------------------------------------------------------------------------------------------
+
+
+def test_a_method_catches_a_duplicate_and_goes_on() -> None:
+    """Each way to assign refuses it, and assigns nothing. None is no value."""
+    site = Site.in_memory()
+    site.change(fill, {1: User("a"), 2: User(None), 3: User(None)})
+
+    def try_all(state: Site) -> None:
+        users = state.users
+        users[4] = User("b")
+        ways: list[Callable[[User], object]] = [
+            lambda user: users.__setitem__(2, user),
+            lambda user: users.set(5, user, ttl_s=60),
+            lambda user: users.setdefault(5, user),
+            lambda user: users.update({6: User("c"), 5: user}),
+        ]
+        for way in ways:
+            for email, holder in (("a", 1), ("b", 4)):
+                with pytest.raises(Duplicate) as caught:
+                    way(User(email))
+                assert (caught.value.attributes, caught.value.key) == (("email",), holder)
+
+    site.change(try_all)
+    assert site.ask(lambda state: {key: row.email for key, row in state.users.items()}) == {
+        1: "a",
+        2: None,
+        3: None,
+        4: "b",
+    }
+
+
+def test_rows_swap_their_values_but_a_change_in_place_makes_no_duplicate() -> None:
+    """The state at the end of the run counts."""
+    site = Site.in_memory()
+    site.change(fill, people(2))
+
+    def swap(state: Site) -> None:
+        one, other = state.users[0], state.users[1]
+        one.email, other.email = other.email, one.email
+
+    def take_and_give_back(state: Site) -> None:
+        state.users[0].email = "away"
+        state.users[2] = User("0@x")
+        state.users[0].email = "0@x"
+
+    site.change(swap)
+    assert site.ask(found, "email", "0@x") == [1]
+    site.change(fill, people(2))
+    assert site.ask(found, "email", "0@x") == [0]
+    for change in (lambda state: setattr(state.users[1], "email", "0@x"), take_and_give_back):
+        with pytest.raises(Duplicate):
+            site.change(change)
+    assert site.ask(lambda state: dict(state.users)) == people(2)
+
+
+def test_duplicates_of_old_code_are_named_and_stay_free_to_change() -> None:
+    """Only a further row is refused."""
+    with MemoryClient() as client:
+        site = Site.on(client)
+        site.change(fill, {1: User("a"), 4: User(None), 5: User(None)})
+        OldSite.on(client).change(put, 2, User("a"))
+
+        site.change(lambda state: setattr(state.users[1], "age", 30))
+        site.change(put, 2, User("a", note="new"))
+        site.change(fill, {1: User("a", age=31), 2: User("a", age=32)})
+        with pytest.raises(Duplicate):
+            site.change(put, 3, User("a"))
+
+        assert site.ask(found, "email", "a") == [1, 2]
+        assert site.ask(lambda state: [*state.users.by("email").duplicates()]) == [[1, 2]]
+
+
+@pytest.mark.parametrize("level", [3, 4])
+async def test_of_two_processes_that_insert_one_email_the_second_is_refused(level: int) -> None:
+    """The rival commits between the other's run and its commit."""
+    client = Local(level=level)
+    site, rival = Site.on(client), Site.on(Local(client.store, level))
+    await site.change.aio(put, 0, User("first"))
+    client.before_commit = lambda: rival.change.aio(put, 1, User("a"))
+
+    with pytest.raises(Duplicate):
+        await site.change.aio(put, 2, User("a"))
+    assert await site.ask.aio(found, "email", "a") == [1]
+
+
+async def test_a_command_runs_again_if_a_row_comes_into_its_lookup() -> None:
+    """It also does if one leaves, and not for any other row."""
+    client = Local()
+    site, old = Site.on(client), OldSite.on(Local(client.store))
+    await site.ask.aio(found, "age", 5)
+
+    def note_count(state: Site) -> None:
+        state.users[0] = User(None, note=str(len(found(state, "age", 5))))
+
+    for key, age, note, commits in ((1, 5, "1", 2), (2, 6, "1", 1), (1, 7, "0", 2)):
+        client.before_commit = lambda key=key, age=age: old.change.aio(put, key, User(None, age=age))  # type: ignore[misc]
+        client.commits = 0
+        with count_requests():  # without a cache
+            await site.change.aio(lambda state: (state.users.get(0), note_count(state)))
+        assert await site.ask.aio(lambda state: state.users[0].note) == note
+        assert client.commits == commits
+
+
+async def test_an_exception_does_not_rest_on_a_guess() -> None:
+    """No commit checks the guesses of a run that raises."""
+    site = Site.on(Local(), str(uuid4()))
+    await site.change.aio(put, 1, User("a"))
+
+    def insert_and_fail(state: Site) -> None:
+        state.users[2] = User("a")
+        raise KeyError
+
+    with pytest.raises(Duplicate):
+        await site.change.aio(insert_and_fail)
+
+
+async def test_a_large_import_with_duplicates_takes_few_requests() -> None:
+    """Its checks are fetched together."""
+    client = Local()
+    site = Site.on(client, str(uuid4()))
+    await site.change.aio(fill, {-number: User(f"{number}@x") for number in range(1, 1_500, 100)})
+
+    def insert_all(state: Site) -> int:
+        for key, user in people(1_500).items():
+            with suppress(Duplicate):
+                state.users[key] = user
+        return len(state.users)
+
+    client.requests = 0
+    assert await site.change.aio(insert_all) == 1_500
+    assert client.requests < 20
+
+
+# --- requests ---------------------------------------------------------------------------------------------------------
+
+
+def test_a_write_and_a_lookup_take_no_more_requests_than_without_an_index() -> None:
+    """A found row is not fetched again."""
+    with MemoryClient() as client:
+        site = Site.on(client, str(uuid4()))
+        site.change(fill, people(500))
+        site.ask(found, "age", 0)
+
+        def rename(state: Site) -> None:
+            for key, _ in state.users.by("email").find("7@x"):
+                state.users[key].email = "seven"
+
+        steps: list[tuple[Callable[[], object], int, int]] = [
+            (lambda: site.ask(found, "email", "7@x"), 1, 0),
+            (lambda: site.ask(ranged, "age", {"start": 100, "limit": 300}), 1, 0),
+            (lambda: site.change(put, 1_000, User("new")), 0, 1),
+            (lambda: site.change(lambda state: put(state, 1_001, User(str(uuid4())))), 0, 1),
+            (lambda: site.change(lambda state: put(state, 3, replace(state.users[3], age=0))), 1, 1),
+            (lambda: site.change(rename), 1, 1),
+        ]
+        for step, fetches, commits in steps:
+            with count_requests() as count:
+                step()
+            assert (count.fetches, count.commits) == (fetches, commits)
+
+
+async def test_a_call_waits_for_a_build_and_others_go_on() -> None:
+    """The table has more rows than a commit could validate."""
+    client = Local()
+    for number in range(10_500):
+        row = msgspec.json.encode(User(f"{number}@x"))
+        client.store.apply(kv.encode(kv.Put(f"replicated/site/default/users/{number:020d}", row)))
+    site = Site.on(client)
+    client.ms_per_request = 0
+
+    waiting = asyncio.gather(
+        *(site.change.aio(put, -1 - n, User(f"{10_499 + n}@x")) for n in (0, 1)), return_exceptions=True
+    )
+    while not client.store.keyspace.indexes.building:  # noqa: ASYNC110 - the store has no event for it
+        await asyncio.sleep(0)
+    await site.change.aio(lambda state: setattr(state.users[5], "age", 5))
+    assert not waiting.done()
+    client.ms_per_request = 100
+
+    assert [type(outcome) for outcome in await waiting] == [Duplicate, type(None)]
+
+
+async def test_a_client_that_only_reads_scans_until_another_defines_the_index() -> None:
+    """Then it uses that one."""
+    writer = Local()
+    await OldSite.on(writer).change.aio(fill, people(100))
+    reader = Local(writer.store)
+    reader.may_write = False
+
+    assert await Site.on(reader).ask.aio(found, "age", 7) == [7]
+    await Site.on(writer).ask.aio(found, "age", 7)
+    with count_requests() as count:
+        assert await Site.on(reader).ask.aio(found, "age", 8) == [8]
+    assert count.requests == 1
+
+
+# --- against a model --------------------------------------------------------------------------------------------------
+
+
+def random_steps(users: Any, seed: int, look: Callable[..., Any], assign: Callable[[int, User], None]) -> list[Any]:
+    """What some changes and lookups come to."""
+    rng, seen = Random(seed), list[Any]()
+    for _ in range(rng.randrange(1, 7)):
+        key, age, plan = rng.randrange(45), rng.choice([None, *range(4)]), rng.choice([*Plan])
+        match rng.randrange(6):
+            case 0 | 1 | 2:
+                try:
+                    assign(key, User(rng.choice([None, *map(str, range(50))]), plan, age))
+                except Duplicate:
+                    seen.append("duplicate")
+            case 3 if key in users:
+                if age:
+                    users[key].age = age
+                else:
+                    del users[key]
+            case _:
+                seen.append(look(plan, age or 0, rng.random() < 0.5, rng.choice([None, 2])))
+    return seen
+
+
+def steps_on_table(state: Site, seed: int) -> list[Any]:
+    """With the indexes."""
+
+    def look(plan: Plan, age: int, reverse: bool, limit: int | None) -> Any:
+        rows = state.users.by("plan", "age").range((plan, age), prefix=(plan,), reverse=reverse, limit=limit)
+        return [(key, row.age) for key, row in rows]
+
+    return random_steps(state.users, seed, look, state.users.__setitem__)
+
+
+@dataclass
+class Plain:
+    """The same on a dict."""
+
+    users: dict[int, User] = field(default_factory=dict)
+
+    def look(self, plan: Plan, age: int, reverse: bool, limit: int | None) -> Any:
+        """By a sort."""
+        rows = [(row.age, key) for key, row in self.users.items() if row.plan is plan and row.age is not None]
+        return [(key, own) for own, key in sorted(rows, reverse=reverse) if own >= age][:limit]
+
+    def assign(self, key: int, user: User) -> None:
+        """By a loop."""
+        if user.email and any(row.email == user.email for other, row in self.users.items() if other != key):
+            raise Duplicate("taken")
+        self.users[key] = user
+
+
+@pytest.mark.parametrize("level", [3, 4])
+async def test_calls_of_one_batch_agree_with_a_dict(level: int, seed: int) -> None:
+    """Each sees its own writes, its changes in place, and the calls before it."""
+
+    class Logged(Site, name="site"):
+        order: list[int] = []  # noqa: RUF012 - a field
+
+    def logged(state: Logged, number: int) -> list[Any]:
+        state.order.append(number)
+        return steps_on_table(state, number)
+
+    site, plain, rng = Logged.on(Local(level=level)), Plain(), Random(seed)
+    for _ in range(12):
+        numbers = [rng.getrandbits(40) for _ in range(rng.choice([1, 12]))]
+        seen = dict(zip(numbers, await asyncio.gather(*(site.change.aio(logged, one) for one in numbers)), strict=True))
+        for number in (await site.ask.aio(lambda state: state.order))[-len(numbers) :]:
+            assert seen[number] == random_steps(plain.users, number, plain.look, plain.assign)
+    assert await site.ask.aio(lambda state: dict(state.users)) == plain.users
+
+
+def test_a_loop_may_move_the_rows_that_it_visits() -> None:
+    """It visits each once, and skips one that has left the range."""
+    site = Site.in_memory()
+    site.change(fill, people(100))
+
+    def grow_older(state: Site) -> list[int]:
+        visited = []
+        for key, user in state.users.by("age").range(0):
+            visited.append(key)
+            user.age = 1_000 + key
+            state.users[50].age = None
+        return visited
+
+    assert site.change(grow_older) == [key for key in range(100) if key != 50]
+
+
+# --- with servers -----------------------------------------------------------------------------------------------------
+
+
+def test_a_watch_runs_again_only_for_rows_of_its_lookup() -> None:
+    """A row may come into it, change in it, and leave it."""
+    runs = []
+
+    def notes(state: Site) -> list[str]:
+        runs.append(1)
+        return [user.note for _, user in state.users.by("age").find(500)]
+
+    with MemoryClient() as client:
+        site, old = Site.on(client), OldSite.on(client)
+        answers = iter(site.ask.watch(notes))
+        assert next(answers) == []
+        for user, answer in ((User("a", age=500, note="in"), ["in"]), (User("a", age=500), [""]), (User("a"), [])):
+            old.change(put, -1, user)
+            assert next(answers) == answer
+        run = site._quorate_backend.run(site.ask._call((notes,), {})).transaction  # type: ignore[attr-defined]
+        key = "replicated/site/default/users/1"
+        assert [run.is_changed_by(key, b'{"age":%d}' % age) for age in (499, 500)] == [False, True]
+
+
+@pytest.mark.slow
+def test_watches_and_stale_answers_use_indexes_on_a_cluster() -> None:
+    """The copy has a small table whole, and asks a server about a large one."""
+    with Servers(1) as servers, SyncClient(*servers.addresses) as client:
+        for rows in (10, 1_500):
+            site, old = Site.on(client, str(rows)), OldSite.on(client, str(rows))
+            old.change(fill, people(rows))
+            assert site.ask.stale(found, "age", 7).answer == [7]
+            answers = iter(site.ask.watch(found, "age", 7))
+            assert next(answers) == [7]
+            old.change(put, 3, User("3@x", age=7))
+            assert next(answers) == [3, 7]
+            while site.ask.stale(found, "age", 7).answer != [3, 7]:
+                pass
+            options = {"stop": 6, "reverse": True, "limit": 3}
+            assert site.ask.stale(ranged, "age", options).answer == [5, 4, 2]
+
+
+def test_the_manuals_site_works() -> None:
+    """Its blocks are one program."""
+    page: dict[str, Any] = {"__name__": __name__}
+    exec(compile("\n".join(programs("docs/indexes.md")), "indexes.md", "exec", dont_inherit=True), page)
+    site = page["Checked"].in_memory()
+
+    assert [site.sign_up(number, email, "red") for number, email in enumerate("aba")] == [True, True, False]
+    assert (site.id_of("b"), site.id_of("c"), site.newest("red"), site.shared_emails()) == (1, None, ["b", "a"], [])

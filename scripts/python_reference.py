@@ -41,8 +41,8 @@ SECTIONS: Final = {
     "Tests": "MemoryClient quorate_servers Servers count_requests RequestCount check_state_machine",
     "Errors": (
         "QuorateError ClientError Unreachable TurnedAway NoLeader Diverged ClusterReplaced OutcomeUnknown "
-        "SessionExpired RequestFailed Overloaded Refused BadRequest TooLarge NotFound Conflict Duplicate Compacted StoreFull "
-        "LockBusy LeaseLost AddressError ConfigError KeyFileError"
+        "SessionExpired RequestFailed Overloaded Refused BadRequest TooLarge NotFound Conflict Duplicate "
+        "Compacted StoreFull LockBusy LeaseLost AddressError ConfigError KeyFileError"
     ),
 }
 OTHER_HOMES: Final = {

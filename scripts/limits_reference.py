@@ -218,6 +218,16 @@ SECTIONS: Final = {
         Limit("rows that a command reads", _count, "storage.kv.commit_protocol ROWS_READ_MAX", "refused"),
         Limit("rows that a command writes", _count, "storage.kv.commit_protocol ROWS_WRITTEN_MAX", "refused"),
         Limit("ranges and lengths that a command reads", _count, "storage.kv.commit_protocol RANGES_MAX", "refused"),
+        Limit("indexes of a table", _count, "storage.kv.indexes INDEXES_MAX", "lookups of a further one scan"),
+        Limit("attributes of an index", _count, "storage.kv.index_entries PARTS_MAX", "refused"),
+        Limit(
+            "characters by which an index orders a string",
+            _count,
+            "storage.kv.index_entries TEXT_CHARS_MAX",
+            "the rest counts only for equality",
+        ),
+        Limit("digits of an indexed int", _count, "storage.kv.index_entries INT_DIGITS_MAX", "the row has no entry"),
+        Limit("nesting of an indexed row", _count, "storage.kv.index_entries ROW_DEPTH_MAX", "the row has no entry"),
         Limit("calls in one commit", _count, "quorate.replicated.lanes BATCH_CALLS_MAX", "the others wait"),
         Limit("a batch's hold on the next one", _time, "quorate.replicated.lanes LEASE_MAX_S", "both run at once"),
         Limit(

@@ -13,6 +13,7 @@ from actors.app import STORE
 from storage.kv import etcd_protocol as etcd
 from storage.kv.claim_protocol import Claim
 from storage.kv.commit_protocol import CloseView, Commit, Duplicates, Fetch
+from storage.kv.index_entries import MARK, table_of
 from storage.kv.keys import ALL_KEYS, Span, key_bytes, key_text, shared_prefix, span_of
 from storage.kv.protocol import (
     Cas,
@@ -61,6 +62,10 @@ def missing_right(role: Role, prefixes: Collection[str], wanted: Role, keys: Ite
         return ""
     allowed = tuple(prefixes)
     for key in keys:
+        # The definition of an index gives every write of its table more to do.
+        table = table_of(key + "/") if MARK in key and wanted != "read" else ""
+        if table and (why := missing_right(role, prefixes, "read", [table])):
+            return why
         if key.isascii() and key.startswith(allowed):
             continue
         # As bytes, since that is how the store matches a prefix.

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from actors.gateway.admission.permissions import keys_in
+from actors.gateway.admission.permissions import keys_in, missing_right
 from storage.backup.staging import StorePlan
 from storage.backup.store_draft import Draft, Records
 from storage.kv import etcd_protocol as etcd
@@ -329,6 +329,14 @@ def test_lookups_need_the_right_to_their_table_and_show_no_other() -> None:
     assert keys_in(Duplicates(start, "z")) == [TABLE]
     assert keys_in(IndexFetch([], [], [(start, "z")])) == [""]
     assert look_up(store, (start, "z")) == look_up(store, span(PLAN))
+
+
+def test_storing_a_definition_needs_the_right_to_its_table() -> None:
+    key, definitions = PLAN.key(TABLE), "replicated/site/main/~index/"
+
+    assert TABLE in missing_right("write", [definitions], "write", [key])
+    assert missing_right("write", [TABLE], "write", [key])
+    assert not missing_right("write", [definitions, TABLE], "write", [key])
 
 
 def test_a_search_for_duplicates_goes_in_steps_and_names_each_entry_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from operator import attrgetter
+from sys import maxsize
 from typing import Any, Final
 
 from storage.kv import etcd_protocol as etcd
 from storage.kv import etcd_rules as rules
 from storage.kv.etcd_protocol import EtcdError, KeyValue, ResponseHeader
 from storage.kv.etcd_txn import DELETED_KEY_WEIGHT, Transaction, check_lease, check_revision, value_and_lease
-from storage.kv.keys import Span, span_of
+from storage.kv.keys import Span, is_one_key, span_of
 from storage.kv.keyspace import Keyspace, Sweep
 from storage.kv.leases import LEASES_MAX, Lease
 from storage.kv.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
@@ -23,6 +24,8 @@ from transport import frozen_texts
 
 SWEEPS_MAX = 1_024
 """How many large deletes the store continues by itself.  Beyond that, the caller drives the steps."""
+SWEPT_KEYS_MAX: Final = 2_048
+"""The keys in each of those steps, from level 4 on.  Every entry of the log takes one, and its commands wait for it."""
 LISTED_LEASE_KEYS_MAX = 131_072
 _CHOSEN_IDS_FROM: Final = 1 << 52
 """Where generated lease ids start: far above those that users choose, yet exact in JavaScript."""
@@ -102,16 +105,20 @@ class EtcdKv:
         for key in doomed:
             keys.remove(revision, key)
         deleted = len(doomed)
+        if keys.has_items_due and start < end and not is_one_key(span) and len(keys.sweeps) < SWEEPS_MAX:
+            following = start  # No step sees those items, and only a sweep keeps them from returning to their queues.
         if following and keys.finishes_steps and len(keys.sweeps) < SWEEPS_MAX:
             # The caller goes on with the empty range at the end, which has a next step until the sweep is over.
             keys.sweeps.append(Sweep(following, end, revision))
             deleted, following = deleted + keys.count((following, end)), end
         return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header(), deleted, before), following)
 
-    def sweep(self) -> None:
+    def sweep(self, most: int) -> None:
         """Take the next step of the oldest large delete. Keys that were written after its first step stay."""
         keys, sweep = self.keys, self.keys.sweeps[0]
-        visited, following = self._step((sweep.start, sweep.end), with_values=False)
+        if keys.has_items_due:
+            return
+        visited, following = self._step((sweep.start, sweep.end), with_values=False, most=most)
         revision = keys.revision + 1
         for key, record in visited.items():
             if revision_of(record) <= sweep.revision:
@@ -119,13 +126,13 @@ class EtcdKv:
         keys.swept.append((sweep._replace(end=following or sweep.end), keys.revision))
         keys.sweeps[:1] = [sweep._replace(start=following)] if following else []
 
-    def _step(self, span: Span, *, with_values: bool) -> tuple[dict[bytes, bytes], bytes]:
+    def _step(self, span: Span, *, with_values: bool, most: int = maxsize) -> tuple[dict[bytes, bytes], bytes]:
         """The records that one step of a delete visits, and the key after them if there is one."""
         visited: dict[bytes, bytes] = {}
-        size = 0
+        size, most = 0, min(most, etcd.VISITS_MAX)
         for key, record in self.keys.pairs(span):
             size += DELETED_KEY_WEIGHT * len(key) + (len(record) if with_values else 0)
-            if len(visited) >= etcd.VISITS_MAX or size > TXN_ANSWER_BYTES_MAX:
+            if len(visited) >= most or size > TXN_ANSWER_BYTES_MAX:
                 return visited, key
             visited[key] = record
         return visited, b""

@@ -91,6 +91,11 @@ class Keyspace:
         return view_of(self.records, self.overdue_ms) if self.overdue_ms else self.records
 
     @property
+    def has_items_due(self) -> bool:
+        """Whether overdue items are left over that have yet to return to their queues."""
+        return bool(self.overdue_ms) and any(map(moves, self.records.due(self.overdue_ms, 1)))
+
+    @property
     def size(self) -> int:
         """The bytes of all keys and their records."""
         return self.loaded_bytes + self.history.grown

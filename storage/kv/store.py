@@ -17,7 +17,7 @@ from storage.kv.claim_protocol import Claim
 from storage.kv.claims import apply_claim
 from storage.kv.commit_protocol import CloseView, Commit, Duplicates, Fetch, Fetched, IndexFetch, TimedCommit, ViewFetch
 from storage.kv.commits import apply_commit, fetch
-from storage.kv.etcd_commands import EtcdKv
+from storage.kv.etcd_commands import SWEPT_KEYS_MAX, EtcdKv
 from storage.kv.history import CHANGE_BYTES, SPARED_MS, KeyChange, KeyChanges
 from storage.kv.index_entries import MARK
 from storage.kv.indexes import Indexes
@@ -200,7 +200,7 @@ class KeyValueStore(StateMachine):
         if time_ms // SPARED_MS + 1 != self._keys.history.period:  # saves a call for nearly every entry
             self._keys.history.advance(time_ms)
         if self._keys.sweeps:
-            self._etcd.sweep()
+            self._etcd.sweep(SWEPT_KEYS_MAX if self._level >= 4 else maxsize)
         left = self._ended_keys_max
         # If too many keys are left, the next entry removes more: other commands wait for this one.
         while left > 0 and (lease := self._keys.leases.next) is not None and lease.ends_ms <= time_ms:

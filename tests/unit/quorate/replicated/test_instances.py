@@ -14,6 +14,7 @@ import pytest
 from quorate import (
     Client,
     Counter,
+    Queue,
     Replicated,
     SyncClient,
     Table,
@@ -25,6 +26,7 @@ from quorate import (
 )
 from quorate.testing import Servers, count_requests
 from storage.kv import etcd_protocol as etcd
+from storage.kv import keyspace
 from storage.kv import protocol as kv
 from storage.kv.commit_protocol import Fetch
 from storage.kv.store import KeyValueStore
@@ -46,6 +48,7 @@ class Room(Replicated, name="room"):
 
     messages: Table[int, Message]
     posts: Counter
+    reminders: Queue[int]
 
     @command
     def post(self, number: int, message: Message) -> None:
@@ -221,6 +224,19 @@ def test_an_instance_in_memory_is_deleted_in_steps_too(a: Room, monkeypatch: pyt
     assert a.ask(lambda room: (room.posts.value, room.texts())) == (1, ["new"])
 
 
+async def test_items_that_are_just_due_do_not_outlast_a_deletion(monkeypatch: pytest.MonkeyPatch) -> None:
+    """More are due than an entry of the log moves, as after an outage."""
+    monkeypatch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)
+    client = Stepping(KeyValueStore())
+    client.store.at_cluster_level(LEVEL)
+    room = Room.on(client, "a")
+    await room.change.aio(lambda it: [it.reminders.append(number, delay_s=1) for number in range(10)])
+    client.wall_ms += 1_000
+    await delete_instance.aio(room)
+    for _ in range(10):
+        assert await list_instances.aio(Room, client) == []
+
+
 # --- a deletion of many steps -----------------------------------------------------------------------------------------
 
 
@@ -229,7 +245,7 @@ class Stepping(Client):
 
     def __init__(self, store: KeyValueStore) -> None:
         super().__init__()
-        self.store = store
+        self.store, self.wall_ms = store, 1
 
     async def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
         return await self._serve(self.store.read, query)
@@ -240,6 +256,7 @@ class Stepping(Client):
     async def _serve(self, serve: Callable[[bytes], bytes], request: bytes) -> bytes:
         await asyncio.sleep(0)
         self.store.advance(self.store.time_ms + 1)
+        self.store.advance_wall(self.wall_ms)
         return serve(request)
 
 

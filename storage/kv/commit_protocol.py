@@ -74,30 +74,6 @@ class IndexFetch(ViewFetch, tag="index_list", array_like=True, frozen=True, forb
         return [guarded(start, end) for start, end, _, _ in self.pages] + self.counts
 
 
-class Duplicates(Struct, tag="duplicate_list", array_like=True, frozen=True, forbid_unknown_fields=True):
-    """Ask for the rows that share an entry, in a range of virtual keys as it is now."""
-
-    start: str
-    end: str
-
-    @property
-    def named_keys(self) -> list[str]:
-        """The keys that a client needs a right to."""
-        return []
-
-    @property
-    def named_spans(self) -> list[Range]:
-        """The ranges that it needs a right to."""
-        return [guarded(self.start, self.end)]
-
-
-class Duplicated(Struct, tag="duplicated", array_like=True, frozen=True):
-    """For each shared entry the keys of its first rows. The search goes on at `next`; "": it has ended."""
-
-    groups: list[list[str]]
-    next: str
-
-
 class Unindexed(Struct, tag="unindexed", array_like=True, frozen=True):
     """The index with this definition's key cannot answer.
 

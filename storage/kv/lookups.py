@@ -1,4 +1,4 @@
-"""Reads of indexes: the rows of a range of virtual keys at a revision, and the rows that share an entry.
+"""Reads of indexes: the rows of a range of virtual keys at a revision, and their validation.
 
 An index has only its present entries. For an earlier revision, the history tells which rows have changed since.
 """
@@ -6,13 +6,13 @@ An index has only its present entries. For an earlier revision, the history tell
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from heapq import merge
-from itertools import chain, groupby, islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from storage.kv.commit_protocol import Duplicated, Duplicates, Unindexed, Write
+from storage.kv.commit_protocol import Unindexed, Write
 from storage.kv.index_entries import index_of, tree_of
 from storage.kv.indexes import Index
 from storage.kv.keys import Span, key_bytes, key_text, prefix_span
@@ -25,11 +25,6 @@ UNDONE_ROWS_MAX: Final = 4_096
 """A lookup at an earlier revision is "compacted" if its table has had more changes since."""
 UNDONE_BYTES_MAX: Final = 32 << 20
 """The same for the size of the changed rows, then and now."""
-SEARCHED_ENTRIES_MAX: Final = 8_192
-"""How many entries one search for duplicates looks at."""
-GROUP_ROWS_MAX: Final = 100
-"""How many rows of one entry it names."""
-_NAMED_BYTES_MAX: Final = 1 << 20
 
 
 class _AtRevision(NamedTuple):
@@ -116,35 +111,6 @@ def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
             places = ((index, index.place(key, tree)) for index in indexes for tree in trees)
             found += [key_text(index.key + b"/" + place) for index, place in places if place]
     return found
-
-
-def duplicates(keys: Keyspace, query: Duplicates) -> Duplicated | Unindexed:
-    """The next rows that share an entry."""
-    index = _ready(keys, index_of(query.start))
-    if isinstance(index, Unindexed):
-        return index
-    groups: list[list[str]] = []
-    seen = size = 0
-    pairs = view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, query.start, query.end))
-    for entry, rows in groupby(_split(index, pairs), key=lambda one: one[0]):
-        if seen >= SEARCHED_ENTRIES_MAX or size >= _NAMED_BYTES_MAX:
-            return Duplicated(groups, key_text(index.key + b"/" + entry))
-        names = [name for _, name in islice(rows, GROUP_ROWS_MAX)]
-        seen += len(names)
-        if len(names) > 1:
-            groups.append([key_text(index.table + name) for name in names])
-            size += sum(map(len, groups[-1]))
-        if len(names) == GROUP_ROWS_MAX:  # there may be a million more
-            return Duplicated(groups, key_text(index.key + b"/" + prefix_span(entry)[1]))
-    return Duplicated(groups, "")
-
-
-def _split(index: Index, pairs: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    """The entry and the row's name in each place."""
-    parts = len(index.definition.parts)
-    for place, _ in pairs:
-        name = place.split(b"#", parts)[-1]
-        yield place[: len(place) - len(name)], name
 
 
 def _ready(keys: Keyspace, name: str) -> Index | Unindexed:

@@ -19,8 +19,6 @@ from storage.kv.claim_protocol import Claim, Claimed
 from storage.kv.commit_protocol import (
     CloseView,
     Commit,
-    Duplicated,
-    Duplicates,
     Fetch,
     Fetched,
     IndexFetch,
@@ -342,11 +340,9 @@ COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     4: (TimedCommit, Claim),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (storage/levels.py)."""
-Query: TypeAlias = (
-    Get | List | ListDown | Watch | ChangesIn | LeaseOf | Fetch | ViewFetch | IndexFetch | Duplicates | CloseView
-)
+Query: TypeAlias = Get | List | ListDown | Watch | ChangesIn | LeaseOf | Fetch | ViewFetch | IndexFetch | CloseView
 KvResult: TypeAlias = (
-    Changed | Found | Leased | Answered | Page | Changes | Fetched | Unindexed | Duplicated | Claimed | Retry | Failed
+    Changed | Found | Leased | Answered | Page | Changes | Fetched | Unindexed | Claimed | Retry | Failed
 )
 
 encode = msgspec.msgpack.Encoder().encode
@@ -390,8 +386,6 @@ def is_long(query: bytes) -> bool:
             for page in asked.pages:
                 rows += max(page[3], _FEW_KEYS)
             return rows > 8 * _FEW_KEYS
-        case Duplicates():
-            return True
         case List() | ListDown():
             return asked.limit > _FEW_KEYS
         case etcd.RangeFrom(request=request) if request.range_end:

@@ -15,7 +15,7 @@ import msgspec
 from storage.kv import etcd_protocol as etcd
 from storage.kv.claim_protocol import Claim
 from storage.kv.claims import apply_claim
-from storage.kv.commit_protocol import CloseView, Commit, Duplicates, Fetch, Fetched, IndexFetch, TimedCommit, ViewFetch
+from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, IndexFetch, TimedCommit, ViewFetch
 from storage.kv.commits import apply_commit, fetch
 from storage.kv.etcd_commands import SWEPT_KEYS_MAX, EtcdKv
 from storage.kv.history import CHANGE_BYTES, SPARED_MS, KeyChange, KeyChanges
@@ -25,7 +25,6 @@ from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, p
 from storage.kv.keyspace import Keyspace
 from storage.kv.lease_rights import refusal
 from storage.kv.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
-from storage.kv.lookups import duplicates
 from storage.kv.nesting import DEPTH_MAX, may_be_too_deep
 from storage.kv.protocol import (
     LIST_BYTES_MAX,
@@ -115,7 +114,6 @@ class KeyValueStore(StateMachine):
             Fetch: self._fetch,
             ViewFetch: self._view_fetch,
             IndexFetch: self._index_fetch,
-            Duplicates: lambda query: duplicates(self._keys, query),
             CloseView: self._close_view,
             Grant: self._grant,
             Renew: self._renew,

@@ -15,6 +15,7 @@ import lzma
 import sys
 from collections import deque
 from collections.abc import Callable
+from hashlib import sha256
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -230,6 +231,37 @@ def with_deadlines(run: Callable[[int, Plain], Plain]) -> None:
     run(0, ["commit_timed", 0, [], [], [], [], {"t/": b""}, [], None, {"t/": -1}])
 
 
+def with_indexes(run: Callable[[int, Plain], Plain]) -> None:
+    """Lookups while an index is built and after it, of values of each type. The last build is left unfinished."""
+    table = "replicated/c/i/t/"
+
+    def define(value: bytes) -> str:
+        key = f"replicated/c/i/~index/t/{sha256(value).hexdigest()[:16]}"
+        run(0, ["put", key, value])
+        return key
+
+    values = [b"null", b"true", b"-12", b"7", b'"a#"', b'"%s"' % (b"x" * 300), b"1.5", b"NaN", b"[]", b'"\\ud800"', b""]
+    rows = [b'{"a":%s}' % value for value in values] + [b"{}"]
+    for first in range(0, 600, 100):
+        numbers = range(first, first + 100)
+        run(0, ["put_many", [f"{table}{one}" for one in numbers], [rows[one % len(rows)] for one in numbers]])
+    index = define(b'[["a","plain","7"]]')
+    for passed_ms in (0, 1, 1, 100):
+        revision = run(passed_ms, ["put", "now", b""])[1]
+        for entry, count in (
+            ("a#", 50),
+            ("c#", 50),
+            ("h9788#", 50),
+            ("i017#", 100),
+            ("sa%23#", 50),
+            ("", 350),
+            ("b", 1),
+        ):
+            lookup = [f"{index}/{entry}", f"{index}/{entry}~", count]
+            run(0, ["commit_timed", revision, [], [], [], [], {}, [], None, {}, [], [lookup]])
+    define(b'[["a","uuid",null]]')
+
+
 def advance(machine: SessionMachine, level: int, time_ms: int) -> None:
     """Set the times of a step."""
     machine.advance(time_ms)
@@ -277,6 +309,7 @@ def main(level: int, folder: Path) -> None:
     if level > 3:
         at_level_4(run)
         with_deadlines(run)
+        with_indexes(run)
     kept = encode((steps, b"".join(machine.snapshot())))
     (folder / f"level-{level}.xz").write_bytes(lzma.compress(kept, preset=9))
 

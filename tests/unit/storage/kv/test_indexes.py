@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections import defaultdict
 from random import Random
 from typing import Any
 
@@ -16,8 +15,6 @@ from storage.kv import etcd_protocol as etcd
 from storage.kv import indexes, keyspace, lookups
 from storage.kv import protocol as kv
 from storage.kv.commit_protocol import (
-    Duplicated,
-    Duplicates,
     Fetch,
     Fetched,
     IndexFetch,
@@ -145,11 +142,6 @@ class Story:
         assert answer == Fetched([], [(wanted, False)], [], revision)
         self.checked += 1
         if revision == store.revision:
-            shared = defaultdict(list)
-            for entry, key, _ in sorted(one for one in entries if one[0]):
-                shared[entry].append(key)
-            groups = [keys for keys in shared.values() if len(keys) > 1]
-            assert read(store, encode(Duplicates(*span(definition)))) == Duplicated(groups, "")
             for count in (len(wanted), len(wanted) + 1):
                 result = apply(store, encode(TimedCommit(revision, lookups=[(start, end, count)])))
                 assert isinstance(result, Changed) == (count == len(wanted))
@@ -326,7 +318,6 @@ def test_lookups_need_the_right_to_their_table_and_show_no_other() -> None:
 
     for one in (IndexFetch([], [(start, "z", False, 9)], []), TimedCommit(lookups=[(start, "z", 0)])):
         assert keys_in(one) == [TABLE]
-    assert keys_in(Duplicates(start, "z")) == [TABLE]
     assert keys_in(IndexFetch([], [], [(start, "z")])) == [""]
     assert look_up(store, (start, "z")) == look_up(store, span(PLAN))
 
@@ -337,23 +328,6 @@ def test_storing_a_definition_needs_the_right_to_its_table() -> None:
     assert TABLE in missing_right("write", [definitions], "write", [key])
     assert missing_right("write", [TABLE], "write", [key])
     assert not missing_right("write", [definitions, TABLE], "write", [key])
-
-
-def test_a_search_for_duplicates_goes_in_steps_and_names_each_entry_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lookups, "SEARCHED_ENTRIES_MAX", 10)
-    store = store_with(40, PLAN)
-    for name, plan in [("x", "p0"), ("y", "p9"), *((f"many{number}", "p20") for number in range(500))]:
-        store.apply(kv.put(TABLE + name, row(plan)))
-    (start, end), answers = span(PLAN), []
-
-    while start:
-        answer = read(store, encode(Duplicates(start, end)))
-        assert isinstance(answer, Duplicated)
-        answers.append(answer)
-        start = answer.next
-
-    assert len(answers) > 3
-    assert [len(group) for answer in answers for group in answer.groups] == [2, lookups.GROUP_ROWS_MAX, 2]
 
 
 def test_entries_count_towards_the_quota_until_their_index_is_dropped() -> None:

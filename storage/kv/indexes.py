@@ -166,7 +166,7 @@ class Indexes:
 
     def step(self, records: SortedMap, passed_ms: int) -> None:
         """Build on for the time that has passed. The indexes take turns, so a small one never waits for a large one."""
-        rows = min(STEP_ROWS_MAX, ROWS_PER_MS * passed_ms)
+        rows = min(STEP_ROWS_MAX, ROWS_PER_MS * max(passed_ms, 1))
         while rows > 0 and self.building:
             index = self.building.pop(next(iter(self.building)))
             self.building[index.key] = index

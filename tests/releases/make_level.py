@@ -246,17 +246,10 @@ def with_indexes(run: Callable[[int, Plain], Plain]) -> None:
         numbers = range(first, first + 100)
         run(0, ["put_many", [f"{table}{one}" for one in numbers], [rows[one % len(rows)] for one in numbers]])
     index = define(b'[["a","plain","7"]]')
-    for passed_ms in (0, 1, 1, 100):
+    counts = {"a#": 50, "c#": 50, "h9788#": 50, "i017#": 100, "sa%23#": 50, "": 350, "b": 1}
+    for passed_ms in (1, 1, 1, 100):
         revision = run(passed_ms, ["put", "now", b""])[1]
-        for entry, count in (
-            ("a#", 50),
-            ("c#", 50),
-            ("h9788#", 50),
-            ("i017#", 100),
-            ("sa%23#", 50),
-            ("", 350),
-            ("b", 1),
-        ):
+        for entry, count in counts.items():
             lookup = [f"{index}/{entry}", f"{index}/{entry}~", count]
             run(0, ["commit_timed", revision, [], [], [], [], {}, [], None, {}, [], [lookup]])
     define(b'[["a","uuid",null]]')

@@ -214,6 +214,15 @@ def test_a_large_table_is_indexed_in_steps_and_no_commit_relies_on_it_before() -
     assert store.next_end_ms is None
 
 
+def test_a_store_in_memory_ends_a_build_although_its_clock_stands() -> None:
+    store = store_with(500, PLAN)
+
+    for _ in range(500 // indexes.ROWS_PER_MS):
+        store.advance(store.time_ms)
+
+    assert state(store) == "ready"
+
+
 def test_a_step_takes_few_large_rows() -> None:
     store = store_with()
     for name in "abcdef":

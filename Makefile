@@ -165,7 +165,7 @@ deployments: $(READY) ## The unit under systemd, the image, compose and Kubernet
 	@$(RUN) -m pytest tests/operating/test_systemd.py tests/operating/test_containers.py tests/operating/test_replica_recipes.py -m operating
 
 ##@ Benchmarks
-.PHONY: bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-calls bench-serf failover distance growth scale snapshots gossip-scale
+.PHONY: bench bench-before bench-etcd bench-watchers bench-disks bench-replicated bench-calls bench-work bench-million bench-serf failover distance growth scale snapshots gossip-scale
 
 bench: $(BENCH_READY) ## Compare with etcd and raw PySyncObj on this machine (15 minutes), into docs/performance.md
 	@$(RUN) -m bench.needs
@@ -188,6 +188,12 @@ bench-replicated: $(READY) ## Compare replicated classes with keys and PySyncObj
 
 bench-calls: $(BENCH_READY) ## Compare an application's calls with PostgreSQL's (5 minutes; Debian: postgresql, gcc), into docs/performance.md; ROWS="booking hot-2ms" only prints some
 	@$(RUN) -m bench.calls $(or $(ROWS),--out docs/results)
+
+bench-work: $(BENCH_READY) ## Consumers, indexes and expiry beside PostgreSQL and plain calls (3 minutes; Debian: postgresql), into docs/performance.md; ROWS="jobs idle" only prints some
+	@$(RUN) -m bench.work $(or $(ROWS),--out docs/results)
+
+bench-million: $(READY) ## A lookup, an expiry and a claim among a million rows and among a thousand (3 minutes), into docs/performance.md
+	@$(RUN) -m bench.million --out docs/results
 
 bench-serf: $(BENCH_READY) ## Compare the membership with Debian's serf (25 minutes), into docs/performance.md
 	@$(RUN) -m bench.serf --out docs/results

@@ -22,14 +22,16 @@ import signal
 import sys
 import tempfile
 from collections import Counter
+from collections.abc import Callable, Mapping
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from datetime import UTC, datetime
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from statistics import median
 from threading import BrokenBarrierError
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from bench import pages
 from bench.adapters.quorate_shop import QuorateShop
@@ -42,6 +44,8 @@ from bench.reports.calls import CallsResult, Comparison, Run, table
 from bench.side_by_side import ROOT, CheckoutSide, checkout_of
 from bench.workloads.loads import parse_load
 from bench.workloads.shop import Calls, carry_out
+
+T = TypeVar("T")
 
 QUORATE: Final = "Quorate"
 POSTGRES: Final = "PostgreSQL"
@@ -158,11 +162,10 @@ class Testbed:
 
     def compare(self, row: Row, rounds: int, seconds: float) -> Comparison:
         """Measure a row's load and its baseline alternately."""
-        runs: dict[Load, list[Run]] = {row.load: [], row.baseline: []}
-        for number in range(rounds * row.more_rounds):
-            for load in reversed(runs) if number % 2 else runs:
-                runs[load].append(self._run(load, row.delay_ms, seconds * row.longer))
-                print(f"round {number + 1}: {runs[load][-1].rate:9,.0f}/s  {load}", file=sys.stderr)
+        loads = {
+            load: partial(self._run, load, row.delay_ms, seconds * row.longer) for load in (row.load, row.baseline)
+        }
+        runs = dict(zip(loads, alternate(loads, rounds * row.more_rounds), strict=True))
         round_trips = []
         for load in runs if row.has_round_trips else ():
             added_s = self._run(load, FAR_MS, seconds).p50_s - median(run.p50_s for run in runs[load])
@@ -188,6 +191,23 @@ class Testbed:
         return Run(len(times_s) / took_s, median(times_s), max(times_s))
 
 
+def alternate(loads: Mapping[T, Callable[[], Run]], rounds: int) -> tuple[list[Run], list[Run]]:
+    """The runs of a load and of its baseline. Every other round begins with the baseline."""
+    runs: dict[T, list[Run]] = {load: [] for load in loads}
+    for number in range(rounds):
+        for load in reversed(runs) if number % 2 else runs:
+            runs[load].append(loads[load]())
+            print(f"round {number + 1}: {runs[load][-1].rate:9,.0f}/s  {load}", file=sys.stderr)
+    ours, theirs = runs.values()
+    return ours, theirs
+
+
+def new_result(rounds: int, *, has_postgres: bool) -> CallsResult:
+    """The conditions of a run that begins, without comparisons."""
+    machine, postgres = look(Path(tempfile.gettempdir())), postgres_version() if has_postgres else ""
+    return CallsResult(machine, postgres, f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC", rounds, [])
+
+
 def _folder(stack: ExitStack) -> Path:
     return Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-calls-")))
 
@@ -195,9 +215,7 @@ def _folder(stack: ExitStack) -> Path:
 def compare(rows: list[Row], rounds: int, seconds: float) -> CallsResult:
     """Measure these rows. Only the clusters that neighbouring rows share run at a time."""
     require(["cc"] if any(row.delay_ms for row in rows) else [])
-    postgres = postgres_version() if any(row.baseline_title == POSTGRES for row in rows) else ""
-    machine = look(Path(tempfile.gettempdir()))
-    result = CallsResult(machine, postgres, f"{datetime.now(UTC):%Y-%m-%d %H:%M} UTC", rounds, [])
+    result = new_result(rounds, has_postgres=any(row.baseline_title == POSTGRES for row in rows))
     for _, group in groupby(rows, lambda row: (type(row.load), bool(row.delay_ms))):
         with ExitStack() as stack:
             testbed = Testbed(stack, neighbours := list(group))
@@ -205,25 +223,31 @@ def compare(rows: list[Row], rounds: int, seconds: float) -> CallsResult:
     return result
 
 
-def main() -> None:
-    """Measure, print, and keep the table."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(ROWS)}; all by default")
-    parser.add_argument("--rounds", type=int, default=7)
+def run_command(
+    description: str,
+    rows: Mapping[str, T],
+    measure: Callable[[list[T], int, float], CallsResult],
+    file: str,
+    rounds: int = 7,
+) -> None:
+    """Measure, print, and keep a table. file: its name among the results."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(rows)}; all by default")
+    parser.add_argument("--rounds", type=int, default=rounds)
     parser.add_argument("--seconds", type=float, default=0.5, help="of each run")
     parser.add_argument("--out", type=Path, help="keep the result in this folder, and update the page beside it")
     options = parser.parse_args()
-    if unknown := set(options.rows) - ROWS.keys():
-        parser.error(f"there is no row {min(unknown)!r}: choose from {', '.join(ROWS)}")
+    if unknown := set(options.rows) - rows.keys():
+        parser.error(f"there is no row {min(unknown)!r}: choose from {', '.join(rows)}")
     if options.rounds < 1 or options.seconds <= 0:
         parser.error("--rounds and --seconds must be above 0")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    result = compare([ROWS[name] for name in options.rows or ROWS], options.rounds, options.seconds)
+    result = measure([rows[name] for name in options.rows or rows], options.rounds, options.seconds)
     print(table(result))
     if options.out:
-        pages.keep(result, options.out / pages.CALLS)
+        pages.keep(result, options.out / file)
         pages.write(options.out)
 
 
 if __name__ == "__main__":
-    main()
+    run_command(__doc__, ROWS, compare, pages.CALLS)

@@ -54,6 +54,8 @@ SCALE = "scale.json"
 BLOCKING = "blocking.json"
 REPLICATED = "replicated.json"
 CALLS = "calls.json"
+WORK = "work.json"
+MILLION = "million.json"
 BACKUPS = "backups.json"
 
 
@@ -183,6 +185,8 @@ RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make bench-disks": (DISKS, lambda path: disks_table(read(path, DisksResult))),
     "make bench-replicated": (REPLICATED, lambda path: replicated_table(read(path, ReplicatedResult))),
     "make bench-calls": (CALLS, lambda path: calls_table(read(path, CallsResult))),
+    "make bench-work": (WORK, lambda path: calls_table(read(path, CallsResult))),
+    "make bench-million": (MILLION, lambda path: calls_table(read(path, CallsResult))),
     "make failover": (FAILOVERS, lambda path: of_failovers(read(path, FailoverResult))),
     "make bench-serf": (MEMBERSHIP, lambda path: of_membership(read(path, SerfResult))),
     "make growth": (GROWTH, lambda path: growth_table(load(path))),

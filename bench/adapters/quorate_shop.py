@@ -13,7 +13,8 @@ from bench.harness.fleet import Fleet
 from bench.harness.ports import HOST
 from bench.harness.slow_link import Network
 from bench.workloads.shop import ITEMS, PATIENCE_S, WATCHED, AsyncCaller, Caller, Calls, Shop
-from quorate import NodeConfig, hosted
+from quorate import NodeConfig, SyncClient, hosted
+from quorate.hosting.folder import MANAGER, Folder
 
 _CLI: Final = Path(__file__).resolve().parents[2] / "cli.py"
 _FILL_STEP: Final = 1_000
@@ -24,9 +25,13 @@ class QuorateDoor(NamedTuple):
 
     settings: dict[str, Any]
 
+    def client(self, stack: ExitStack) -> SyncClient:
+        """A client that ends with the stack."""
+        return stack.enter_context(hosted(NodeConfig(**self.settings), timeout_s=PATIENCE_S))
+
     def connect(self, stack: ExitStack) -> Caller:
         """A caller that blocks."""
-        shop = Shop.on(stack.enter_context(hosted(NodeConfig(**self.settings), timeout_s=PATIENCE_S)))
+        shop = Shop.on(self.client(stack))
         return lambda method, *arguments: getattr(shop, method)(*arguments)
 
     async def connect_tasks(self, stack: AsyncExitStack, load: Calls) -> list[AsyncCaller]:
@@ -82,7 +87,8 @@ class QuorateShop:
         self._fleet = Fleet(folder, [_start_command(host) for host in hosts[:-1]])
         stack.callback(self._fleet.stop)
         self._fleet.start()
-        self._client = stack.enter_context(hosted(NodeConfig(**hosts[-1]), timeout_s=PATIENCE_S))
+        self._client = self.door.client(stack)
+        stack.callback(_expect_no_workers, hosts[-1]["data_dir"])
         self.settle()
         for start in range(0, ITEMS, _FILL_STEP):
             Shop.on(self._client).fill(start, start + _FILL_STEP)
@@ -97,6 +103,15 @@ class QuorateShop:
         if found[0] == "follower" and "leader" in found:
             self._client.call("raft.transfer", {"name": self._names[0]})
         return found == ["leader", "follower", "follower"]
+
+
+def _expect_no_workers(data_dir: Path) -> None:
+    """Let the hosted server end with its last client, before its folder is removed.
+
+    The calling processes have noted this one as their manager, and the server would wait for it to start more.
+    """
+    for note in Folder(data_dir).path.glob(f"{MANAGER}*"):
+        note.unlink(missing_ok=True)
 
 
 def _start_command(host: dict[str, Any]) -> list[str]:

@@ -1,0 +1,254 @@
+"""What consumers, indexes and expiry cost, beside PostgreSQL's SKIP LOCKED and beside plain calls.
+
+    python -m bench.work [--out docs/results] [ROW ...]
+
+The servers and the alternating runs are those of calls.py. After each run on a queue, every job must have been handled
+once or must still wait. Every lookup's answer is checked, and after each run of writes, the table's length and its index.
+
+The rows of bench/million.py use the same testbed.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import cached_property, partial
+from itertools import count
+from multiprocessing.managers import SyncManager
+from pathlib import Path
+from random import randrange
+from statistics import median
+from threading import BrokenBarrierError
+from time import monotonic, sleep
+from typing import Final, NamedTuple
+
+from bench import pages
+from bench.adapters.quorate_shop import QuorateShop
+from bench.calls import POSTGRES, QUORATE, alternate, new_result, run_command
+from bench.harness.ports import Ports
+from bench.harness.sample import SampleError
+from bench.harness.slow_link import Network
+from bench.reports.calls import CallsResult, Comparison, Run
+from bench.workloads.service import Handled, JobQueue, Jobs, QuorateJobs, Service, new_user, steps, work_off
+from bench.workloads.shop import ITEMS, PATIENCE_S, WARM_UP_S
+
+CONSUMERS: Final = 6
+CONSUMERS_WARM_UP_S: Final = 0.3
+JOBS_PER_S_MAX: Final = 20_000
+"""A queue is filled for this rate. A run fails if it empties the queue."""
+IDLE_S: Final = 0.01
+"""The pause before each item for an idle consumer."""
+
+
+class Testbed:
+    """Quorate's servers with so many users, and what the rows need beside them. All ends with the stack."""
+
+    def __init__(self, stack: ExitStack, ports: Ports, users: int) -> None:
+        self._stack, self._ports, self._users = stack, ports, users
+        self._shop = QuorateShop(stack, *self._hosts())
+        self.service = Service.on(self._shop.door.client(stack))
+        self._numbers = count(users)
+        self._written = Counter[str]()
+        for start, stop in steps(users):
+            self.service.add_users(start, stop)
+
+    def _hosts(self) -> tuple[Path, Network]:
+        folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-work-")))
+        return folder, Network(self._stack, folder, self._ports, has_delay=False)
+
+    @cached_property
+    def _postgres(self) -> JobQueue:
+        from bench.adapters.postgres_jobs import PostgresJobs  # Other rows do without psycopg.
+        from bench.adapters.postgres_shop import PostgresShop
+
+        return PostgresJobs(PostgresShop(self._stack, *self._hosts()).door.dsn)
+
+    @cached_property
+    def _processes(self) -> tuple[SyncManager, ProcessPoolExecutor]:
+        context, enter = multiprocessing.get_context("spawn"), self._stack.enter_context
+        return enter(context.Manager()), enter(ProcessPoolExecutor(CONSUMERS, context))
+
+    def _new_queue(self) -> QuorateJobs:
+        self._shop.settle()
+        return QuorateJobs(self._shop.door, f"run {self.new_key()}")
+
+    def new_key(self) -> int:
+        """A number that no row has yet."""
+        return next(self._numbers)
+
+    @contextmanager
+    def _consuming(self, queue: JobQueue, load: Jobs, jobs: range) -> Iterator[Handled]:
+        """Consumers run within the block. After it, the list has what they have handled."""
+        manager, pool = self._processes
+        start, end = manager.Barrier(load.consumers + 1), manager.Barrier(load.consumers + 1)
+        futures = [pool.submit(work_off, queue, load.wait_s, start, end) for _ in range(load.consumers)]
+        handled: Handled = []
+        try:
+            with suppress(BrokenBarrierError):  # A consumer has failed, and its own error says more.
+                start.wait(PATIENCE_S)
+            sleep(CONSUMERS_WARM_UP_S)
+            yield handled
+        finally:
+            with suppress(BrokenBarrierError):
+                end.wait(PATIENCE_S)
+        futures.sort(key=lambda future: isinstance(future.exception(), BrokenBarrierError))
+        handled += [one for future in futures for one in future.result()]
+        written, waiting = queue.outcome()
+        handled += written
+        if sorted([*waiting, *(job for job, _ in handled)]) != [*jobs]:
+            raise SampleError(f"{load}: of {len(jobs)} jobs, {len(handled)} were handled and {len(waiting)} wait")
+
+    def jobs(self, seconds: float, load: Jobs) -> Run:
+        """Work off a backlog."""
+        queue = self._postgres if load.system == POSTGRES else self._new_queue()
+        rate_max = 2 * load.consumers / load.wait_s if load.wait_s else JOBS_PER_S_MAX
+        jobs = range(round(rate_max * (seconds + 2 * CONSUMERS_WARM_UP_S)))
+        queue.fill(len(jobs))
+        with self._consuming(queue, load, jobs) as handled:
+            began = monotonic()
+            sleep(seconds)
+            ended = monotonic()
+        times = [at for _, at in handled]
+        if len(times) == len(jobs) and max(times) < ended:
+            raise SampleError(f"{load} has emptied its queue: raise JOBS_PER_S_MAX")
+        if not (done := sum(began <= at < ended for at in times)):
+            raise SampleError(f"{load} has done no job in {seconds} s: give it more --seconds")
+        return Run(done / (ended - began))
+
+    def lone_items(self, seconds: float, *, is_consumed: bool) -> Run:
+        """From the start of a command that appends, to the handler in another process, or else to its own end."""
+        queue, jobs = self._new_queue(), range(max(3, round(seconds / IDLE_S / 1.5)))
+        began: list[float] = []
+        ended: Handled = []
+        with ExitStack() as stack:
+            service = Service.on(queue.door.client(stack), queue.instance)
+            service.size("jobs")
+            handled = stack.enter_context(self._consuming(queue, Jobs(QUORATE, 1, 0), jobs)) if is_consumed else ended
+            for job in jobs:
+                began.append(monotonic())
+                service.add_jobs(job, job + 1)
+                ended.append((job, monotonic()))
+                sleep(IDLE_S)
+        if not handled:
+            raise SampleError("the idle consumer has handled no item")
+        times_s = [at - began[job] for job, at in handled]
+        return Run(1 / median(times_s), median(times_s), max(times_s))
+
+    def writes(self, seconds: float, table: str) -> Run:
+        """Add rows to a table."""
+        keys = []
+
+        def write() -> None:
+            keys.append(self.new_key())
+            self.service.write(table, keys[-1])
+
+        run = self.repeat(write, seconds)
+        self._written[table] += len(keys)
+        expect(f"the length of {table}", self.service.size(table), self._written[table])
+        if table in ("indexed", "unique"):
+            user = new_user(keys[-1])
+            expect(f"a lookup in {table}", self.service.by_email(table, user.email), [(keys[-1], user)])
+        return run
+
+    def lookups(self, seconds: float, *, by_index: bool) -> Run:
+        """Read one user."""
+
+        def look_up() -> None:
+            user = new_user(key := randrange(self._users))
+            if by_index:
+                expect("a lookup by index", self.service.by_email("users", user.email), [(key, user)])
+            else:
+                expect("a lookup by key", self.service.by_key(key), user)
+
+        return self.repeat(look_up, seconds)
+
+    def repeat(self, call: Callable[[], None], seconds: float) -> Run:
+        """Make one call after another."""
+        self._shop.settle()
+        times_s: list[float] = []
+        for length_s in WARM_UP_S, seconds:
+            times_s.clear()
+            end = monotonic() + length_s
+            while (began := monotonic()) < end or not times_s:
+                call()
+                times_s.append(monotonic() - began)
+        return Run(len(times_s) / sum(times_s), median(times_s), max(times_s))
+
+
+def expect(what: str, found: object, right: object) -> None:
+    """Raise SampleError unless the two are equal."""
+    if found != right:
+        raise SampleError(f"{what} is {found!r}, not {right!r}")
+
+
+Load = Callable[[Testbed, float], Run]
+"""Runs for so many seconds."""
+
+
+class Row(NamedTuple):
+    """A load and its baseline."""
+
+    title: str
+    load: Load
+    baseline_title: str
+    baseline: Load
+
+
+def _jobs(system: str, consumers: int, wait_s: float | None) -> Load:
+    return partial(Testbed.jobs, load=Jobs(system, consumers, wait_s))
+
+
+def _beside_postgres(handler: str, wait_s: float | None) -> Row:
+    ours, theirs = (_jobs(system, CONSUMERS, wait_s) for system in (QUORATE, POSTGRES))
+    return Row(f"jobs of {CONSUMERS} consumers, whose handler {handler}", ours, POSTGRES, theirs)
+
+
+def _write(title: str, table: str) -> Row:
+    return Row(title, partial(Testbed.writes, table=table), "a plain write", partial(Testbed.writes, table="plain"))
+
+
+ROWS: Final = {
+    "jobs": _beside_postgres("does nothing", 0),
+    "jobs-command": _beside_postgres("writes a row, exactly once", None),
+    "jobs-20ms": Row(
+        f"jobs of {CONSUMERS} consumers, whose handler waits 20 ms",
+        _jobs(QUORATE, CONSUMERS, 0.02),
+        "one consumer",
+        _jobs(QUORATE, 1, 0.02),
+    ),
+    "index": _write("a write with an index", "indexed"),
+    "unique": _write("a write with a unique index", "unique"),
+    "expiry": _write("a write with expiry", "timed"),
+    "lookup": Row(
+        "a lookup by index",
+        partial(Testbed.lookups, by_index=True),
+        "one by key",
+        partial(Testbed.lookups, by_index=False),
+    ),
+    "idle": Row(
+        "an item's way to an idle consumer, as 1 / median time",
+        partial(Testbed.lone_items, is_consumed=True),
+        "a lone command",
+        partial(Testbed.lone_items, is_consumed=False),
+    ),
+}
+
+
+def compare(rows: list[Row], rounds: int, seconds: float) -> CallsResult:
+    """Measure these rows."""
+    result = new_result(rounds, has_postgres=any(row.baseline_title == POSTGRES for row in rows))
+    with ExitStack() as stack:
+        testbed = Testbed(stack, Ports(), ITEMS)
+        for row in rows:
+            loads = {row.title: row.load, row.baseline_title: row.baseline}
+            ours, theirs = alternate({title: partial(load, testbed, seconds) for title, load in loads.items()}, rounds)
+            result.comparisons.append(Comparison(row.title, 0, row.baseline_title, ours, theirs, []))
+    return result
+
+
+if __name__ == "__main__":
+    run_command(__doc__, ROWS, compare, pages.WORK, rounds=5)

@@ -3,7 +3,7 @@
     python -m bench.work [--out docs/results] [ROW ...]
 
 The servers and the alternating runs are those of calls.py. After each run on a queue, every job must have been handled
-once or must still wait. Every lookup's answer is checked, and after each run of writes, the table's length and its index.
+once or must still wait. Every lookup's answer is checked, and so are a table's length and index after writes.
 
 The rows of bench/million.py use the same testbed.
 """

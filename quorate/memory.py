@@ -7,9 +7,11 @@ loop that needs no socket.
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from math import inf
 from typing import Any, NoReturn
 
 import msgspec
@@ -18,9 +20,10 @@ from quorate.client import Client
 from quorate.key_value import KeyValue, check_ttl, result_of
 from quorate.lease import Lease
 from quorate.lock import Lock
-from quorate.memory_store import MemoryStore
+from quorate.memory_store import Consumer, MemoryStore
 from quorate.sync_client import SyncClient
 from storage.kv.protocol import Changes, Leased, Watch, decode_query, decode_result, encode, grant, revoke
+from storage.kv.timers import EXPIRY_MAX_MS
 from transport.client.blocking import CLOSED, ClientThread
 from transport.client.entered_loop import EnteredLoop, SocketlessLoop
 from transport.client.errors import BadRequest, ClientError, Unreachable
@@ -56,6 +59,20 @@ class MemoryClient(SyncClient):
         """
         with self._memory.access(_checked_ms(seconds)):
             pass
+
+    def drain(self, seconds: float = 0.0, *, timeout_s: float = 30.0) -> None:
+        """Wait until the running consumers have worked off all that is due, also what their handlers append.
+
+        seconds: let so much time pass meanwhile.  The clock stops at each delay and retry, until that work is done.
+        timeout_s: raise TimeoutError after so much real time.
+        """
+        for pause_s in self._memory.drain(_checked_ms(seconds), timeout_s):
+            time.sleep(pause_s)
+
+    async def drain_aio(self, seconds: float = 0.0, *, timeout_s: float = 30.0) -> None:
+        """`drain` for asyncio, where handlers need the event loop."""
+        for pause_s in self._memory.drain(_checked_ms(seconds), timeout_s):
+            await asyncio.sleep(pause_s)
 
     def clear(self) -> None:
         """Remove all data.  Consumers, singletons and watches go on."""
@@ -142,6 +159,7 @@ class AsyncMemoryClient(Client):
         super()._reset()
         self._polls: dict[Call, Watch] = {}
         self._leases: set[int] = set()
+        self._alarm: asyncio.TimerHandle | None = None
 
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
         self._forget_closed_loop()
@@ -186,6 +204,10 @@ class AsyncMemoryClient(Client):
                 del self._polls[call]
                 if not call.promise.done():
                     call.promise.set_result(answer)
+            if self._alarm:
+                self._alarm.cancel()
+            if self._polls and self._memory.is_in_real_time and (deadline_ms := store.next_deadline_ms):
+                self._alarm = self._loop.call_later((deadline_ms - store.wall_ms) / 1000, self._answer_polls)
 
 
 class _Holder(KeyValue):
@@ -224,6 +246,14 @@ def memory_of(client: MemoryClient | AsyncMemoryClient) -> MemoryStore:
     return client._memory
 
 
+def note_consumer(client: Client, queue: str, has_token: Callable[[str], bool], ended: Future[None]) -> None:
+    """Tell a store in memory of a consumer, until that has ended.  `drain` waits for it, and its claims do not age."""
+    if isinstance(client, AsyncMemoryClient):
+        consumers, consumer = client._memory.consumers, Consumer(queue, has_token)
+        consumers.add(consumer)
+        ended.add_done_callback(lambda _: consumers.discard(consumer))
+
+
 def is_lost_in(memory: MemoryStore, lock: Lock) -> bool:
     """Whether a lock is one of this store's, and has ended there."""
     client = lock._kv._machine
@@ -243,6 +273,6 @@ def _answer(memory: MemoryStore, op: str, body: bytes) -> bytes | Stale[bytes]:
 
 
 def _checked_ms(seconds: float) -> int:
-    if not 0 <= seconds < inf:
-        raise ValueError(f"the clock moves ahead by a number of seconds, 0 or more, not {seconds!r}")
+    if not 0 <= seconds * 1000 <= EXPIRY_MAX_MS:
+        raise ValueError(f"the clock moves ahead by a number of seconds, from 0 to a hundred years, not {seconds!r}")
     return round(seconds * 1000)

@@ -9,14 +9,26 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from sys import maxsize
+from typing import Final, NamedTuple
 
-from storage.kv.keys import ALL_KEYS, key_bytes, key_text
+from storage.kv.claims import state_prefix
+from storage.kv.keys import ALL_KEYS, key_bytes, key_text, prefix_span
 from storage.kv.protocol import delete
-from storage.kv.records import revision_of
+from storage.kv.records import deadline_of, revision_of, value_of
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from transport.util.forks import tell_forks
 from transport.util.greenlets import original
+
+_LOOK_S: Final = 0.001
+
+
+class Consumer(NamedTuple):
+    """A running consumer.  queue: the prefix of its ready items.  has_token: whether a claim's token is its own."""
+
+    queue: str
+    has_token: Callable[[str], bool]
 
 
 class MemoryStore:
@@ -26,7 +38,7 @@ class MemoryStore:
         self.store = KeyValueStore()
         self.store.at_cluster_level(LEVEL)
         self.is_in_real_time = is_in_real_time
-        self._wall_ms = time.time_ns() // 1_000_000
+        self.store.advance_wall(time.time_ns() // 1_000_000)
         self._seen_ms = _real_ms()
         self.forked()
         tell_forks(self)
@@ -38,6 +50,7 @@ class MemoryStore:
         self.listeners: set[Callable[[], object]] = set()
         """They are called after each change, in its thread, and must not wait."""
         self.held_leases: set[int] = set()
+        self.consumers: set[Consumer] = set()
 
     @contextmanager
     def access(self, ahead_ms: int = 0) -> Iterator[KeyValueStore]:
@@ -64,10 +77,55 @@ class MemoryStore:
         for lease in [*leases] if log_ms != store.time_ms else ():
             left_ms = lease.ttl_ms if lease.id in self.held_leases else lease.ends_ms - store.time_ms - passed_ms
             leases.renew(lease, log_ms + left_ms - lease.ttl_ms)
-        self._wall_ms += passed_ms
+        if ahead_ms:
+            self._postpone_claims(ahead_ms)
+        store.advance_wall(store.wall_ms + passed_ms)
+        while store.has_overdue:
+            store.advance_wall(store.wall_ms)
         store.advance(log_ms)
         while (end_ms := store.next_end_ms) is not None and end_ms <= log_ms:
             store.advance(log_ms)
+
+    def _postpone_claims(self, by_ms: int) -> None:
+        keys = self.store.keyspace
+        for key, record in self._held_claims():
+            keys.put(keys.revision + 1, key, value_of(record), deadline=deadline_of(record) + by_ms)
+
+    def _held_claims(self) -> list[tuple[bytes, bytes]]:
+        """The keys and records of the claims of running consumers."""
+        held = []
+        for consumer in self.consumers.copy():
+            prefix = key_bytes(state_prefix(consumer.queue, "claimed"))
+            for key, record in self.store.keyspace.pairs(prefix_span(prefix)):
+                if consumer.has_token(key_text(key.removeprefix(prefix)).partition("/")[0]):
+                    held.append((key, record))
+        return held
+
+    def drain(self, ahead_ms: int, timeout_s: float) -> Iterator[float]:
+        """Go from deadline to deadline, whenever consumers have nothing left to do; yields the seconds to sleep."""
+        end_ms = _real_ms() + timeout_s * 1000
+        while True:
+            with self.access() as store:
+                if not (busy := self._busy_queue()):
+                    if not ahead_ms:
+                        return
+                    step_ms = min(ahead_ms, (store.next_deadline_ms or maxsize) - store.wall_ms)
+                    ahead_ms -= step_ms
+                    self._catch_up(step_ms)
+                    continue
+            if _real_ms() >= end_ms:
+                raise TimeoutError(
+                    f"{busy} still has work after timeout_s={timeout_s:g}: a handler hangs, or keeps appending. "
+                    "On an event loop, write `await client.drain_aio()`"
+                )
+            yield _LOOK_S
+
+    def _busy_queue(self) -> str:
+        """A prefix with an item that a running consumer has, or will take; "" if there is none."""
+        for consumer in self.consumers.copy():
+            if next(self.store.keyspace.pairs(prefix_span(key_bytes(consumer.queue))), None):
+                return consumer.queue
+        return next((key_text(key).rsplit("/", 2)[0] for key, _ in self._held_claims()), "")
 
     def revision_of(self, key: str) -> int:
         """The revision of a key, or 0."""

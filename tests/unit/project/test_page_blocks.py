@@ -43,6 +43,7 @@ RECOVERY = COMMANDS + "test_a_recovery_is_undone_and_made_again_with_two_survivo
 REPLICATED = PROGRAMS + "test_the_programs_about_replicated_classes_see_bookings_and_send_mail"
 FAST = "unit/quorate/replicated/test_costs.py::test_the_manuals_shop_takes_the_requests_that_it_says"
 INDEXES = "unit/quorate/replicated/test_indexes.py::test_the_manuals_site_works"
+IN_MEMORY = "unit/quorate/test_memory.py::test_the_manuals_tests_pass_without_sockets_files_or_linux"
 ONE_HOST = GUIDE + "test_one_host_books_sends_mail_and_restarts_with_version_2"
 GUNICORN = HOSTED + "test_gunicorn_recycles_workers_and_the_server_stays"
 
@@ -78,6 +79,12 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             "page/test_proxy.py::test_a_site_behind_nginx_hears_of_changes_and_writes",
             COMMANDS + "test_a_server_answers_to_the_name_of_its_proxy",
         ],
+    },
+    "docs/application-tests.md": {
+        "Testing your application": [IN_MEMORY],
+        "Move the clock": [IN_MEMORY],
+        "Wait for consumers": [IN_MEMORY],
+        "Django": ["recipes/test_django_tests.py::test_each_test_starts_empty_and_no_server_starts"] * 2,
     },
     "docs/backups.md": {
         "Let the servers back up": ["cluster/test_backup_to.py::test_the_line_of_the_manual_backs_up"],

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.ports import free_ports
 from tests.support.command import ROOT
 
 pytestmark = pytest.mark.recipes
@@ -105,7 +106,8 @@ def test_each_test_starts_empty_and_no_server_starts(tmp_path: Path, line: str, 
         "DJANGO_SETTINGS_MODULE": "settings",
         "START_METHOD": start_method,
         "QUORATE_DATA_DIR": str(tmp_path / "data"),
-        "QUORATE_BIND": f"127.0.0.1:{free_port()}",
+        "QUORATE_BIND": f"127.0.0.1:{free_ports(1)}",
+        "QUORATE_HTTP": "off",
     }
 
     done = subprocess.run(

@@ -1,7 +1,7 @@
 """`MemoryStore`: the servers' own store in this process, with a clock that a test moves.
 
-It stands in for the log, and gives the store its two times.  The wall clock decides on rows, delays and retries.  The
-log's time decides on leases.  A jump of either is no pause of the program, so what the program holds does not age.
+It stands in for the log, and gives the store its times before each access.  A jump of the clock ends rows, delays and
+leases.  It is no pause of the program, so the leases and claims that the program holds do not age.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from transport.util.forks import tell_forks
 from transport.util.greenlets import original
 
 _LOOK_S: Final = 0.001
+_STEP_MS: Final = 10
 
 
 class Consumer(NamedTuple):
@@ -72,19 +73,25 @@ class MemoryStore:
         store, real_ms = self.store, _real_ms() - self._seen_ms
         self._seen_ms += real_ms
         passed_ms = ahead_ms + real_ms * self.is_in_real_time
-        # The log's time also follows the real one, since reservations end by it.
-        log_ms, leases = store.time_ms + ahead_ms + real_ms, store.keyspace.leases
-        for lease in [*leases] if log_ms != store.time_ms else ():
-            left_ms = lease.ttl_ms if lease.id in self.held_leases else lease.ends_ms - store.time_ms - passed_ms
-            leases.renew(lease, log_ms + left_ms - lease.ttl_ms)
         if ahead_ms:
             self._postpone_claims(ahead_ms)
         store.advance_wall(store.wall_ms + passed_ms)
         while store.has_overdue:
             store.advance_wall(store.wall_ms)
-        store.advance(log_ms)
-        while (end_ms := store.next_end_ms) is not None and end_ms <= log_ms:
-            store.advance(log_ms)
+        if real_ms or passed_ms:
+            self._advance_log(real_ms, passed_ms)
+        # A large delete, the end of a large lease and an index's build take steps, which no test should wait for.
+        while (end_ms := store.next_end_ms) is not None and end_ms <= store.time_ms:
+            self._advance_log(_STEP_MS, 0)
+
+    def _advance_log(self, by_ms: int, leases_by_ms: int) -> None:
+        """The log's time makes no jumps, which would cost watches their history.  Leases age apart from it."""
+        store, leases = self.store, self.store.keyspace.leases
+        for lease in [*leases]:
+            if lease.ends_ms > store.time_ms:
+                ends_ms = lease.ends_ms + by_ms - (0 if lease.id in self.held_leases else leases_by_ms)
+                leases.renew(lease, ends_ms - lease.ttl_ms)
+        store.advance(store.time_ms + by_ms)
 
     def _postpone_claims(self, by_ms: int) -> None:
         keys = self.store.keyspace

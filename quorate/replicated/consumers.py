@@ -29,7 +29,7 @@ from quorate.client import Client
 from quorate.errors import Compacted, LeaseLost
 from quorate.internals import async_client, loop_of, next_changes, second_client
 from quorate.key_value import check_ttl, result_of
-from quorate.memory import AsyncMemoryClient
+from quorate.memory import AsyncMemoryClient, note_consumer
 from quorate.replicated.client_loop import call_soon, submit, wait_for
 from quorate.replicated.handlers import Handler, Job, Workers
 from quorate.replicated.links import is_unknown_command
@@ -156,6 +156,7 @@ class consume:  # noqa: N801 - it is used like a function, as contextlib's class
         client, stopping = async_client(self._client), asyncio.Event()
         consumer = _Consumer(self._settings, client, Workers(loop_of(client), home))
         self._ended = submit(client, partial(consumer.serve, stopping))
+        note_consumer(client, self._settings.queue.prefix, consumer.has_token, self._ended)
         self._ask_to_stop = partial(call_soon, loop_of(client), stopping.set)
         self._pid = os.getpid()
 
@@ -217,6 +218,10 @@ class _Consumer:
                 await self._send(self._claim(endings=endings))
         except ClientError as error:
             _log.warning("a consumer of %s has stopped, and its claims have to run out: %s", self._queue, error)
+
+    def has_token(self, token: str) -> bool:
+        """Whether the claim with this token is its own."""
+        return token in self._tokens
 
     def _jobs(self) -> list[Job]:
         return [job for job in self._tokens.copy().values() if job]

@@ -230,6 +230,8 @@ def test_memory_and_a_cluster_agree(client: SyncClient, seed: int, has_clock: bo
     with MemoryClient() as clock:
         both = Comparison(client, clock if has_clock else None, Random(seed))
         for number in range(1, rounds + 1):
-            for action in [both.call] * 6 + [both.expire] + [both.work] * (number % 2) + [both.delete] * (number % 6 == 0):
+            for action in (
+                [both.call] * 6 + [both.expire] + [both.work] * (number % 2) + [both.delete] * (number % 6 == 0)
+            ):
                 action()
                 assert [site.everything() for site in both.memory] == [site.everything() for site in both.real]

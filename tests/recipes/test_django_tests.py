@@ -99,7 +99,9 @@ class Views(Both, SimpleTestCase):
 )
 def test_each_test_starts_empty_and_no_server_starts(tmp_path: Path, line: str, start_method: str) -> None:
     """A server would make its data directory."""
-    page = dict(re.findall(r"```python\n# (\S+)\n(.*?)```", (ROOT / "docs/application-tests.md").read_text(), re.DOTALL))
+    page = dict(
+        re.findall(r"```python\n# (\S+)\n(.*?)```", (ROOT / "docs/application-tests.md").read_text(), re.DOTALL)
+    )
     for name, text in (FILES | {name: page[name] for name in ("shop.py", "store.py", "tests.py")}).items():
         (tmp_path / name).write_text(text)
     variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")} | {

@@ -15,6 +15,7 @@ from typing import Any, Protocol, Self, TypeVar
 from weakref import WeakSet, ref
 
 from quorate.client import Client
+from quorate.memory import AsyncMemoryClient, client_of
 from quorate.sync_client import SyncClient
 from quorate.watch import Watch
 from storage.kv.protocol import Changes
@@ -62,6 +63,8 @@ def read_own_blocking(
 
 def second_client(client: Client) -> SyncClient:
     """A client of the same servers with a loop of its own.  Any thread may call this."""
+    if isinstance(client, AsyncMemoryClient):
+        return client_of(client._memory)
     addresses = dict.fromkeys([*map(str, client._seeds), *client._links.copy()])
     return SyncClient(*addresses, key=client._key, timeout_s=client._timeout_s)
 

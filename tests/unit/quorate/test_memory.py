@@ -28,6 +28,7 @@ from quorate import (
     query,
     singleton,
 )
+from quorate.internals import second_client
 from quorate.testing import MemoryClient
 from tests.unit.project.sources import ROOT
 
@@ -141,6 +142,15 @@ def test_a_running_handler_keeps_its_item_for_a_day(client: MemoryClient) -> Non
         may_end.set()
         client.drain()
     assert (began.empty(), site.counts()) == (True, (1, 0, 0))
+
+
+async def test_a_blocked_loops_claims_are_renewed_in_memory_too(client: MemoryClient) -> None:
+    """A consumer renews them by a second client, which must not look for servers."""
+    async with client.async_client() as other:
+        second = second_client(other)
+    assert isinstance(second, MemoryClient)
+    second.kv.put("renewed", "")
+    assert client.kv.get("renewed")
 
 
 def test_a_singleton_outlasts_a_day_and_a_clearing_but_not_its_lease(client: MemoryClient) -> None:

@@ -35,6 +35,7 @@ from bench.harness.slow_link import Network
 from bench.reports.calls import CallsResult, Comparison, Run
 from bench.workloads.service import Handled, JobQueue, Jobs, QuorateJobs, Service, new_user, steps, work_off
 from bench.workloads.shop import ITEMS, PATIENCE_S, WARM_UP_S
+from quorate.testing import count_requests
 
 CONSUMERS: Final = 6
 CONSUMERS_WARM_UP_S: Final = 0.3
@@ -53,8 +54,20 @@ class Testbed:
         self.service = Service.on(self._shop.door.client(stack))
         self._numbers = count(users)
         self._written = Counter[str]()
+        self.service.by_email("users", "")  # The index is defined first, and grows with the table.
         for start, stop in steps(users):
             self.service.add_users(start, stop)
+        self._wait_for_index()
+
+    def _wait_for_index(self) -> None:
+        """A lookup is one request once the servers have built the index."""
+        end = monotonic() + PATIENCE_S
+        while monotonic() < end:
+            with count_requests() as cost:
+                self.service.by_email("users", new_user(0).email)
+            if cost.requests == 1:
+                return
+        raise SampleError(f"a lookup by index still takes {cost.requests} requests")
 
     def _hosts(self) -> tuple[Path, Network]:
         folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-work-")))

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random
+from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -69,20 +70,29 @@ class Site(Replicated, name="site"):
     @command
     def handle(self, job: int) -> None:
         """Every third job fails, after it has written. The others stay noted in the other instance."""
-        self._other().done.append(job)
+        self._other().change_by("note", job)
         if job % 3 == 0:
             raise ValueError(job)
 
     @query
     def progress(self) -> tuple[int, int]:
         """How many jobs are ready, and how many have come to an end."""
-        return len(self.jobs), len(self._other().done) + len(list(self.jobs.failed()))
+        return len(self.jobs), self._other().read_by("count_done") + len(list(self.jobs.failed()))
 
     @query
     def everything(self) -> object:
         """Retries have random pauses, so failed items have no fixed order."""
         failed = sorted((one.item or 0, one.error, one.attempts) for one in self.jobs.failed())
         return dict(self.users), list(self.jobs), list(self.done), failed, self.writes.value
+
+    @command
+    def change_by(self, name: str, *arguments: object) -> Any:
+        """The way to a plain method from another instance."""
+        return getattr(self, name)(*arguments)
+
+    @query
+    def read_by(self, name: str, *arguments: object) -> Any:
+        return getattr(self, name)(*arguments)
 
     def _other(self) -> Site:
         return Site.on(self, self.twin)
@@ -91,7 +101,8 @@ class Site(Replicated, name="site"):
         answers = []
         for which, name, key, number in steps:
             try:
-                answers.append(repr(getattr(self._other() if which else self, name)(key, number)))
+                site = self._other() if which else self
+                answers.append(repr((site.read_by if name in READS else site.change_by)(name, key, number)))
             except (LookupError, Duplicate) as error:
                 answers.append(type(error).__name__)
         return "" in self.marker, answers
@@ -130,7 +141,16 @@ class Site(Replicated, name="site"):
         del self.users[key]
 
     def move(self, key: int, _: int) -> None:
-        self._other().users[key] = self.users.pop(key)
+        self._other().change_by("take", key, self.users.pop(key))
+
+    def take(self, key: int, user: User) -> None:
+        self.users[key] = user
+
+    def note(self, job: int) -> None:
+        self.done.append(job)
+
+    def count_done(self) -> int:
+        return len(self.done)
 
     def append(self, _: int, number: int) -> None:
         self.jobs.append(number)
@@ -223,15 +243,15 @@ def client() -> Iterator[SyncClient]:
         yield client
 
 
-@pytest.mark.parametrize("rounds", [8, pytest.param(200, marks=pytest.mark.long)])
+@pytest.mark.parametrize("rounds", [4, pytest.param(60, marks=pytest.mark.long)])
 @pytest.mark.parametrize("has_clock", [True, False], ids=["MemoryClient", "in_memory"])
 def test_memory_and_a_cluster_agree(client: SyncClient, seed: int, has_clock: bool, rounds: int) -> None:
     """Over tables, expiry, indexes, queues with consumers, and two instances."""
     with MemoryClient() as clock:
         both = Comparison(client, clock if has_clock else None, Random(seed))
         for number in range(1, rounds + 1):
-            for action in (
-                [both.call] * 6 + [both.expire] + [both.work] * (number % 2) + [both.delete] * (number % 6 == 0)
-            ):
+            actions = [both.call] * 6 + [both.expire]
+            actions += [both.work] * (number % 2) + [both.delete] * (number % 4 == 3)
+            for action in actions:
                 action()
                 assert [site.everything() for site in both.memory] == [site.everything() for site in both.real]

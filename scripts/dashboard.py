@@ -74,6 +74,8 @@ ROWS: Final = {
         _graph("Size and quota", "bytes", "store_bytes", "store_quota_bytes"),
         _graph("Files", "bytes", "storage_bytes"),
         _graph("Errors of the disk", "ops", "storage_errors"),
+        _graph("Items in queues", "short", "queue_items"),
+        _graph("Wait of the oldest item", "s", "queue_oldest_seconds"),
         _graph("Replicas that differ", "short", "replicas_differ", "replica_quarantined", "replica_evidence"),
         _graph("Replicas were equal at", "none", "replicas_compared_index"),
     ],

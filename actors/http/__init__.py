@@ -7,6 +7,7 @@
 - openapi.py: the OpenAPI document, which also names the parameters of each route
 - checks.py, callers.py: the checks that each request passes
 - preconditions.py: If-Match and If-None-Match
+- replicated.py, backlog.py: replicated classes for the status page, and the count of all queues
 - watch.py: watches as server-sent events
 - sending.py: responses within the memory budget
 - metrics.py: metrics as Prometheus' text

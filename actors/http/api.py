@@ -23,6 +23,7 @@ from actors.gateway.admission.lease_rights import NoLeasesError, with_rights
 from actors.gateway.admission.permissions import EVERY_KEY
 from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.gateway.data.watches import WATCH
+from actors.http.backlog import Backlog
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
 from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX
@@ -33,6 +34,7 @@ from actors.http.sending import reserve
 from actors.http.watch import WatchStream, ended_stream, is_event_source
 from actors.runtime.actor import AskError, MailboxFull
 from storage.kv import protocol as store
+from storage.kv.catalog_protocol import Browse, Catalog
 from storage.kv.json_codec import (
     TooManyOperationsError,
     TransactionError,
@@ -79,6 +81,8 @@ _KV_STATUS: Final = {"bad_request": 400, "not_found": 404, "conflict": 409, "com
 _TRANSIENT: Final = (503, 504)
 """Errors after which a read may work if it is sent again."""
 _CONSISTENCIES: Final = (LINEARIZABLE, STALE)
+_HAS_KEYS: Final = "store_keys"
+_REFUSES_READS: Final = ("raft_diverged", "replica_quarantined")
 _to_json = json.JSONEncoder(ensure_ascii=False).encode
 
 
@@ -101,6 +105,7 @@ class HttpApi:
     def __init__(self, gateway: Gateway, counts: HttpCounts) -> None:
         self._gateway = gateway
         self._counts = counts
+        self.backlog = Backlog(self.browse)
 
     # --- keys -------------------------------------------------------------------------------------------------------
 
@@ -120,8 +125,8 @@ class HttpApi:
     async def list_keys(self, request: web.Request) -> web.Response:
         """Answer with a page of keys in order.  The next page begins at its `next`."""
         limit, revision = _number(request, "limit", store.LIST_LIMIT_MAX), _number(request, "revision", 0)
-        make = store.list_down if _flag(request, "reverse") else store.list_keys
-        query = make(_prefix(request), request.query.get("start", ""), limit, revision)
+        make = store.list_down if flag(request, "reverse") else store.list_keys
+        query = make(prefix_of(request), request.query.get("start", ""), limit, revision)
         page, age = await self._query(request, query)
         assert isinstance(page, store.Page), "the answer to a query for keys"
         items = [pair_report(found) for found in page.items]
@@ -169,7 +174,7 @@ class HttpApi:
         if "key" in request.query and "prefix" in request.query:
             raise ApiError(400, Code.BAD_REQUEST, "a watch is of a key or of a prefix, not of both")
         is_of_key = "key" in request.query
-        watched = _valid_key(request.query["key"]) if is_of_key else _prefix(request)
+        watched = _valid_key(request.query["key"]) if is_of_key else prefix_of(request)
         try:
             return await self._watch(request, watched, is_prefix=not is_of_key)
         except ApiError as error:
@@ -252,6 +257,20 @@ class HttpApi:
             raise _failure(store.not_found(write.key))
         raise _precondition_failed(write.key, revision)
 
+    async def browse(self, query: Browse, request: web.Request | None = None) -> Catalog:
+        """Look at the replicated classes in this server's own copy (replicated.py)."""
+        timeout_s = TIMEOUT_S if request is None else _timeout_s(request)
+        message = Request(
+            0, "read", encode_payload([store.encode(query), STALE]), round(timeout_s * 1000), for_store=True
+        )
+        result = _decoded((await self._send(message, timeout_s))[0])
+        if isinstance(result, store.Failed) and result.is_unknown_command:
+            raise ApiError(404, Code.NOT_FOUND, "this server's release cannot show replicated classes: upgrade it")
+        if isinstance(result, store.Failed):
+            raise _failure(result)
+        assert isinstance(result, Catalog), "the answer to that query"
+        return result
+
     # --- leases -----------------------------------------------------------------------------------------------------
 
     async def grant_lease(self, request: web.Request) -> web.Response:
@@ -330,6 +349,10 @@ class HttpApi:
     async def metrics(self, request: web.Request) -> web.Response:
         """Answer with the metrics (docs/metrics.md) as Prometheus' text."""
         samples = await self._ask(request, "metrics", {})
+        # A read that is sure to be refused would count as a failed request.
+        is_set = {name for name in (_HAS_KEYS, *_REFUSES_READS) if any(value for _, value in samples.get(name, ()))}
+        if is_set == {_HAS_KEYS}:
+            samples |= await self.backlog.samples(lambda prefix: request[CALLER].may("read", [prefix]))
         text = exposition(samples | self._counts.samples())
         return web.Response(body=text, headers={"Content-Type": CONTENT_TYPE})
 
@@ -347,6 +370,9 @@ class HttpApi:
             message = _with_rights(request, message)
         if op == "propose":
             request[CALLER].is_under_way = True
+        return await self._send(message, timeout_s)
+
+    async def _send(self, message: Request, timeout_s: float) -> Any:
         try:
             # A little longer: the gateway answers at the deadline, and says how the request ended.
             answer: Response = await self._gateway.ask(message, timeout_s=timeout_s + 0.5)
@@ -450,7 +476,8 @@ def _key(request: web.Request) -> str:
     return _valid_key(request.match_info["key"])
 
 
-def _prefix(request: web.Request) -> str:
+def prefix_of(request: web.Request) -> str:
+    """The parameter `prefix`."""
     prefix = request.query.get("prefix", "")
     error = store.length_error(prefix)
     if error is not None:
@@ -470,7 +497,8 @@ def _number(request: web.Request, name: str, default: int) -> int:
     return _integer(name, request.query.get(name, str(default)))
 
 
-def _flag(request: web.Request, name: str) -> bool:
+def flag(request: web.Request, name: str) -> bool:
+    """A parameter that is true or false."""
     text = request.query.get(name, "false")
     if text not in ("true", "false"):
         raise ApiError(400, Code.BAD_REQUEST, f"{name} is true or false, not {shortened(text)}")

@@ -21,6 +21,7 @@ from actors.http.metrics import HttpCounts
 from actors.http.openapi import PATHS
 from actors.http.page_files import add_page
 from actors.http.preconditions import MATCH, NONE_MATCH
+from actors.http.replicated import ReplicatedApi
 from actors.http.sending import send_within_budget
 from transport.address import Address
 from transport.protocol import Code
@@ -95,6 +96,11 @@ def make_app(
     router.add_put("/v1/leases/{lease}", api.renew_lease)
     router.add_delete("/v1/leases/{lease}", api.revoke_lease)
     router.add_get("/v1/watch", api.watch)
+    replicated = ReplicatedApi(api.browse, api.backlog)
+    router.add_get("/v1/replicated/names", replicated.names)
+    router.add_get("/v1/replicated/fields", replicated.fields)
+    router.add_get("/v1/replicated/rows", replicated.rows)
+    router.add_get("/v1/replicated/queues", replicated.queues)
     router.add_get("/v1/status", api.report("status"))
     router.add_get("/v1/members", api.report("members"))
     router.add_get("/v1/raft/peers", api.report("raft.peers"))
@@ -110,6 +116,7 @@ def make_app(
     router.add_get("/v1/openapi.json", api.document)
     add_page(app)
     app.on_response_prepare.append(_begin_response)
+    app.on_shutdown.append(lambda _app: api.backlog.close())
     return app
 
 

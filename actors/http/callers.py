@@ -38,7 +38,7 @@ def admit(request: web.Request, caller: Caller) -> None:
     if not _is_open(route, caller.admission):
         caller.require(*_needs(request, route))
     is_upkeep = request.method in ("PUT", "DELETE")
-    if route.startswith(("/v1/kv", "/v1/txn")) or (route.startswith("/v1/leases") and not is_upkeep):
+    if route.startswith(("/v1/kv", "/v1/txn", "/v1/replicated")) or (route.startswith("/v1/leases") and not is_upkeep):
         caller.count()
 
 
@@ -65,6 +65,7 @@ def _needs(request: web.Request, route: str) -> tuple[Role, list[str]]:
     """The role that a request needs, and the keys or prefixes that it is about.
 
     The keys of a transaction are in its body, so its handler checks them.  The store checks those of a lease.
+    The handlers under /v1/replicated show what the rights cover.
     """
     role: Role = "read" if request.method in ("GET", "HEAD") else "write"
     if "key" in request.match_info:

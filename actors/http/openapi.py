@@ -57,6 +57,15 @@ _VALUE: Final[Json] = {
     "value_base64": _STRING | {"description": "The value in base64, if it is not text.", "contentEncoding": "base64"},
 }
 _REVISION: Final[Json] = _COUNT | {"description": "A revision of the store. It rises with every change."}
+_ITEMS: Final = _object(
+    {"prefix": _STRING, "count": {"type": ["integer", "null"], "description": "Null without the right to `prefix`."}}
+)
+
+
+def _page(of: Json, **more: Json) -> Json:
+    around = _all(_STRING_OR_NULL, "previous", "next")
+    return _object({"items": _list(of), **around, "revision": _REVISION, **more}, is_open=True)
+
 
 SCHEMAS: Final[Json] = {
     "Error": _object({"error": _STRING, "message": _STRING}, {"revision": _REVISION, "age_s": _SECONDS}, is_open=True),
@@ -174,6 +183,43 @@ SCHEMAS: Final[Json] = {
             "warnings": _list(_STRING),
         },
     ),
+    "Names": _page(_object({"name": _STRING, "prefix": _STRING, "keys": _COUNT}, is_open=True)),
+    "Fields": _page({"anyOf": [_ref("Field"), _ref("Queue")]}),
+    "Field": _object(
+        {**_all(_STRING, "name", "prefix"), "kind": {"enum": ["value", "table"]}, "rows": _COUNT, "first": _ref("Row")},
+        is_open=True,
+    ),
+    "Queue": _object(
+        {
+            **_all(_STRING, "class", "instance", "name", "prefix"),
+            "kind": {"enum": ["queue"]},
+            **_all(_ITEMS, "ready", "delayed", "claimed", "failed"),
+            "oldest_s": {"type": "number", "description": "How long the oldest ready item has waited at least."},
+        },
+        {"first": _ref("Row")},
+        is_open=True,
+    ),
+    "Queues": _object(
+        {
+            "items": _list(_ref("Queue")),
+            "total": _COUNT | {"description": "The number of queues that have items."},
+            "age_s": _SECONDS | {"description": "The age of the count; null while the first one runs."},
+        },
+        is_open=True,
+    ),
+    "Rows": _page(_ref("Row"), total=_COUNT, before=_COUNT | {"description": "The rows before this page."}),
+    "Row": _object(
+        {
+            "key": _STRING | {"description": "The key for people to read. Its type is guessed."},
+            "stored_key": _STRING | {"description": "The key in the store, for `/v1/kv/{key}`."},
+            "value": _STRING | {"description": "The beginning of the value's JSON."},
+            "revision": _REVISION,
+            "left_s": _SECONDS | {"description": "Seconds until it expires, or its delay or claim ends."},
+            "failures": _COUNT | {"description": "How often an item's handler has failed."},
+            "error": _STRING_OR_NULL | {"description": "Why an item was set aside."},
+        },
+        is_open=True,
+    ),
     "Report": {"type": "object"},
 }
 
@@ -289,6 +335,20 @@ def _either(operation: Json, content: Json) -> Json:
     either = {"description": "A check fails, or did not answer.", "content": content | _json({"type": "object"})}
     return operation | {"responses": operation["responses"] | {"503": either}}
 
+
+def _browsing(name: str, summary: str, schema: str, prefix: str, *parameters: Json) -> Json:
+    where = _parameter("prefix", _STRING | {"maxLength": KEY_BYTES_MAX}, prefix)
+    summary += " It shows this server's own copy, as far as the caller may read it."
+    return _report(name, summary, _ref(schema), where, *parameters, errors=(404, 413, 429))
+
+
+_CLASS: Final = "`replicated/` (the default) for all classes, or the `prefix` of one."
+_START: Final = _parameter("start", _STRING, "The `next` of a page or, with `reverse`, its `previous`.")
+_PAGING: Final = (
+    _START,
+    _parameter("reverse", _BOOLEAN | {"default": False}, "`true` gives the page before `start`, or the last."),
+    _parameter("find", _STRING, "Instead of `start`: a name or key as people read it, or its beginning."),
+)
 
 _TXN_EXAMPLE: Final[Json] = {
     "when": [{"key": "lock", "revision": 0}],
@@ -406,6 +466,16 @@ PATHS: Final[Json] = {
             errors=(410, 413),
         )
     },
+    "/v1/replicated/names": _browsing(
+        "listNames", "List the replicated classes, or the instances of one.", "Names", _CLASS, *_PAGING
+    ),
+    "/v1/replicated/fields": _browsing(
+        "listFields", "List the fields of an instance.", "Fields", "The `prefix` of an instance.", _START
+    ),
+    "/v1/replicated/rows": _browsing(
+        "listRows", "List rows or items.", "Rows", "The `prefix` of a table, or of a queue's state.", *_PAGING
+    ),
+    "/v1/replicated/queues": _browsing("listQueues", "List the fullest queues, failed ones first.", "Queues", _CLASS),
     "/v1/status": _report("getStatus", "Get the status of this server and its cluster.", _ref("Status")),
     "/v1/members": _report(
         "listMembers",

@@ -19,6 +19,7 @@ from aiohttp.typedefs import Handler
 from msgspec.structs import replace
 
 from actors.gateway.admission.admission import Admission
+from actors.gateway.admission.permissions import EVERY_KEY
 from actors.gateway.admission.tokens import Grant, Tokens
 from actors.http.app import make_app
 from actors.http.callers import CALLER, PROBES
@@ -94,7 +95,9 @@ class RemoteGateway:
 async def relayed_page(server: Address, key: ClusterKey | None, listen: Address) -> AsyncIterator[str]:
     """Serve the page of `server` at `listen`, and give its link.  Raises HttpError if it cannot listen."""
     token = secrets.token_urlsafe(32)
-    tokens = Tokens([Grant("page", sha256(token.encode()).hexdigest(), "read")])
+    # The server enforces a key file's prefixes.  The page needs them to ask only for what it may read.
+    prefixes = [*key.grant.prefixes] if key and key.grant else [EVERY_KEY]
+    tokens = Tokens([Grant("page", sha256(token.encode()).hexdigest(), "read", prefixes)])
     with closing(RemoteGateway(server, key)) as gateway:
         app = make_app(gateway, listen, Admission(tokens, is_closed=True))
         app.middlewares.append(_guard_probes)

@@ -149,6 +149,23 @@ groups:
           summary: "{{ $labels.job }} uses over 80% of its quota"
           description: Delete keys, or raise --quota on every server.
 
+      # Fit the time to your queues, and leave out those that hold items on purpose: {queue!="history"}.
+      # The labels class and queue need a token that may read replicated/.
+      - alert: QuorateQueueBacklog
+        expr: max by (job, class, queue) (quorate_queue_oldest_seconds) > 15 * 60
+        labels: {severity: warning}
+        annotations:
+          summary: "An item has waited for over 15 minutes in {{ or $labels.queue \"a queue\" }} of {{ or $labels.class $labels.job }}"
+          description: Start consumers, or more of them. The status page shows the fullest queues.
+
+      - alert: QuorateQueueItemsFailed
+        expr: max by (job, class, queue) (quorate_queue_items{state="failed"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Items have been set aside in {{ or $labels.queue \"a queue\" }} of {{ or $labels.class $labels.job }}"
+          description: The status page shows them with their errors. Resend or drop them.
+
       # A server forgets its backups when it restarts, so this looks back. Fit both times to your schedule.
       - alert: QuorateBackupMissing
         expr: time() - max by (job) (max_over_time(quorate_backup_timestamp_seconds[25h])) > 25 * 3600

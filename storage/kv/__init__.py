@@ -6,6 +6,7 @@
 - commit_protocol.py, commits.py, reservations.py: the transactions of replicated classes, and their conflicts
 - claim_protocol.py, claims.py: delayed, claimed and failed items of queues
 - index_entries.py, indexes.py, lookups.py: what an index of a table is, how the store keeps it, and how it is read
+- catalog_protocol.py, catalog.py: the classes, fields and queues among the keys, for the status page
 - keyspace.py, sorted_map.py, keys.py: the state, the map that holds it, and keys as bytes and as text
 - records.py: the binary format of a key's value, revisions and lease
 - timers.py: keys with a deadline in real time

@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, TypeAlias, Union, get_args
 import msgspec
 
 from storage.kv import etcd_protocol as etcd
+from storage.kv.catalog_protocol import Browse, Catalog
 from storage.kv.claim_protocol import Claim, Claimed
 from storage.kv.commit_protocol import (
     CloseView,
@@ -340,9 +341,11 @@ COMMANDS: Final[dict[int, tuple[type[msgspec.Struct], ...]]] = {
     4: (TimedCommit, Claim),
 }
 """By the level that brought them. A command never changes: a new one has a new tag (storage/levels.py)."""
-Query: TypeAlias = Get | List | ListDown | Watch | ChangesIn | LeaseOf | Fetch | ViewFetch | IndexFetch | CloseView
+Query: TypeAlias = (
+    Get | List | ListDown | Browse | Watch | ChangesIn | LeaseOf | Fetch | ViewFetch | IndexFetch | CloseView
+)
 KvResult: TypeAlias = (
-    Changed | Found | Leased | Answered | Page | Changes | Fetched | Unindexed | Claimed | Retry | Failed
+    Changed | Found | Leased | Answered | Page | Catalog | Changes | Fetched | Unindexed | Claimed | Retry | Failed
 )
 
 encode = msgspec.msgpack.Encoder().encode
@@ -395,7 +398,7 @@ def is_long(query: bytes) -> bool:
         case etcd.LeaseTimeToLiveRequest(keys=keys) | LimitedQuery(etcd.LeaseTimeToLiveRequest(keys=keys)):
             return keys
         case _:
-            return isinstance(asked, etcd.LeaseLeasesRequest)
+            return isinstance(asked, Browse | etcd.LeaseLeasesRequest)
 
 
 def commands_at(level: int) -> Any:

@@ -13,6 +13,8 @@ from typing import Any, Final, get_args
 import msgspec
 
 from storage.kv import etcd_protocol as etcd
+from storage.kv.catalog import browse
+from storage.kv.catalog_protocol import Browse
 from storage.kv.claim_protocol import Claim
 from storage.kv.claims import apply_claim
 from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, IndexFetch, TimedCommit, ViewFetch
@@ -124,6 +126,7 @@ class KeyValueStore(StateMachine):
             Get: self._get,
             List: self._list,
             ListDown: self._list,
+            Browse: lambda query: browse(self._keys, query),
             Watch: self._watch,
             ChangesIn: self._changes_in,
         }

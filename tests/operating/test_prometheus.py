@@ -57,6 +57,10 @@ HEALTHY = {
     "quorate_store_bytes": "90x30",
     "quorate_store_quota_bytes": "0x30",
     "quorate_store_full": "0x30",
+    'quorate_queue_items class="site",queue="outbox",state="ready"': "5000x30",
+    'quorate_queue_items class="site",queue="outbox",state="failed"': "0x30",
+    'quorate_queue_oldest_seconds class="site",queue="outbox"': "60x30",
+    'quorate_queue_oldest_seconds class="",queue=""': "0x30",
     "quorate_backup_timestamp_seconds": "0x30",
     "quorate_backup_failing": "0x30",
     "quorate_rate_limited_total": "7x30",
@@ -90,6 +94,9 @@ FAULTS = [
     ("DiskSlow", "a", 'quorate_storage_commit_seconds_bucket file="raft.db",le="0.1"', "0+90x30"),
     ("StoreFull", "ab", "quorate_store_full", "0x29 1"),
     ("StoreNearQuota", "ab", "quorate_store_quota_bytes", "100x30"),
+    ("QueueBacklog", "ab", 'quorate_queue_oldest_seconds class="site",queue="outbox"', "0+60x30"),
+    ("QueueBacklog", "a", 'quorate_queue_oldest_seconds class="",queue=""', "0+60x30"),  # the other has restarted
+    ("QueueItemsFailed", "ab", 'quorate_queue_items class="site",queue="outbox",state="failed"', "0x28 1 1"),
     ("BackupMissing", "ab", "quorate_backup_timestamp_seconds", "-90000+0x30"),  # the clock begins at 0
     ("BackupFailing", "ab", "quorate_backup_failing", "1x30"),
     ("RequestsSlow", "a", 'quorate_gateway_request_seconds_bucket le="0.1"', "0+90x30"),

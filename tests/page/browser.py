@@ -53,12 +53,26 @@ _SEEN: Final = """
         servers: rows("servers-table"),
         actors: rows("actors-table"),
         keys: rows("keys-table"),
+        names: rows("names-table"),
+        queues: rows("queues-table"),
+        fields: rows("fields-table"),
+        rows: rows("rows-table"),
+        row: text(document.getElementById("row-text")),
+        trail: document.getElementById("trail").textContent,
+        data_said: text(document.getElementById("data-said")),
         events: [...document.getElementById("events-list").children].map(text),
         chosen: text(document.getElementById("value-key")),
         about: text(document.getElementById("value-about")),
         value: text(document.getElementById("value-text")),
         focus: document.activeElement.id || text(document.activeElement),
     };
+"""
+
+_BUTTON: Final = """
+    const usable = [...document.querySelectorAll("button:enabled")].filter((button) => button.checkVisibility());
+    const button = usable.find((one) => one.textContent === arguments[0]);
+    button?.scrollIntoView({ block: "center" });
+    return button;
 """
 
 
@@ -123,6 +137,12 @@ class Browser:
         for key in keys:
             ActionChains(self._driver).send_keys(key).perform()
 
+    def click(self, text: str) -> None:
+        """Click on the first button that can be seen and used, and has this text."""
+        button = self._driver.execute_script(_BUTTON, text)
+        assert button is not None, f"no button {text!r}: {self.seen()}"
+        button.click()
+
     def seen(self) -> dict[str, Any]:
         """What is on the page now."""
         found: dict[str, Any] = self.run(_SEEN)
@@ -159,4 +179,12 @@ class Browser:
         width = int(self.run("return innerWidth"))
         self.resize((width, height))
         picture = Image.open(BytesIO(self._driver.get_screenshot_as_png()))
+        picture.convert("RGB").quantize(COLOURS, dither=Image.Dither.NONE).save(path, optimize=True)
+
+    def save_part(self, element_id: str, path: Path) -> None:
+        """A picture of one element."""
+        element = self.run(
+            f"const one = document.getElementById({element_id!r}); one.scrollIntoView(false); return one"
+        )
+        picture = Image.open(BytesIO(element.screenshot_as_png))
         picture.convert("RGB").quantize(COLOURS, dither=Image.Dither.NONE).save(path, optimize=True)

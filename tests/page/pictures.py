@@ -14,6 +14,7 @@ from PIL import Image
 
 from quorate import Client
 from tests.page.browser import WIDE, Browser
+from tests.page.example import fill
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 from tests.support.waiting import pass_time
@@ -72,6 +73,19 @@ def picture(browser: Browser, folder: Path, name: str, server: Server, *, title:
     browser.resize(WIDE)
 
 
+def picture_of_classes(browser: Browser, folder: Path, server: Server) -> None:
+    """The section alone, with the fields of an instance."""
+    with fill(server.address, title="Ann's shop"):
+        browser.run("document.getElementById('classes').scrollIntoView()")
+        browser.wait("the queues", lambda seen: seen["queues"])
+        browser.click(browser.seen()["queues"][0][0])
+        browser.wait("a wait", lambda seen: any("waits" in row[1] for row in seen["fields"]))
+        browser.click("title")
+        browser.wait("its value", lambda seen: seen["row"])
+        browser.save_part("classes-panel", folder / "classes.png")
+        browser.click("All")
+
+
 def take(browser: Browser, cluster: Cluster, folder: Path) -> None:
     """All pictures, one state after the other."""
     for index, zone in enumerate("abc"):
@@ -87,6 +101,7 @@ def take(browser: Browser, cluster: Cluster, folder: Path) -> None:
     picture(browser, folder, "healthy-light", leader, title="Healthy")
     with Image.open(folder / "healthy-light.png") as whole:
         whole.crop((0, 0, whole.width, OVERVIEW_HEIGHT)).save(folder / "overview.png", optimize=True)
+    picture_of_classes(browser, folder, leader)
     one.kill()
     browser.wait("the failure", lambda seen: seen["title"] == "Degraded")
     browser.run(f"""document.querySelector('button[aria-label^="Why is {one.name}"]').click()""")

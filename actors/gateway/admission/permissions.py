@@ -11,6 +11,7 @@ from typing import Final
 
 from actors.app import STORE
 from storage.kv import etcd_protocol as etcd
+from storage.kv.catalog_protocol import Browse
 from storage.kv.claim_protocol import Claim
 from storage.kv.commit_protocol import CloseView, Commit, Fetch
 from storage.kv.index_entries import MARK, table_of
@@ -128,6 +129,8 @@ def keys_in(one: Command | Query | etcd.Command | etcd.Query | etcd.RangeWatch |
             return one.keys
         case List() | ListDown():
             return [one.prefix]
+        case Browse():
+            return one.within
         case Commit() | Fetch():
             spans = ((key_bytes(start), key_bytes(end)) for start, end in one.named_spans)
             return [*one.named_keys, *(key_text(shared_prefix(span)) for span in spans)]

@@ -24,6 +24,13 @@ if TYPE_CHECKING:
 PREFIX: Final = "quorate_"
 ROLES: Final = ("leader", "follower", "candidate", "standby")
 STATUSES: Final = ("alive", "suspect", "failed", "leaving", "left")
+QUEUE_STATES: Final[tuple[Literal["ready", "delayed", "claimed", "failed"], ...]] = (
+    "ready",
+    "delayed",
+    "claimed",
+    "failed",
+)
+QUEUE_SERIES_MAX: Final = 100
 
 Json = Mapping[str, Any]
 Sample = tuple[list[str], Any]
@@ -44,6 +51,10 @@ class Metric(Struct, frozen=True):
 _PEER: Final = {"peer": "id of a server in the Raft configuration"}
 _ACTOR: Final = {"actor": "the name of an actor"}
 _FILE: Final = {"file": "raft.db, serf.db"}
+_QUEUE: Final = {
+    "class": f"with `queue`, up to {QUEUE_SERIES_MAX} pairs",
+    "queue": "the field. Both are empty for further pairs, and for classes that the caller may not read",
+}
 
 DEFINITIONS: Final = (
     Metric("raft_term", "gauge", "The current term."),
@@ -95,6 +106,13 @@ DEFINITIONS: Final = (
     Metric("store_bytes", "gauge", "Size of the keys and values, with 8 to 33 bytes more for each."),
     Metric("store_quota_bytes", "gauge", "This server's `--quota`; 0 without one."),
     Metric("store_full", "gauge", "1 while the store has reached the quota."),
+    Metric(
+        "queue_items",
+        "gauge",
+        "Items in the queues of replicated classes, summed over instances.",
+        _QUEUE | {"state": ", ".join(QUEUE_STATES)},
+    ),
+    Metric("queue_oldest_seconds", "gauge", "How long the oldest ready item has waited at least.", _QUEUE),
     Metric("rate_limited", "counter", "Requests that `--rate-limit` turned away, wholly or in part."),
     Metric("gateway_pending", "gauge", "Commands and queries in progress."),
     Metric("gateway_requests", "counter", "Read and write requests from clients."),

@@ -11,6 +11,9 @@ export const byId = (id) => document.getElementById(id);
 export const visible = (text) =>
   String(text).replace(HIDDEN, (char) => `\\u{${char.codePointAt(0).toString(16)}}`);
 
+/** The same, but line ends and tabs stay. */
+export const readable = (text) => text.split(/(?<=[\n\t])/).map((part) => visible(part.replace(/[\n\t]$/, "")) + (/[\n\t]$/.exec(part)?.[0] ?? "")).join("");
+
 /** A new element with a class and a text. */
 export function make(tag, className = "", text = "") {
   const element = document.createElement(tag);

@@ -1,7 +1,7 @@
 // Browsing the store: a page of keys under a prefix, and one value.  Reads are stale ones: they need no leader.
 
 import { Gone, Refused, events, get } from "./api.js";
-import { byId, count, counted, make, reconcile, say, sayOrEmpty, set, visible } from "./dom.js";
+import { byId, count, counted, make, readable, reconcile, say, sayOrEmpty, set } from "./dom.js";
 
 const PAGE = 50;
 const PREVIEW_CHARS = 120;
@@ -137,9 +137,6 @@ function showValue(found) {
   const shown = readable(text.slice(0, VALUE_CHARS_MAX));
   if (place.textContent !== shown) place.textContent = shown;
 }
-
-// Line ends and tabs stay; all other invisible characters are shown.
-const readable = (text) => text.split(/(?<=[\n\t])/).map((part) => visible(part.replace(/[\n\t]$/, "")) + (/[\n\t]$/.exec(part)?.[0] ?? "")).join("");
 
 // --- by keyboard: the list is one stop of the tab order, arrows go through it ---
 

@@ -2,6 +2,7 @@
 
 import { showActors } from "./actors.js";
 import { Gone, Refused, get, useToken, useTokenOfLink } from "./api.js";
+import { reloadClasses, startClasses } from "./classes.js";
 import { byId, clock, count, counted, duration, make, milliseconds, reconcile, say, sayOrEmpty, set } from "./dom.js";
 import { add as addEvent, fetchEvents } from "./events.js";
 import { reloadKeys, startKeys } from "./keys.js";
@@ -119,6 +120,7 @@ function showBack() {
     addEvent("back", `${server} answers again after ${duration((answeredAt - gone) / 1000)}`, answeredAt);
     gone = null;
     reloadKeys();
+    reloadClasses();
   }
   document.body.dataset.state = "live";
   sayOrEmpty(byId("since"), "");
@@ -206,6 +208,7 @@ byId("token-form").addEventListener("submit", (event) => {
   byId("token").value = "";
   wake();
   reloadKeys();
+  reloadClasses();
 });
 
 document.addEventListener("visibilitychange", () => {
@@ -217,8 +220,10 @@ addEventListener("hashchange", () => {
   if (!useTokenOfLink()) return;
   wake();
   reloadKeys();
+  reloadClasses();
 });
 
 useTokenOfLink();
 startKeys();
+startClasses();
 void run();

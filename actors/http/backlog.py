@@ -1,0 +1,193 @@
+"""Counts the items of all queues, for the metrics and the status page.
+
+A count walks over every instance, a step of the store's at a time (storage/kv/catalog.py). It runs in the background
+and only when it is asked for, so a request waits briefly and then gets the last result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable, Iterable
+from heapq import nlargest
+from math import inf
+from time import monotonic
+from typing import Final
+from urllib.parse import unquote
+
+from attrs import define, field
+
+from actors.gateway.operations.metrics import QUEUE_SERIES_MAX, QUEUE_STATES, Samples
+from actors.http.checks import ApiError
+from storage.kv.catalog_protocol import ROOT, Browse, Catalog, Group, Row
+
+FULLEST: Final = 50
+WAIT_S: Final = 0.5
+_REST: Final = 50
+"""A result serves this many times as long as its steps took."""
+_PAUSE: Final = 2
+"""After a step, counting pauses for this many times as long."""
+_SCOPES_MAX: Final = 32
+_SIGHTINGS_MAX: Final = 2_048
+_NAME_CHARS_MAX: Final = 100
+_UNNAMED: Final = "", ""
+
+
+@define
+class Queue:
+    """One queue, or the sum of several. oldest: the ready item that has waited longest, as far as is known."""
+
+    prefix: str
+    counts: dict[str, int] = field(factory=lambda: dict.fromkeys(QUEUE_STATES, 0))
+    oldest: Row | None = None
+
+    def add(self, counts: Iterable[tuple[str, int]], oldest: Row | None) -> None:
+        """Count more items."""
+        for state, count in counts:
+            self.counts[state] += count
+        if oldest and (self.oldest is None or oldest.revision < self.oldest.revision):
+            self.oldest = oldest
+
+
+@define
+class Census:
+    """The result of a count. sums: over all instances, by the prefix of the class and the name of the field."""
+
+    total: int = 0
+    fullest: list[Queue] = field(factory=list)
+    sums: dict[tuple[str, str], Queue] = field(factory=lambda: {_UNNAMED: Queue("")})
+    begun_at: float = field(factory=monotonic)
+    _open: dict[str, Queue] = field(factory=dict)
+
+    def add(self, groups: Iterable[Group]) -> None:
+        """Take the next groups. Those of one queue are apart, but those of one instance follow each other."""
+        for group in groups:
+            if self._open and not next(iter(self._open)).startswith(group.prefix[:-1].rpartition("/")[0] + "/"):
+                self.close_instance()
+            if group.prefix not in self._open:
+                self._open[group.prefix] = Queue(group.prefix)
+            self._open[group.prefix].add([(group.kind, group.count)], group.first)
+        self._keep_fullest()
+
+    def close_instance(self) -> None:
+        """Add the queues of the last instance to the result."""
+        for queue in self._open.values():
+            _, kind, _, name, _ = queue.prefix.split("/")
+            if len(self.sums) <= QUEUE_SERIES_MAX and (kind, name) not in self.sums:
+                self.sums[kind, name] = Queue(f"{ROOT}{kind}/")
+            self.sums.get((kind, name), self.sums[_UNNAMED]).add(queue.counts.items(), queue.oldest)
+        self.total += len(self._open)
+        self.fullest += self._open.values()
+        self._open = {}
+
+    def _keep_fullest(self) -> None:
+        self.fullest = nlargest(FULLEST, self.fullest, key=lambda one: (one.counts["failed"], sum(one.counts.values())))
+
+
+@define
+class _Scope:
+    census: Census | None = None
+    error: ApiError | None = None
+    counting: asyncio.Task[None] | None = None
+    due_at: float = -inf
+
+
+class Ages:
+    """When this server has first seen revisions. Items have no time, so this tells how long one has waited at least."""
+
+    def __init__(self) -> None:
+        self._seen: list[tuple[int, float]] = []
+
+    def note(self, revision: int, now: float) -> None:
+        """The store is at this revision."""
+        if self._seen and revision < self._seen[-1][0]:
+            self._seen.clear()  # it was replaced
+        if not self._seen or revision > self._seen[-1][0]:
+            self._seen.append((revision, now))
+        if len(self._seen) > _SIGHTINGS_MAX:
+            kept = self._seen[:1]
+            for one in self._seen[1:]:
+                if one[1] - kept[-1][1] >= (now - one[1]) / 50:
+                    kept.append(one)
+            self._seen = kept[-_SIGHTINGS_MAX * 3 // 4 :]
+
+    def of(self, row: Row | None, now: float) -> float:
+        """The seconds for which a row has been there at least; 0 for none."""
+        at = bisect_left(self._seen, (row.revision,)) if row else len(self._seen)
+        return round(max(0.0, now - self._seen[at][1]), 3) if at < len(self._seen) else 0.0
+
+
+class Backlog:
+    """The counts of one server. `browse` asks its store, and raises ApiError."""
+
+    def __init__(self, browse: Callable[[Browse], Awaitable[Catalog]]) -> None:
+        self.ages = Ages()
+        self._browse = browse
+        self._scopes: dict[tuple[str, ...], _Scope] = {}
+        self._stepping = asyncio.Lock()
+
+    async def census(self, prefix: str, within: list[str]) -> Census | None:
+        """The latest count under a prefix; None while the first one runs. Raises the error of a count that failed."""
+        key = (prefix, *within)
+        scope = self._scopes[key] = self._scopes.pop(key, _Scope())
+        if len(self._scopes) > _SCOPES_MAX and (dropped := self._scopes.pop(next(iter(self._scopes))).counting):
+            dropped.cancel()
+        if (scope.counting is None or scope.counting.done()) and monotonic() >= scope.due_at:
+            scope.counting = asyncio.create_task(self._count(scope, prefix, within))
+        if scope.counting:
+            await asyncio.wait([scope.counting], timeout=WAIT_S)
+        if scope.error:
+            raise scope.error.with_traceback(None)
+        return scope.census
+
+    async def samples(self, may_read: Callable[[str], bool]) -> Samples:
+        """The metrics. The queues of a class whose prefix the caller may not read are summed up without names."""
+        try:
+            census = await self.census(ROOT, [ROOT])
+        except ApiError:
+            census = None
+        if census is None:
+            return {}
+        sums: dict[tuple[str, str], Queue] = {}
+        for (kind, name), queue in census.sums.items():
+            is_named = queue.prefix and may_read(queue.prefix)
+            labels = (unquote(kind)[:_NAME_CHARS_MAX], name[:_NAME_CHARS_MAX]) if is_named else _UNNAMED
+            sums.setdefault(labels, Queue("")).add(queue.counts.items(), queue.oldest)
+        return {
+            "queue_items": [([*labels, state], n) for labels, one in sums.items() for state, n in one.counts.items()],
+            "queue_oldest_seconds": [([*labels], self.waited_s(census, one)) for labels, one in sums.items()],
+        }
+
+    def waited_s(self, census: Census, queue: Queue) -> float:
+        """How long a queue's oldest item had waited when it was counted."""
+        return self.ages.of(queue.oldest, census.begun_at)
+
+    async def close(self) -> None:
+        """End the counts that run."""
+        counting = [scope.counting for scope in self._scopes.values() if scope.counting]
+        for task in counting:
+            task.cancel()
+        await asyncio.gather(*counting, return_exceptions=True)
+
+    async def _count(self, scope: _Scope, prefix: str, within: list[str]) -> None:
+        census, start, worked_s = Census(), "", 0.0
+        try:
+            while True:
+                async with self._stepping:
+                    began = monotonic()
+                    page = await self._browse(Browse("queues", prefix, within, start))
+                    self.ages.note(page.revision, monotonic())
+                    census.add(page.groups)
+                    if not (start := page.next):
+                        break
+                    # A step may also be slow because the process was paused.
+                    step_s = min(monotonic() - began, 0.05)
+                    worked_s += step_s
+                    await asyncio.sleep(_PAUSE * step_s)
+        except ApiError as error:
+            scope.census, scope.error = None, error
+        else:
+            census.close_instance()
+            census.add(())
+            scope.census, scope.error = census, None
+        scope.due_at = monotonic() + _REST * worked_s

@@ -1,0 +1,219 @@
+"""The handlers under /v1/replicated: classes, instances, fields and rows, as people read them.
+
+They show this server's own copy, and only the keys that the caller may read.  No class is known here, so the type of a
+table's keys is guessed from their spelling (quorate/replicated/layout.py).
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+from urllib.parse import quote, unquote
+
+from aiohttp import web
+
+from actors.gateway.operations.metrics import QUEUE_STATES
+from actors.http.api import flag, json_response, prefix_of
+from actors.http.backlog import Backlog, Queue
+from actors.http.callers import CALLER
+from actors.http.checks import ApiError
+from storage.kv.catalog_protocol import ROOT, Browse, Catalog, Row
+from storage.kv.claim_protocol import SIDE
+from storage.kv.claims import Name, state_prefix
+from transport.protocol import Code
+
+Json = dict[str, Any]
+
+_DIGITS: Final = 20
+_INT: Final = re.compile(r"-?[0-9]{20}")
+_TYPED_INT: Final = re.compile(r"-?[0-9]{1,20}")
+_UNQUOTED: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|[0-9]{4}-[0-9]{2}-[0-9]{2}(T[0-9:.]{15}Z)?")
+"""A UUID, a date or a time."""
+_PART: Final = re.compile(r"(?:[^\0-%]|%[01][0-9A-F]|%2[0-5])*")
+_ESCAPED: Final = re.compile("[\0-%]")
+_TYPED_PART: Final = re.compile(r' *+(?:"((?:[^"\\]|\\.)*+)" *+|([^,]*+))(?:,|\Z)')
+
+
+class ReplicatedApi:
+    """The handlers of one server.  `browse` asks its store, with the timeout of a request."""
+
+    def __init__(self, browse: Callable[[Browse, web.Request], Awaitable[Catalog]], backlog: Backlog) -> None:
+        self._browse = browse
+        self._backlog = backlog
+
+    async def names(self, request: web.Request) -> web.Response:
+        """Answer with a page of the classes, or of the instances of one."""
+        prefix, within = _scope(request, depths=(1, 2))
+        start = prefix + quote(request.query["find"], safe="@") if "find" in request.query else _start(request)
+        page = await self._browse(Browse("names", prefix, within, start, flag(request, "reverse")), request)
+        items = [
+            {"name": unquote(group.prefix[len(prefix) : -1]), "prefix": group.prefix, "keys": group.count}
+            for group in page.groups
+        ]
+        return json_response({"items": items, **_around(page)})
+
+    async def fields(self, request: web.Request) -> web.Response:
+        """Answer with the fields of an instance that have something stored."""
+        prefix, within = _scope(request, depths=(3,))
+        page = await self._browse(Browse("fields", prefix, within, _start(request)), request)
+        now = time.monotonic()
+        self._backlog.ages.note(page.revision, now)
+        items: list[Json] = []
+        queues: dict[str, Queue] = {}
+        for group in page.groups:
+            if group.kind in QUEUE_STATES:
+                queues.setdefault(group.prefix, Queue(group.prefix)).add([(group.kind, group.count)], group.first)
+            elif group.first:
+                name = group.prefix[len(prefix) :].removesuffix("/")
+                first = _rows(group.prefix, [group.first])[0]
+                items.append(
+                    {"name": name, "prefix": group.prefix, "kind": group.kind, "rows": group.count, "first": first}
+                )
+        for queue in queues.values():
+            oldest = {"first": _rows(queue.prefix, [queue.oldest])[0]} if queue.oldest else {}
+            items.append(_queue(request, queue, self._backlog.ages.of(queue.oldest, now)) | oldest)
+        return json_response({"items": sorted(items, key=lambda item: item["name"]), **_around(page)})
+
+    async def rows(self, request: web.Request) -> web.Response:
+        """Answer with a page of a table's rows, or of a queue's items in one state."""
+        prefix, within = _scope(request, depths=(4, 6))
+        start = _start(request)
+        if "find" in request.query:
+            first = await self._browse(Browse("rows", prefix, within), request)
+            start = prefix + stored_key(request.query["find"], [row.key[len(prefix) :] for row in first.rows])
+        page = await self._browse(Browse("rows", prefix, within, start, flag(request, "reverse")), request)
+        items = _rows(prefix, page.rows)
+        return json_response({"items": items, "total": page.total, "before": page.before, **_around(page)})
+
+    async def queues(self, request: web.Request) -> web.Response:
+        """Answer with the fullest queues of all classes, or of one."""
+        census = await self._backlog.census(*_scope(request, depths=(1, 2)))
+        if census is None:
+            return json_response({"items": [], "total": 0, "age_s": None})
+        items = [_queue(request, queue, self._backlog.waited_s(census, queue)) for queue in census.fullest]
+        age_s = round(time.monotonic() - census.begun_at, 3)
+        return json_response({"items": items, "total": census.total, "age_s": age_s})
+
+
+def _scope(request: web.Request, depths: tuple[int, ...]) -> tuple[str, list[str]]:
+    """The prefix that is asked for, and those of the caller's rights that matter to it.  Raises if there are none."""
+    prefix = prefix_of(request) or ROOT
+    if not (prefix.startswith(ROOT) and prefix.endswith("/") and prefix.count("/") in depths):
+        forms = {1: ROOT, 2: f"{ROOT}CLASS/", 3: f"{ROOT}CLASS/INSTANCE/", 4: f"{ROOT}CLASS/INSTANCE/FIELD/"}
+        known = " or ".join(forms.get(depth, "that of a queue's state") for depth in depths)
+        raise ApiError(400, Code.BAD_REQUEST, f"the prefix here is {known}")
+    # The errors of failed items lie beside them.
+    wanted = [prefix, prefix.removesuffix("failed/") + "errors/"] if _state(prefix) == "failed" else [prefix]
+    grant = request[CALLER].grant()
+    within = {
+        max(one, allowed, key=len)
+        for one in wanted
+        for allowed in (grant.prefixes if grant else [""])
+        if one.startswith(allowed) or allowed.startswith(one)
+    }
+    request[CALLER].require("read", within or [prefix])
+    return prefix, sorted(within)
+
+
+def _state(prefix: str) -> str:
+    """The state of the items under a queue's side prefix; else ""."""
+    parts = prefix.split("/")
+    return parts[5] if len(parts) == 7 and parts[3] == SIDE else ""
+
+
+def _start(request: web.Request) -> str:
+    return request.query.get("start", "")
+
+
+def _around(page: Catalog) -> Json:
+    return {"previous": page.previous or None, "next": page.next or None, "revision": page.revision}
+
+
+def _queue(request: web.Request, queue: Queue, oldest_s: float) -> Json:
+    _, kind, instance, name, _ = queue.prefix.split("/")
+    report = {"class": unquote(kind), "instance": unquote(instance), "name": name, "prefix": queue.prefix}
+    states: Json = {}
+    for state in QUEUE_STATES:
+        prefix = queue.prefix if state == "ready" else state_prefix(queue.prefix, state)
+        is_known = queue.counts[state] or request[CALLER].may("read", [prefix])
+        states[state] = {"prefix": prefix, "count": queue.counts[state] if is_known else None}
+    return {**report, "kind": "queue", **states, "oldest_s": oldest_s}
+
+
+def _rows(prefix: str, rows: list[Row]) -> list[Json]:
+    now_ms = time.time() * 1000
+    items = []
+    for row, key in zip(rows, readable_keys([row.key[len(prefix) :] for row in rows]), strict=True):
+        error, attempts = row.failure or (None, 0)
+        item = {
+            "key": key,
+            "stored_key": row.key,
+            "value": row.value.decode(errors="replace") + "…" * (row.size > len(row.value)),
+            "revision": row.revision,
+            "left_s": max(0.0, round((row.deadline_ms - now_ms) / 1000, 3)) if row.deadline_ms else None,
+            "failures": attempts or _failures(row.key),
+            "error": error,
+        }
+        items.append(item)
+    return items
+
+
+def _failures(key: str) -> int:
+    name = Name.of(key)
+    return name.failures + name.is_lost
+
+
+def readable_keys(texts: list[str]) -> list[str]:
+    """The keys of one table as Python would show them.  They count as ints or tuples only if all are spelled so."""
+    if all(map(_INT.fullmatch, texts)):
+        return [*map(_readable_int, texts)]
+    if not _are_tuples(texts):
+        return [text.replace("\ufffd!", "\ufffd") for text in texts]
+    columns = map(_readable_parts, zip(*(text.split("#") for text in texts), strict=True))
+    return [f"({', '.join(parts)})" for parts in zip(*columns, strict=True)]
+
+
+def _are_tuples(texts: list[str]) -> bool:
+    counts = {text.count("#") for text in texts}
+    return len(counts) == 1 and 0 not in counts and all(_PART.fullmatch(text.replace("#", "")) for text in texts)
+
+
+def _readable_parts(parts: tuple[str, ...]) -> list[str]:
+    if all(map(_INT.fullmatch, parts)):
+        return [*map(_readable_int, parts)]
+    if all(map(_UNQUOTED.fullmatch, parts)):
+        return [*parts]
+    return [json.dumps(unquote(part).replace("\ufffd!", "\ufffd"), ensure_ascii=False) for part in parts]
+
+
+def _readable_int(text: str) -> str:
+    return str(int(text[1:]) - 10**_DIGITS if text.startswith("-") else int(text))
+
+
+def stored_key(typed: str, texts: list[str]) -> str:
+    """The spelling of a key that a person has typed, or of its first parts, in a table that has these keys."""
+    if texts and all(map(_INT.fullmatch, texts)):
+        return _stored_int(typed.strip())
+    if not _are_tuples(texts):
+        return typed.replace("\ufffd", "\ufffd!")
+    inner = typed.strip().removeprefix("(").removesuffix(")")
+    given = [
+        re.sub(r'\\(["\\])', r"\1", found[1] or (found[2] or "").strip())
+        for found in _TYPED_PART.finditer(inner)
+        if found[0]
+    ]
+    parts = [
+        _stored_int(part) if _INT.fullmatch(like) else _ESCAPED.sub(lambda found: f"%{ord(found[0]):02X}", part)
+        for part, like in zip(given, texts[0].split("#"), strict=False)
+    ]
+    return "#".join(parts)
+
+
+def _stored_int(typed: str) -> str:
+    if not _TYPED_INT.fullmatch(typed):
+        raise ApiError(400, Code.BAD_REQUEST, f"this table's keys need a whole number of up to {_DIGITS} digits there")
+    number = int(typed)
+    return f"{number:0{_DIGITS}d}" if number >= 0 else f"-{10**_DIGITS + number:0{_DIGITS}d}"

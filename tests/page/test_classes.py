@@ -1,0 +1,108 @@
+"""Replicated classes on the page: from all classes down to one row, within the viewer's rights."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from selenium.webdriver.common.keys import Keys
+
+from tests.page.browser import NARROW, WIDE, Browser
+from tests.page.example import HOSTILE, Site, fill
+from tests.support.command import run
+from tests.support.page_link import page_link
+from tests.support.terminal import Terminal
+from tests.support.waiting import wait_until
+from transport import keys
+
+pytestmark = [pytest.mark.page, pytest.mark.cluster, pytest.mark.timeout(120)]
+
+
+def column(rows: list[list[str]]) -> list[str]:
+    """The first cell of each row."""
+    return [row[0] for row in rows]
+
+
+def opens(browser: Browser, text: str, table: str) -> dict[str, Any]:
+    """Click on a link, and wait until the next step is shown, with rows in this table."""
+    before = browser.seen()["trail"]
+    browser.click(text)
+    return browser.wait(f"what is behind {text}", lambda seen: seen["trail"] != before and seen[table])
+
+
+def test_a_visitor_goes_from_the_classes_to_rows_and_failed_items(browser, cluster):
+    """Text stays text, large numbers keep their digits, and the page follows changes."""
+    (server,) = cluster.form(1).servers
+    browser.open(server)
+    browser.wait("that there is nothing", lambda seen: seen["data_said"] == "None has stored anything yet.")
+    browser.run("document.getElementById('classes').scrollIntoView()")
+    with fill(server.address) as client:
+        queue = ["site › main › outbox", "3", "2", "1", "1"]  # noqa: RUF001
+        seen = browser.wait("the queue", lambda seen: queue in [row[:5] for row in seen["queues"]])
+        assert column(seen["names"]) == ["site"]
+        assert column(opens(browser, "site", "names")["names"]) == [HOSTILE, "main"]
+        fields = {row[0]: row[1:] for row in opens(browser, "main", "fields")["fields"]}
+        assert (fields["title"], fields["visits"]) == (["a value", f'"{HOSTILE}"'], ["a value", "120"])
+        assert fields["seats"] == ["1 row", f'(-7, "a#b"): {2**63 - 1}']
+
+        assert opens(browser, "users", "rows")["data_said"] == "1 to 50 of 120 rows"
+        browser.click("Last")
+        browser.wait("the end", lambda seen: seen["data_said"] == "71 to 120 of 120 rows")
+        browser.run("document.getElementById('find').focus()")
+        browser.press("42", Keys.ENTER)
+        browser.wait("the row", lambda seen: seen["rows"][0][0] == "42")
+        browser.click("42")
+        browser.wait("its value", lambda seen: f'\n  "card": {2**63 - 42}' in seen["row"])
+        Site.on(client, "main").rename(42, "Ann")
+        browser.wait("the change", lambda seen: '"name": "Ann"' in seen["row"] and "Ann" in seen["rows"][0][1])
+
+        opens(browser, "main", "fields")
+        assert opens(browser, "logins", "rows")["rows"][0][2].startswith("59 min")
+        opens(browser, "main", "fields")
+        (failed,) = opens(browser, "1 failed", "rows")["rows"]
+        assert "1 failure: ValueError" in failed[1]
+        for step in (None, "main", "All"):
+            if step:
+                opens(browser, step, "fields" if step == "main" else "names")
+            browser.resize(NARROW)
+            assert browser.run("return document.documentElement.scrollWidth <= innerWidth")
+            browser.resize(WIDE)
+    assert browser.run("return window.taken") is None
+
+
+def test_a_token_shows_its_instance_and_another_shows_none(browser, cluster, tmp_path):
+    """What a token has shown goes when the token is revoked."""
+    file = tmp_path / "tokens"
+    main, none = (
+        run("tokens", "generate", str(file), "--name", name, "--prefix", prefix).out.strip()
+        for name, prefix in (("main", "replicated/site/main/"), ("none", "metrics-only/"))
+    )
+    server = cluster.add("--http-tokens", str(file))
+    server.start()
+    cluster.agree()
+    with fill(server.address):
+        browser.visit(f"http://{server.http}/#token={none}")
+        seen = browser.wait("no right", lambda seen: seen["data_said"] == "Your rights cover no replicated class.")
+        assert (seen["names"], seen["queues"]) == ([], [])
+        browser.visit(f"http://{server.http}/#token={main}")
+        browser.wait("one queue", lambda seen: len(seen["queues"]) == 1)
+        assert column(opens(browser, "site", "names")["names"]) == ["main"]
+        file.write_text(file.read_text().replace("replicated/site/main/", "other/"))
+        wait_until("the instance is gone", lambda: not browser.seen()["names"])
+
+
+def test_a_key_file_shows_its_instance_of_a_closed_server(browser, cluster, tmp_path):
+    """Through `quorate page`."""
+    terminal = Terminal(tmp_path / "terminal", cluster)
+    cluster.key = terminal.folder / "cluster.key"
+    keys.save(cluster.key, keys.generate())
+    server = cluster.add("--closed")
+    server.start()
+    cluster.agree()
+    terminal.type("quorate keys generate main.key --client-of cluster.key --role read --prefix replicated/site/main/")
+    with fill(server.address, cluster.key):
+        for key, instances in (("cluster.key", [HOSTILE, "main"]), ("main.key", ["main"])):
+            with page_link(terminal, f"quorate page --key {key}") as link:
+                browser.visit(link[0])
+                browser.wait("the queues", lambda seen, wanted=instances: len(seen["queues"]) == len(wanted))
+                assert column(opens(browser, "site", "names")["names"]) == instances

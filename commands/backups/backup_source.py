@@ -2,7 +2,8 @@
 
 One server keeps a frozen view for the backup (actors/raft/apply/backups.py).  If that server fails, a file is begun
 anew at another one.  A pipe cannot be, and servers of earlier releases keep no views: then the keys are listed at the
-backup's revision, which works while the history reaches that far, and shows neither leases nor versions.
+backup's revision, which works while the history reaches that far, and shows deadlines, but neither leases
+nor versions.
 
 A program's own state is read from such a view too.  In a pipe it ends with its server.
 
@@ -21,11 +22,14 @@ from msgspec import convert
 from msgspec.structs import replace
 
 from actors.app import STORE
+from actors.etcd.store_client import result_of
 from commands.common.printing import is_terminal, overwrite, say
 from commands.common.remote import Remote
 from commands.kv import answer_of
 from storage.backup.file_format import BackupError, BackupPage, BackupWriter, Head, Staleness, StatePage
-from storage.kv.protocol import Page, decode_result, list_keys
+from storage.kv.etcd_protocol import LEVEL_TOO_LOW, DeadlinesRequest, EtcdError
+from storage.kv.keys import all_key_bytes
+from storage.kv.protocol import Page, decode_result, encode, list_keys
 from transport.address import parse_addresses
 from transport.client.errors import BadRequest, ClientError, NoLeader, NotFound, Refused, TurnedAway
 from transport.protocol import STALE, age_s
@@ -160,7 +164,7 @@ class Source:
             page = self._listed(client, self._next, self._writer.head.revision)
         writer = self._writer
         while True:
-            writer.add(page.pairs, page.ttls_ms, page.heads)
+            writer.add(page.pairs, page.ttls_ms, page.heads, None if page.heads else self._deadlines(client, page))
             progress.show(writer.keys, writer.bytes)
             self._next = page.next
             if not page.next:
@@ -185,14 +189,31 @@ class Source:
     def _listed(self, client: OneServerClient, start: str, revision: int) -> BackupPage:
         page = decode_result(self._read(client, list_keys(start=start, revision=revision)))
         if not isinstance(page, Page):
-            raise BackupError(
-                f"revision {revision} is so many changes ago that the servers have dropped it: "
-                "back up to a file, from a server of this release"
-            )
+            raise _dropped(revision)
         return BackupPage(page.revision, [(found.key, found.value) for found in page.items], {}, page.next)
+
+    def _deadlines(self, client: OneServerClient, page: BackupPage) -> dict[str, int]:
+        """The deadlines of listed keys."""
+        keys = [key for key, _ in page.pairs]
+        if not keys:
+            return {}
+        try:
+            found = result_of(self._read(client, encode(DeadlinesRequest(all_key_bytes(keys), page.revision))))
+        except EtcdError as error:
+            if (error.code, error.message) != LEVEL_TOO_LOW:
+                raise _dropped(page.revision) from None
+            return {}
+        return {key: deadline for key, deadline in zip(keys, found.deadlines, strict=True) if deadline}
 
     def _read(self, client: OneServerClient, query: bytes) -> bytes:
         return client.read_stale(query).answer if self.is_stale else client.read(query)
+
+
+def _dropped(revision: int) -> BackupError:
+    return BackupError(
+        f"revision {revision} is so many changes ago that the servers have dropped it: "
+        "back up to a file, from a server of this release"
+    )
 
 
 def _staleness(client: OneServerClient, status: dict[str, Any]) -> Staleness:

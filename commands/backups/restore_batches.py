@@ -2,6 +2,8 @@
 
 Restored keys get new revisions, above that of the backup.  Keys that had a lease get a new one of the same length,
 which nobody renews: otherwise a lock in a backup would be held for ever.
+
+A put keeps the deadline that its key has.  So if the backup or the store has deadlines, commits take the place of puts.
 """
 
 from __future__ import annotations
@@ -13,29 +15,50 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, BinaryIO, Final
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, NamedTuple, Protocol
 
 from actors.etcd.store_client import result_of
 from commands.backups.backup_source import Progress, Source
-from commands.backups.restore_keys import HAS_KEYS, check_cluster, holds_only_locks, new_epoch
+from commands.backups.restore_keys import HAS_KEYS, check_cluster, check_level, holds_only_locks, new_epoch
 from commands.backups.restore_upload import Cluster
 from commands.common.remote import Remote
 from quorate.errors import Conflict, StoreFull
-from storage.backup.file_format import BackupError, BackupReader, Head, Pair
+from quorate.replicated.links import decoded
+from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.staging import STAGING_LEVEL
 from storage.backup.upload import Survey
-from storage.kv.etcd_protocol import EtcdError, LeaseGrantRequest, LoadRequest, RaiseRevision
+from storage.kv.commit_protocol import Retry, TimedCommit
+from storage.kv.etcd_protocol import (
+    DeadlinesRequest,
+    DeadlinesResponse,
+    EtcdError,
+    LeaseGrantRequest,
+    LoadRequest,
+    RaiseRevision,
+)
 from storage.kv.keys import key_bytes
 from storage.kv.leases import TTL_MAX_MS
-from storage.kv.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Compare, Delete, Put, encode, shown
-from transport.client.errors import NotFound, Refused
+from storage.kv.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Changed, Compare, Delete, Put, encode, shown
+from storage.kv.timers import EXPIRY_MAX_MS, moves
+from transport.client.errors import BadRequest, NotFound, Refused, RequestFailed
 from transport.protocol import ForStore
+from transport.util.clock import boot_time
 
 if TYPE_CHECKING:
     from quorate.client import Client
 
 BATCH_BYTES_MAX: Final = 256 << 10
 """The size limit of a batch's keys and values.  A larger pair is a batch by itself."""
+
+
+class _Row(NamedTuple):
+    key: str
+    value: bytes
+    deadline: int = 0
+
+
+class _Put(Protocol):
+    def __call__(self, batch: list[_Row], *, force: bool) -> Coroutine[Any, Any, None]: ...
 
 
 def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool, replace: bool) -> int:
@@ -46,9 +69,11 @@ def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bo
             f"the value of {shown(survey.large_key)} is over {OLD_VALUE_BYTES_MAX >> 10:,} KiB, which needs a cluster "
             "at level 3: upgrade every server; nothing was restored"
         )
+    if survey.has_deadlines:
+        check_level(survey, remote.ask("status").get("level", 1))
     try:
         with _copy_of_store(remote, cluster_id, force=force) if replace else nullcontext() as present:
-            return asyncio.run(_restore(remote, file, present, force=force))
+            return asyncio.run(_restore(remote, file, survey, present, force=force))
     except StoreFull:
         raise StoreFull("the store is full before all keys are restored: raise --quota, and add --force") from None
 
@@ -65,7 +90,7 @@ def _copy_of_store(remote: Remote, cluster_id: str, *, force: bool) -> Iterator[
         yield copy
 
 
-async def _restore(remote: Remote, wanted: BinaryIO, present: BinaryIO | None, *, force: bool) -> int:
+async def _restore(remote: Remote, wanted: BinaryIO, survey: Survey, present: BinaryIO | None, *, force: bool) -> int:
     """Returns how many keys were deleted."""
     async with remote.cluster_client() as client, AsyncExitStack() as stack:
         details = {"revision": _reader(wanted).head.revision, "force": force, "replace": present is not None}
@@ -75,14 +100,14 @@ async def _restore(remote: Remote, wanted: BinaryIO, present: BinaryIO | None, *
         stack.enter_context(remote.audited("restore", **details))
         with suppress(Refused):  # by a key file for some prefixes
             await _raise_revision(client, _reader(wanted).head)
-        leased: defaultdict[int, list[Pair]] = defaultdict(list)
-        deleted = 0
+        leased: defaultdict[int, list[_Row]] = defaultdict(list)
+        deleted, put = 0, await _way_to_put(client, survey)
         if present is None:
-            await _send("restored", _permanent(wanted, leased), partial(_put, client, force=force))
+            await _send("restored", _permanent(wanted, leased), partial(put, force=force))
         else:
-            deleted = await _replace(client, wanted, present, leased)
+            deleted = await _replace(client, put, wanted, present, leased)
         for ttl_ms, some in leased.items():
-            await _send("restored", some, partial(_put_leased, client, ttl_ms))
+            await _send("restored", some, partial(_put_leased, client, put, ttl_ms))
     return deleted
 
 
@@ -104,21 +129,21 @@ async def _raise_revision(client: Client, head: Head) -> None:
         await asyncio.gather(*(client.propose(ForStore(encode(step))) for step in steps))
 
 
-async def _replace(client: Client, wanted: BinaryIO, present: BinaryIO, leased: defaultdict[int, list[Pair]]) -> int:
+async def _replace(
+    client: Client, put: _Put, wanted: BinaryIO, present: BinaryIO, leased: defaultdict[int, list[_Row]]
+) -> int:
     """Make the keys without a lease equal those of the backup.  Returns how many were deleted."""
 
-    async def delete(goes: Callable[[bytes, bytes | None], bool]) -> int:
+    async def delete(goes: Callable[[_Row, _Row | None], bool]) -> int:
         rows = _merge_join(_permanent(present), _permanent(wanted))
         return await _send(
-            "deleted", ((key, b"") for key, now, then in rows if goes(now, then)), partial(_delete, client)
+            "deleted", (_Row(now.key, b"") for now, then in rows if goes(now, then)), partial(_delete, client)
         )
 
     async def write() -> None:
         leased.clear()
         rows = _merge_join(_permanent(wanted, leased), _permanent(present))
-        await _send(
-            "restored", ((key, then) for key, then, now in rows if now != then), partial(_put, client, force=True)
-        )
+        await _send("restored", (then for then, now in rows if now != then), partial(put, force=True))
 
     # First, since it makes room below a quota.
     deleted = await delete(lambda _, then: then is None)
@@ -126,7 +151,7 @@ async def _replace(client: Client, wanted: BinaryIO, present: BinaryIO, leased: 
         await write()
     except StoreFull:
         # A full store takes no put, not even one that would shrink it.
-        await delete(lambda now, then: then is not None and len(now) > len(then))
+        await delete(lambda now, then: then is not None and len(now.value) > len(then.value))
         await write()
     return deleted
 
@@ -136,27 +161,28 @@ def _reader(file: BinaryIO) -> BackupReader:
     return BackupReader(file, "the backup")
 
 
-def _permanent(file: BinaryIO, leased: defaultdict[int, list[Pair]] | None = None) -> Iterator[Pair]:
+def _permanent(file: BinaryIO, leased: defaultdict[int, list[_Row]] | None = None) -> Iterator[_Row]:
     """The pairs without a lease.  The others are added to `leased`, by TTL."""
     backup = _reader(file)
     for pairs in backup.pairs():
-        for pair in pairs:
-            if pair[0] not in backup.ttls_ms:
-                yield pair
+        for key, value in pairs:
+            row = _Row(key, value, backup.deadlines.get(key, 0))
+            if key not in backup.ttls_ms:
+                yield row
             elif leased is not None:
-                leased[backup.ttls_ms[pair[0]]].append(pair)
+                leased[backup.ttls_ms[key]].append(row)
 
 
-def _merge_join(pairs: Iterator[Pair], others: Iterator[Pair]) -> Iterator[tuple[str, bytes, bytes | None]]:
-    """Each pair, with its key's value among the others.  Both are in the order of the store."""
+def _merge_join(pairs: Iterator[_Row], others: Iterator[_Row]) -> Iterator[tuple[_Row, _Row | None]]:
+    """Each pair, with that of its key among the others.  Both are in the order of the store."""
     other = next(others, None)
-    for key, value in pairs:
-        while other is not None and other[0] != key and key_bytes(other[0]) < key_bytes(key):
+    for row in pairs:
+        while other is not None and other.key != row.key and key_bytes(other.key) < key_bytes(row.key):
             other = next(others, None)
-        yield key, value, other[1] if other is not None and other[0] == key else None
+        yield row, other if other is not None and other.key == row.key else None
 
 
-async def _send(verb: str, pairs: Iterable[Pair], send: Callable[[list[Pair]], Coroutine[Any, Any, None]]) -> int:
+async def _send(verb: str, pairs: Iterable[_Row], send: Callable[[list[_Row]], Coroutine[Any, Any, None]]) -> int:
     """Send pairs in batches; returns how many there were."""
     progress, keys, size = Progress(verb), 0, 0
     on_way: set[asyncio.Task[None]] = set()
@@ -167,7 +193,7 @@ async def _send(verb: str, pairs: Iterable[Pair], send: Callable[[list[Pair]], C
             await asyncio.gather(*on_way)
             on_way = {asyncio.create_task(send(batch)) for batch in some}
             keys += sum(map(len, some))
-            size += sum(len(key) + len(value) for batch in some for key, value in batch)
+            size += sum(len(key) + len(value) for batch in some for key, value, _ in batch)
             progress.show(keys, size)
         await asyncio.gather(*on_way)
     finally:
@@ -177,17 +203,28 @@ async def _send(verb: str, pairs: Iterable[Pair], send: Callable[[list[Pair]], C
     return keys
 
 
-async def _delete(client: Client, batch: list[Pair]) -> None:
-    await client.kv.txn([], [Delete(key) for key, _ in batch])
+async def _delete(client: Client, batch: list[_Row]) -> None:
+    await client.kv.txn([], [Delete(row.key) for row in batch])
 
 
-async def _put_leased(client: Client, ttl_ms: int, batch: list[Pair]) -> None:
+async def _put_leased(client: Client, put: _Put, ttl_ms: int, batch: list[_Row]) -> None:
     """Write leased keys.  An existing key is left alone: a running program may hold it."""
+
+    async def write(row: _Row) -> None:
+        absent = Compare(row.key, "revision", "==", 0)
+        if not row.deadline:
+            await client.kv.txn([absent], [Put(row.key, row.value, lease)])
+            return
+        # No command gives a key both.  A put with a lease keeps the deadline.
+        with suppress(BackupError):  # it exists
+            await put([row], force=False)
+            if found := await client.kv.get(row.key):
+                is_same = Compare(row.key, "revision", "==", found.revision)
+                await client.kv.txn([is_same], [Put(row.key, found.value, lease)])
+
     lease = await _grant(client, ttl_ms)
     with suppress(NotFound):  # the lease is over already
-        await asyncio.gather(
-            *(client.kv.txn([Compare(key, "revision", "==", 0)], [Put(key, value, lease)]) for key, value in batch)
-        )
+        await asyncio.gather(*map(write, batch))
 
 
 async def _grant(client: Client, ttl_ms: int) -> int:
@@ -198,40 +235,81 @@ async def _grant(client: Client, ttl_ms: int) -> int:
     return await client.kv.grant(min(ttl_ms, TTL_MAX_MS) / 1000)
 
 
-async def _put(client: Client, batch: list[Pair], *, force: bool) -> None:
+async def _way_to_put(client: Client, survey: Survey) -> _Put:
+    """`_put`, or `_commit` if deadlines have to be set or ended."""
+    if not survey.has_deadlines:
+        try:
+            has_deadlines = (await _deadlines(client)).count > 0
+        except (EtcdError, BadRequest, Refused, RequestFailed):  # an earlier release, or a program's own store
+            has_deadlines = False
+        if not has_deadlines:
+            return partial(_put, client)
+    # The cluster's clock decides, and the store knows it as of its last entry.  This machine's may be wrong.
+    asked_at = boot_time()
+    await client.propose(ForStore(encode(TimedCommit())))
+    if not (wall_ms := (await _deadlines(client)).wall_ms):
+        raise BackupError("the store does not tell its time, which keys that expire need; nothing was restored")
+    return partial(_commit, client, lambda: wall_ms + round((boot_time() - asked_at) * 1000))
+
+
+async def _deadlines(client: Client) -> DeadlinesResponse:
+    found: DeadlinesResponse = result_of(await client.read(ForStore(encode(DeadlinesRequest()))))
+    return found
+
+
+async def _commit(client: Client, wall_ms: Callable[[], int], batch: list[_Row], *, force: bool) -> None:
+    """As `_put`, and each key gets what is left of its time.  One whose time is over is absent afterwards."""
+    commit = TimedCommit()
+    if not force:
+        commit = TimedCommit((await _deadlines(client)).header.revision, absent=[row.key for row in batch])
+    for key, value, deadline in batch:
+        left_ms = deadline - wall_ms()
+        if deadline and left_ms <= 0 and not moves(key_bytes(key)):
+            commit.writes[key] = None
+        else:
+            commit.writes[key], commit.expiries[key] = value, deadline and min(max(left_ms, 1), EXPIRY_MAX_MS)
+    if isinstance(decoded(await client.propose(ForStore(encode(commit))), Changed | Retry), Retry):
+        raise _written_meanwhile(batch)
+
+
+async def _put(client: Client, batch: list[_Row], *, force: bool) -> None:
     """Write one batch; without `force`, only if none of its keys exists."""
     if force:
-        await client.kv.put_many(dict(batch))
+        await client.kv.put_many({key: value for key, value, _ in batch})
         return
     if len(batch) == 1:
         # Not as a transaction: below level 3 there is no room for a comparison beside the largest value.
-        key, value = batch[0]
+        key, value, _ = batch[0]
         try:
             await client.kv.put(key, value, revision=0)
             return
         except Conflict:
             is_done = False
     else:
-        absent = [Compare(key, "revision", "==", 0) for key, _ in batch]
-        is_done = (await client.kv.txn(absent, [Put(key, value) for key, value in batch])).succeeded
+        absent = [Compare(row.key, "revision", "==", 0) for row in batch]
+        is_done = (await client.kv.txn(absent, [Put(key, value) for key, value, _ in batch])).succeeded
     if not is_done:
-        raise BackupError(
-            f"another client writes to this store: a key from {batch[0][0]!r} to {batch[-1][0]!r} exists already. "
-            "The keys restored so far stay; --force overwrites them"
-        )
+        raise _written_meanwhile(batch)
 
 
-def _batches(pairs: Iterable[Pair]) -> Iterator[list[Pair]]:
+def _written_meanwhile(batch: list[_Row]) -> BackupError:
+    return BackupError(
+        f"another client writes to this store: a key from {batch[0].key!r} to {batch[-1].key!r} exists already. "
+        "The keys restored so far stay; --force overwrites them"
+    )
+
+
+def _batches(pairs: Iterable[_Row]) -> Iterator[list[_Row]]:
     """The keys in batches, each for one command."""
-    batch: list[Pair] = []
+    batch: list[_Row] = []
     size = 0
-    for key, value in pairs:
+    for row in pairs:
         # The command has each key twice: in its comparison and in its put.
-        cost = 2 * len(key.encode()) + len(value)
+        cost = 2 * len(row.key.encode()) + len(row.value)
         if batch and (len(batch) >= TXN_OPS_MAX or size + cost > BATCH_BYTES_MAX):
             yield batch
             batch, size = [], 0
-        batch.append((key, value))
+        batch.append(row)
         size += cost
     if batch:
         yield batch

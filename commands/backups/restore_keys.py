@@ -15,7 +15,7 @@ from commands.common.remote import Remote
 from commands.kv import answer_of
 from quorate.errors import StoreFull
 from storage.backup.file_format import BackupError, Head
-from storage.backup.staging import STAGING_LEVEL, Mode, StorePlan
+from storage.backup.staging import DEADLINES_LEVEL, STAGING_LEVEL, Mode, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX
 from storage.backup.upload import Survey, next_epoch, upload_of_keys
 from storage.kv.etcd_protocol import EtcdError, LeaseLeasesRequest, LeaseLeasesResponse, RangeRequest, ResponseHeader
@@ -41,6 +41,7 @@ def restore_keys(remote: Remote, file: BinaryIO, survey: Survey, *, force: bool,
             return None
         cluster.find_others()
         status = cluster.ask(current_status, 0)
+        check_level(survey, status["level"])
         if status["level"] < STAGING_LEVEL:
             return None
         try:
@@ -94,6 +95,15 @@ def holds_only_locks(read: Callable[[bytes], bytes]) -> bool:
         if not page.next:
             return True
         start = page.next
+
+
+def check_level(survey: Survey, level: int) -> None:
+    """Raise BackupError if a cluster at this level would make the backup's expiring keys permanent."""
+    if survey.has_deadlines and level < DEADLINES_LEVEL:
+        raise BackupError(
+            f"the backup has rows that expire, or delayed or claimed items, which need a cluster at level "
+            f"{DEADLINES_LEVEL}: upgrade every server; nothing was restored"
+        )
 
 
 def check_cluster(of_backup: str, of_store: str, keys: int) -> None:

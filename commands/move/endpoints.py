@@ -190,6 +190,15 @@ class Endpoints:
         """The ids of all leases.  An etcd answers from one server's own copy."""
         return {lease.id for lease in (await self.call("lease/leases")).leases}
 
+    async def count_deadlines(self) -> int:
+        """How many keys have a deadline.  etcd and earlier releases of Quorate have none."""
+        try:
+            return (await self.call("quorate/deadlines")).count
+        except RefusedError as error:
+            if error.code != NO_SUCH_METHOD:
+                raise
+            return 0
+
     async def granted_s(self, lease: int) -> int:
         """The time to live with which a lease was granted; 0 if there is no such lease."""
         return (await self.call("lease/timetolive", ID=lease)).granted_s

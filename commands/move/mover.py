@@ -65,6 +65,7 @@ class Mover:
     async def _begin(self) -> None:
         source, target = self._source, self._target
         await source.read()
+        await self._refuse_deadlines()
         if await self._is_one_cluster():
             raise QuorateError("source and target are the same cluster: check the addresses")
         if MARKER in source.keys:
@@ -74,6 +75,13 @@ class Mover:
         await target.check_fit(source.keys.values(), len(await source.endpoints.leases()))
         target.check_gap(source.revision - await target.endpoints.revision())
         await target.begin(replace=self._replace)
+
+    async def _refuse_deadlines(self) -> None:
+        if count := await self._source.endpoints.count_deadlines():
+            raise QuorateError(
+                f"the source has {counted(count, 'key')} with a deadline (rows that expire, delayed or claimed items), "
+                "which a move would make permanent: use `backup` and `restore`, or delete them first"
+            )
 
     async def _is_one_cluster(self) -> bool:
         if self._source.endpoints.cluster_id != self._target.endpoints.cluster_id:
@@ -131,6 +139,7 @@ class Mover:
         copy, _ = await target.endpoints.keys()
         copy.pop(MARKER, None)
         await for_each(list(target.leases), self._verify_lease)
+        await self._refuse_deadlines()
         if await source.endpoints.revision() != revision:
             return None
         if errors := listed(differences(keys, copy, may_fall=target.renumbers)):

@@ -12,6 +12,9 @@ commands/backups/restore.py reads it.
 The map has the keys with a lease. Each pair has the head of its record (storage/kv/records.py), with its revisions,
 version and lease. Release 0.1.0 writes neither, 0.2.0 no heads, and both pass over what they do not know.
 
+A block in which a key has a deadline has another tag (`TimedPairs`). So releases before 0.4.0, which would make that
+key permanent, refuse the file, and read all others. A deadline is a time of day, so a backup's age counts.
+
 The backup of a program's own state machine begins with QUORATE BACKUP 2. Its head has the log's index as revision, and
 ends with the app's name and the log's time. In place of pairs it has ["chunks", [chunk of the snapshot, ...]].
 
@@ -30,12 +33,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from hashlib import sha256
 from struct import Struct
-from typing import BinaryIO, Final, Protocol, TypeAlias, TypeVar
+from typing import Annotated, BinaryIO, Final, Protocol, TypeAlias, TypeVar
 from zlib import crc32
 
 import msgspec
 
-from storage.kv.records import is_whole
+from storage.kv.records import REVISION_MAX, deadline_of, deadlines_in, is_whole
 from transport.errors import QuorateError
 from transport.util.decoding import Decode, decoder
 
@@ -104,6 +107,15 @@ class Pairs(msgspec.Struct, tag="pairs", array_like=True, frozen=True):
             raise ValueError("not every key has a head")
 
 
+class TimedPairs(Pairs, tag="keys that expire need release 0.4.0 or later", array_like=True, frozen=True):
+    """Some keys, of which at least one has a deadline. An earlier release quotes the tag in its refusal.
+
+    deadlines: by key, in milliseconds since 1970, if there are no heads to hold them.
+    """
+
+    deadlines: dict[str, Annotated[int, msgspec.Meta(gt=0, le=REVISION_MAX)]] = {}
+
+
 class BackupPage(msgspec.Struct, frozen=True):
     """A server's answer with the keys for one block. next: the first key of the next page, "" after the last."""
 
@@ -137,7 +149,7 @@ class End(msgspec.Struct, tag="end", array_like=True, frozen=True):
     bytes: int
 
 
-Block: TypeAlias = Head | Pairs | Chunks | End
+Block: TypeAlias = Head | Pairs | TimedPairs | Chunks | End
 B = TypeVar("B")
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -181,11 +193,20 @@ class BackupWriter:
         self._write(DIGEST_MAGIC if with_digest else STATE_MAGIC if head.app else MAGIC)
         self._block(head)
 
-    def add(self, pairs: list[Pair], ttls_ms: dict[str, int] | None = None, heads: list[bytes] | None = None) -> None:
-        """Write some keys, in order."""
+    def add(
+        self,
+        pairs: list[Pair],
+        ttls_ms: dict[str, int] | None = None,
+        heads: list[bytes] | None = None,
+        deadlines: dict[str, int] | None = None,
+    ) -> None:
+        """Write some keys, in order. deadlines: of keys without heads."""
         self.keys += len(pairs)
         self.bytes += sum(len(key.encode()) + len(value) for key, value in pairs)
-        self._block(Pairs(pairs, ttls_ms or {}, heads or []))
+        if deadlines or deadlines_in(heads or ()):
+            self._block(TimedPairs(pairs, ttls_ms or {}, heads or [], deadlines or {}))
+        else:
+            self._block(Pairs(pairs, ttls_ms or {}, heads or []))
 
     def add_chunks(self, chunks: list[bytes]) -> None:
         """Write some chunks of a program's state."""
@@ -223,6 +244,14 @@ def _why_not_a_backup(begin: bytes) -> str:
     return f"it does not begin with {MAGIC.decode().strip()!r}"
 
 
+def _deadlines_in(block: Pairs) -> dict[str, int]:
+    if not block.heads:
+        return block.deadlines if isinstance(block, TimedPairs) else {}
+    if not deadlines_in(block.heads):
+        return {}
+    return {key: at for (key, _), head in zip(block.pairs, block.heads, strict=True) if (at := deadline_of(head))}
+
+
 class BackupReader:
     """Reads one backup, block by block. Raises BackupError with `name` in it for an invalid or damaged file."""
 
@@ -237,6 +266,8 @@ class BackupReader:
         """The TTLs of the leased keys in the latest block of pairs."""
         self.heads: list[bytes] = []
         """The record heads of the latest block of pairs; empty in the backup of an earlier release."""
+        self.deadlines: dict[str, int] = {}
+        """The deadlines in the latest block of pairs, by key."""
         self._crc = 0
         magic = file.read(len(MAGIC))
         if magic not in _MAGICS:
@@ -257,6 +288,7 @@ class BackupReader:
             self.keys += len(block.pairs)
             self.bytes += sum(len(key.encode()) + len(value) for key, value in block.pairs)
             self.ttls_ms, self.heads = block.ttls_ms, block.heads
+            self.deadlines = _deadlines_in(block)
             yield block.pairs
 
     def chunks(self) -> Iterator[list[bytes]]:

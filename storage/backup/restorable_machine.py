@@ -11,8 +11,9 @@ from contextlib import suppress
 from itertools import chain, zip_longest
 from typing import Protocol
 
-from storage.backup.staging import STAGING_LEVEL, Begin, Staging, Upload, decode_step
+from storage.backup.staging import DEADLINES_LEVEL, STAGING_LEVEL, Begin, Staging, Upload, decode_step
 from storage.envelope import MALFORMED, RAW, RESTORE, SESSION
+from storage.errors import BadSnapshotError
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine, sound_chunk
 from storage.state_machine import StateMachine, depends_on_machine, frozen_view, snapshot_of
@@ -138,6 +139,9 @@ class RestorableMachine(StagingMachine):
         wall_ms = 0 if self.any_store is None else self.any_store.wall_ms
         before = list(self.inner.snapshot()) if self._instances.is_reused else None
         loaded = _load(self._empty(), upload) if self._preloaded is None else self._preloaded
+        if isinstance(loaded, KeyValueStore) and loaded.wall_ms and self._level < DEADLINES_LEVEL:
+            # As the servers of an earlier release answer, which cannot read this snapshot.
+            loaded = frozen_texts.BACKUP_REJECTED.format(upload.begin.app, BadSnapshotError.__name__)
         if isinstance(loaded, str):
             if before is not None:
                 self._empty().restore(iter(before))

@@ -56,7 +56,12 @@ class RestorableStore(StagingMachine):
             outcome = staging.end(frozen_texts.RESTORE_BUG)
         else:
             outcome = staging.apply(step, self.time_ms, self._install)
-        if upload and self._draft and len(upload.parts) > count and (why := self._draft.add(upload.parts[-1])):
+        if (
+            upload
+            and self._draft
+            and len(upload.parts) > count
+            and (why := self._draft.add(upload.parts[-1], self._level))
+        ):
             outcome = staging.end(why)
         if staging.upload is not upload:
             self._begin_draft()

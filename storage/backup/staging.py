@@ -23,6 +23,7 @@ from transport import frozen_texts
 from transport.util.decoding import Decode, decoder
 
 STAGING_LEVEL: Final = 3
+DEADLINES_LEVEL: Final = 4
 IDLE_MS: Final = 600_000
 OUTCOMES_KEPT: Final = 16
 

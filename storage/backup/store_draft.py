@@ -6,6 +6,7 @@ snapshot: a server builds it again from the parts. Rules for each key:
 1. A key of the backup without a lease overwrites the store's.
 2. A key of the backup with a lease overwrites no key that stays: a running program may hold that one.
 3. Other keys of the store stay. In the mode "replace" only those with a lease do.
+4. A key of the backup has the backup's deadline, or none. If that has passed, no read shows the key.
 """
 
 from __future__ import annotations
@@ -17,16 +18,26 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from storage.backup.staging import StorePlan
+from storage.backup.staging import DEADLINES_LEVEL, StorePlan
 from storage.kv.etcd_protocol import TTL_MAX_S
 from storage.kv.history import History
 from storage.kv.indexes import Indexes
 from storage.kv.keys import KEY_BYTES_MAX
 from storage.kv.keyspace import Keyspace
 from storage.kv.leases import LEASES_MAX
-from storage.kv.records import is_whole, leases_in, next_record, revision_of, value_of
+from storage.kv.records import (
+    deadline_of,
+    deadlines_in,
+    is_whole,
+    leases_in,
+    next_record,
+    revision_of,
+    value_of,
+    with_deadline,
+)
 from storage.kv.sorted_map import SortedMap
 from storage.kv.timers import RecordMap
+from storage.levels import LEVEL
 from transport import frozen_texts
 from transport.util.decoding import decoder
 
@@ -70,11 +81,11 @@ class Draft:
         self._shared = self._overwritten = 0
         """How many keys are in both, and how many of these have no lease in the backup."""
 
-    def add(self, data: bytes) -> str:
-        """Take the next part; returns why it is refused, or ""."""
+    def add(self, data: bytes, level: int = LEVEL) -> str:
+        """Take the next part at the cluster's level; returns why it is refused, or ""."""
         try:
             part = _decode_records(data)
-            leased = self._check(part)
+            leased = self._check(part, level)
         except ValueError:
             return frozen_texts.IMPOSSIBLE_BACKUP
         self.catch_up()
@@ -141,10 +152,12 @@ class Draft:
             return frozen_texts.TOO_MANY_LEASES_TOGETHER.format(LEASES_MAX)
         return ""
 
-    def _check(self, part: Records) -> dict[bytes, int]:
+    def _check(self, part: Records, level: int) -> dict[bytes, int]:
         """The lease of each key that has one. Raises ValueError for what no store may hold."""
         if not (all(map(lt, [self._last_key, *part.keys], part.keys)) and all(map(is_whole, part.records))):
             raise ValueError("the keys are out of order, or a record is cut off")
+        if level < DEADLINES_LEVEL and deadlines_in(part.records):
+            raise ValueError("a server of an earlier release does not know such a record")
         if max(map(revision_of, part.records), default=0) > self._plan.last_revision:
             raise ValueError("a revision lies in the future")
         leased = leases_in(part.keys, part.records)
@@ -173,6 +186,8 @@ class Draft:
             if now and revision_of(wanted) == self._plan.first_revision:
                 # The backup has no revisions, so this is a put, which "replace" spares an equal key.
                 is_spared = self._replaces and not is_held and value_of(now) == value_of(wanted)
+                is_spared = is_spared and deadline_of(now) == deadline_of(wanted)
                 record = now if is_spared else next_record(now, revision_of(wanted), value_of(wanted), wide=True)
+                record = with_deadline(record, deadline_of(wanted))
         before = self._records.put(key, record) if record else self._records.delete(key)
         self._size += (len(key) + len(record) if record else 0) - (len(key) + len(before) if before else 0)

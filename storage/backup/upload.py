@@ -2,7 +2,7 @@
 
 The key-value store's backup becomes records, which servers gather in a draft.
 
-Keys keep their revisions, version and lease, with these exceptions:
+Keys keep their revisions, version, lease and deadline, with these exceptions:
 
 - A lock's key gets a new revision. So it queues behind each live holder, and its old token passes no guard.
 - If a lease is alive in the store, its owner has given up the keys that it lacks. A lock's key is then left out, and
@@ -28,13 +28,13 @@ from storage.kv.etcd_protocol import KeyValue
 from storage.kv.keys import all_key_bytes, key_bytes
 from storage.kv.keyspace import PLAUSIBLE_US, Keyspace
 from storage.kv.protocol import OLD_VALUE_BYTES_MAX
-from storage.kv.records import first_head, is_lock, key_value, record_of
+from storage.kv.records import first_head, is_lock, key_value, record_of, with_deadline
 from transport.protocol import encode_payload
 
 PART_BYTES: Final = 900 << 10
 """A part with several keys stays below this, and so fits into one command."""
 
-_KEY_OVERHEAD_BYTES: Final = 64
+_KEY_OVERHEAD_BYTES: Final = 72
 """The longest head, a lease's TTL, and the lengths."""
 _QUEUE_ITEM: Final = re.compile(r"replicated/[^/]+/[^/]+/[^/]+/[0-9]{24,}")
 
@@ -47,11 +47,12 @@ class Survey:
         self.parts = 0
         self.large_key = ""
         """A key whose value is too large for a cluster below level 3."""
-        self.has_queues = False
+        self.has_queues = self.has_deadlines = False
         renumbered = []
         for pairs in backup.pairs():
             self.large_key = next((key for key, value in pairs if len(value) > OLD_VALUE_BYTES_MAX), self.large_key)
             self.has_queues = self.has_queues or any(_QUEUE_ITEM.fullmatch(key) for key, _ in pairs)
+            self.has_deadlines = self.has_deadlines or bool(backup.deadlines)
             self.parts += len([*_cuts(pairs)])
             renumbered += [
                 (kv.create_revision, kv.key)
@@ -108,6 +109,8 @@ def _parts(file: BinaryIO, survey: Survey, plan: StorePlan, alive: Collection[in
             if not kv.lease or kv.lease in alive:
                 kv.lease = new_ids[kv.lease, ttl_ms]
             records[at], leases[at] = record_of(kv), (kv.lease, ttl_ms)
+        for at, (key, _) in enumerate(pairs if backup.deadlines else ()):
+            records[at] = with_deadline(records[at], backup.deadlines.get(key, 0))
         for cut in _cuts(pairs):
             sent = [at for at in cut if at not in left_out]
             ttls_ms = dict(leases[at] for at in sent if at in leases)

@@ -16,7 +16,7 @@ from storage.backup.restorable_machine import RestorableMachine
 from storage.kv.keys import ALL_KEYS, key_bytes, key_text
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import LIST_BYTES_MAX
-from storage.kv.records import key_value, record_of, value_of
+from storage.kv.records import deadline_of, key_value, record_of, value_of
 from storage.state_machine import machine_error_text
 from transport.telemetry.logs import logger
 
@@ -36,7 +36,7 @@ class View:
 
     def __init__(self, keys: Keyspace) -> None:
         self._revision, self._time_ms = keys.revision, keys.time_ms
-        self._records = keys.records.copy()
+        self._records = keys.records.copy()  # with overdue keys: a delayed item has yet to become ready
         self._leases = keys.leases.of_key.copy()
 
     def page(self, start: str) -> BackupPage:
@@ -64,7 +64,7 @@ class View:
         """A record of level 1 does not name its lease.  One that has ended is not named, so that it stays ended."""
         lease, fields = self._leases[key], key_value(key, record, with_value=False)
         fields.lease = lease.id if lease.ends_ms > self._time_ms else 0
-        return record_of(fields)
+        return record_of(fields, deadline_of(record))
 
 
 class StateView:

@@ -203,6 +203,8 @@ class Source:
             if (error.code, error.message) != LEVEL_TOO_LOW:
                 raise _dropped(page.revision) from None
             return {}
+        if found.has_overdue:  # a list lacks the delayed items that are about to become ready
+            raise BackupError("the server failed while many keys expired: run it again, or back up to a file")
         return {key: deadline for key, deadline in zip(keys, found.deadlines, strict=True) if deadline}
 
     def _read(self, client: OneServerClient, query: bytes) -> bytes:

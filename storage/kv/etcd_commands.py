@@ -212,7 +212,8 @@ class EtcdKv:
             raise EtcdError(etcd.INVALID_ARGUMENT, f"quorate: ask for the deadlines of {LIST_LIMIT_MAX} keys at most")
         self._check_read(b"\0", request.revision, has_begun=True)
         deadlines = [deadline_of(keys.record(key, max(request.revision, 0))) for key in request.keys]
-        return etcd.DeadlinesResponse(self._header(), deadlines, keys.records.timed_count, keys.wall_ms)
+        has_overdue = bool(keys.cuts.at(request.revision) if request.revision > 0 else keys.overdue_ms)
+        return etcd.DeadlinesResponse(self._header(), deadlines, keys.records.timed_count, keys.wall_ms, has_overdue)
 
     def _revisions(self, _: etcd.RevisionsRequest) -> etcd.Result:
         # A watch from before the floor is refused later, and only if its own keys have changed.

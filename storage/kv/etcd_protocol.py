@@ -385,6 +385,8 @@ class DeadlinesResponse(_Message, tag="e.deadlines"):
     deadlines: list[int] = []
     count: int = 0
     wall_ms: int = 0
+    has_overdue: bool = False
+    """Whether reads at that revision pass over keys that are due (timers.py)."""
 
 
 class RevisionsRequest(_Message, tag="e.revisions"):

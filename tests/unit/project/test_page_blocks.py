@@ -31,6 +31,7 @@ COMMANDS = "recipes/test_page_commands.py::"
 TOOLS = "operating/test_page_commands.py::"
 GUIDE = "recipes/test_guide.py::"
 HOSTED = "recipes/test_hosted.py::"
+EXPIRY = "unit/quorate/replicated/test_expiry.py::"
 RECIPES = "recipes/test_recipes.py::"
 INSTALL = "package/test_installers.py::test_the_install_line_of_a_page_brings_the_modules_it_needs"
 README = "cluster/test_readme.py::test_three_servers_a_killed_leader_and_the_store"
@@ -126,6 +127,11 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Running a server with your application": [
             "recipes/test_run.py::test_gunicorn_scales_and_reloads_with_one_closed_server"
         ],
+    },
+    "docs/expiry.md": {
+        "Rows that expire": [EXPIRY + "test_the_manuals_login_lasts_an_hour_from_its_renewal"],
+        "A rate limit": [EXPIRY + "test_the_manuals_rate_limit_begins_anew_after_its_minute"],
+        "An idempotency key": [EXPIRY + "test_the_manuals_idempotency_key_pays_once_a_day"],
     },
     "docs/kubernetes.md": {
         "Setting it up": [

@@ -6,14 +6,16 @@ one's place unless it raises. Sessions stay as they are, so no command from befo
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from itertools import chain, zip_longest
 from typing import Protocol
 
 from storage.backup.staging import DEADLINES_LEVEL, STAGING_LEVEL, Begin, Staging, Upload, decode_step
 from storage.envelope import MALFORMED, RAW, RESTORE, SESSION
 from storage.errors import BadSnapshotError
+from storage.kv.history import History
+from storage.kv.keyspace import Keyspace
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine, sound_chunk
 from storage.state_machine import StateMachine, depends_on_machine, frozen_view, snapshot_of
@@ -90,7 +92,8 @@ class RestorableMachine(StagingMachine):
 
     def backup(self) -> Iterable[bytes]:
         """The program's state as of now, without sessions."""
-        return map(sound_chunk, snapshot_of(self.inner))
+        with _in_earlier_format(self.inner.keyspace) if isinstance(self.inner, KeyValueStore) else nullcontext():
+            return map(sound_chunk, snapshot_of(self.inner))
 
     def is_empty(self) -> bool:
         """Whether the state has the snapshot of a new instance."""
@@ -165,6 +168,21 @@ class RestorableMachine(StagingMachine):
         self.is_used = False  # so that a reused instance is reported as changed again
         self._note_use()
         return instance
+
+
+@contextmanager
+def _in_earlier_format(keys: Keyspace) -> Iterator[None]:
+    """Have a store without deadlines and indexes write a snapshot that 0.3.0 reads.
+
+    It lacks the wall time and the history, which may have expired keys. A restore drops both anyway.
+    """
+    kept = keys.wall_ms, keys.history, keys.loaded_bytes
+    if keys.wall_ms and not (keys.records.timed_count or keys.indexes.rows()):
+        keys.wall_ms, keys.history, keys.loaded_bytes = 0, History(keys.revision), keys.size
+    try:
+        yield
+    finally:
+        keys.wall_ms, keys.history, keys.loaded_bytes = kept
 
 
 def _load(instance: StateMachine, upload: Upload) -> StateMachine | str:

@@ -64,7 +64,7 @@ class EtcdKv:
         """The result of a query."""
         if not self.keys.has_versions:
             return etcd.Refusal(*etcd.LEVEL_TOO_LOW)
-        if not self.keys.revision:
+        if not self.keys.revision and not isinstance(query, etcd.DeadlinesRequest):
             return etcd.Refusal(*etcd.NOT_BEGUN)
         if isinstance(query, etcd.TxnRequest) and not etcd.is_read_only(query):
             return etcd.Refusal(etcd.INVALID_ARGUMENT, "quorate: a transaction that writes is no query")

@@ -90,7 +90,7 @@ def test_a_restore_brings_the_backups_deadlines_and_no_others(cluster, tmp_path)
     assert deadlines(server) == ends
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_tenants_restore_in_batches_keeps_deadlines(cluster, tmp_path):
     cluster.key = key = tmp_path / "cluster.key"
     tenant, file = str(tmp_path / "tenant.key"), tmp_path / "b"
@@ -207,3 +207,24 @@ def test_the_previous_release_refuses_deadlines_and_takes_all_else(cluster, earl
         site.log_in(None)
         site.replace()
     assert server.get("replicated/site/default/logins/ann") == b"2"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("earlier", [PREVIOUS], indirect=True)
+def test_the_previous_release_restores_a_stores_state_only_without_deadlines(cluster, earlier, tmp_path):
+    (tmp_path / "own.py").write_text("from storage.kv.store import KeyValueStore\n\nclass Own(KeyValueStore): ...\n")
+    app, file = ("--app", f"{tmp_path / 'own.py'}:Own"), str(tmp_path / "b")
+    new, old = cluster.add(), cluster.add()
+    for server, program in (new, new.program), (old, earlier):
+        server.program, server.options = program, app
+        server.start()
+        cluster.agree([server])
+    put(new, lasts=HOUR_MS)
+    assert new.cli("backup", "--state", file).code == 0
+    assert run("restore", file, "--replace", "--force", "--address", old.address).code == 1
+
+    put(new, lasts=0)
+    assert new.cli("backup", "--state", file).code == 0
+    assert run("restore", file, "--replace", "--force", "--address", old.address, program=earlier).code == 0
+    assert old.get("k/lasts") == b"v"
+    assert new.cli("kv", "get", "k/lasts", "--revision", "1").code == 0, "the backup has left the history alone"

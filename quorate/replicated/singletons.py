@@ -115,7 +115,7 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
         It returns False if the lock is still held after `timeout_s`.  A coroutine is cancelled instead, and needs none.
         """
         fence = _own_fence("wait_until_lost")
-        if timeout_s is not None and (not isinstance(timeout_s, int | float) or not timeout_s >= 0):
+        if timeout_s is not None and not timeout_s >= 0:
             raise ValueError(f"timeout_s is a number of seconds, 0 or more, or None, not {timeout_s!r:.80}")
         if asyncio._get_running_loop() is not None and hub_of_caller() is None:
             raise RuntimeError(

@@ -397,7 +397,7 @@ class Transaction:
             self.pending.claims = [*self.pending.claims, self.claim]
         for overlay in self.pending.overlays.values():
             overlay.add_writes(self.writes)
-        if self.expiries:
+        if self.expiries and self.writes:  # a method that has raised keeps no writes
             self.pending.expiries.update(self.expiries)
         if self.guesses and self.guesses.shown:
             self.pending.absent.update(key for key in self.guesses.shown if isinstance(key, str))

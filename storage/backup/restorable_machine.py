@@ -92,7 +92,7 @@ class RestorableMachine(StagingMachine):
 
     def backup(self) -> Iterable[bytes]:
         """The program's state as of now, without sessions."""
-        with _in_earlier_format(self.inner.keyspace) if isinstance(self.inner, KeyValueStore) else nullcontext():
+        with nullcontext() if self.any_store is None else _in_earlier_format(self.any_store.keyspace):
             return map(sound_chunk, snapshot_of(self.inner))
 
     def is_empty(self) -> bool:

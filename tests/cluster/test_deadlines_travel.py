@@ -211,9 +211,10 @@ def test_the_previous_release_refuses_deadlines_and_takes_all_else(cluster, earl
 
 @pytest.mark.long
 @pytest.mark.parametrize("earlier", [PREVIOUS], indirect=True)
-def test_the_previous_release_restores_a_stores_state_only_without_deadlines(cluster, earlier, tmp_path):
+def test_the_previous_release_restores_a_stores_state_only_without_deadlines(cluster, earlier, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
     (tmp_path / "own.py").write_text("from storage.kv.store import KeyValueStore\n\nclass Own(KeyValueStore): ...\n")
-    app, file = ("--app", f"{tmp_path / 'own.py'}:Own"), str(tmp_path / "b")
+    app, file = ("--app", "own:Own"), str(tmp_path / "b")
     new, old = cluster.add(), cluster.add()
     for server, program in (new, new.program), (old, earlier):
         server.program, server.options = program, app

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import starmap
 from types import SimpleNamespace
 
 import pytest
@@ -29,7 +30,7 @@ def test_batches_are_commands_that_the_store_takes(force: bool) -> None:
     pairs: list[Pair] = [(f"k{number:04}", b"v") for number in range(300)]
     pairs += [(f"{number:03}" + "ä" * 1_000, bytes(100_000)) for number in range(10)]
     pairs += [("z" * KEY_BYTES_MAX, bytes(VALUE_BYTES_MAX))]
-    batches = list(restore_batches._batches(pairs))
+    batches = [[row[:2] for row in rows] for rows in restore_batches._batches(starmap(restore_batches._Row, pairs))]
 
     assert [pair for batch in batches for pair in batch] == pairs
     assert max(map(len, batches)) == TXN_OPS_MAX

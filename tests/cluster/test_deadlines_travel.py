@@ -7,7 +7,7 @@ from io import BytesIO
 import pytest
 
 from actors.etcd.store_client import result_of
-from quorate import Refused, Replicated, SyncClient, Table, command
+from quorate import Queue, Refused, Replicated, SyncClient, Table, command, query
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.kv.commit_protocol import TimedCommit
 from storage.kv.etcd_protocol import DeadlinesRequest
@@ -24,9 +24,22 @@ HOUR_MS = 3_600_000
 
 
 class Site(Replicated, name="site"):
-    """Logins."""
+    """Logins and mail."""
 
     logins: Table[str, int]
+    outbox: Queue[str]
+
+    @command
+    def post(self, mail: str, delay_s: float) -> None:
+        self.outbox.append(mail, delay_s=delay_s)
+
+    @command
+    def take(self) -> None:
+        self.outbox.popleft()
+
+    @query
+    def ready(self) -> list[str]:
+        return list(self.outbox)
 
     @command
     def log_in(self, ttl_s: float | None) -> None:
@@ -203,6 +216,8 @@ def test_the_previous_release_refuses_deadlines_and_takes_all_else(cluster, earl
         with pytest.raises(Refused, match="needs a cluster of level 4"):
             site.log_in(60)
         assert not server.state()
+        with pytest.raises(Refused, match="level 4"):
+            site.post("mail", 60)
         site.log_in(None)
         site.log_in(None)
         site.replace()
@@ -229,3 +244,30 @@ def test_the_previous_release_restores_a_stores_state_only_without_deadlines(clu
     assert run("restore", file, "--replace", "--force", "--address", old.address, program=earlier).code == 0
     assert old.get("k/lasts") == b"v"
     assert new.cli("kv", "get", "k/lasts", "--revision", "1").code == 0, "the backup has left the history alone"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("app", [(), ("--app", "tests.cluster.fakes:Shop")], ids=["at once", "in batches"])
+def test_an_item_that_fell_due_in_the_backup_is_ready_after_the_restore(cluster, tmp_path, app):
+    server, file = cluster.add(*app), str(tmp_path / "b")
+    server.start()
+    cluster.agree()
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+        site = Site.on(client)
+        site.post("later", 3600)
+        site.post("soon", 4)
+        assert server.cli("backup", file).code == 0
+        wait_until("it is due", site.ready)
+        site.take()
+        assert server.cli("restore", file, "--replace").code == 0
+        assert wait_until("it is due again", site.ready) == ["soon"]
+    assert sum(map(bool, deadlines(server).values())) == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("earlier", [PREVIOUS], indirect=True)
+def test_the_previous_release_makes_no_backup_without_the_deadlines(cluster, earlier, tmp_path):
+    server, file = cluster.form(1).leader(), tmp_path / "b"
+    put(server, lasts=HOUR_MS)
+    assert run("backup", str(file), "--address", server.address, program=earlier).code == 1
+    assert not file.exists()

@@ -207,7 +207,8 @@ class Conduct:
         if not reply.success:
             counter = self._core.leader.progress[source]
             resent_at, counted_by = self._books.resent_at.get(source, (0, counter))
-            if reply.sequence <= sequence and (counted_by is not counter or resent_at < reply.sequence):
+            # A peer that was added again is counted from 1. An answer to an append of an earlier term has 0.
+            if (resent_at if counted_by is counter else 0) < reply.sequence <= sequence:
                 self._books.resent_at[source] = sequence, counter
             elif after.peer[1] < following:
                 self._breach(Invariant.REPLICATION, f"sends {source} a gap a second time, from {after.peer[1]}")

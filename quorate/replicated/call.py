@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from quorate.errors import Conflict, LeaseLost
 from quorate.replicated.guesses import Trail
-from quorate.replicated.prefetch import Habits, Opening
+from quorate.replicated.prefetch import Habits, Opening, OpeningLookup
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending, Restart, Transaction
+from storage.kv.commit_protocol import PageRequest
 from storage.kv.protocol import shown
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown
 from transport.util.interrupts import is_from_signal, is_thrown_in
@@ -130,7 +131,7 @@ class Call:
     span: Span | None = None
     contested = ""
     """A key over which it lost, if that is known."""
-    _foreseen: tuple[Opening, str] | None = None
+    _foreseen: tuple[Opening | OpeningLookup, str | PageRequest] | None = None
 
     def __init__(
         self, method: Callable[[Transaction], Any], guard: Guard | None, timeout_s: float, clock: Clock
@@ -181,6 +182,15 @@ class Call:
         # A run that reads several rows of the table has to show which.
         if opening is None or not opening.holds or opening.keys in method.habits.scattered:
             return False
+        if isinstance(opening, OpeningLookup):
+            found = opening.page(method.scope, method.arguments)
+            # A call that has not run cannot be sent off to wait for a build.
+            if found is None or snapshot.knows(found[1]) or found[0].key in snapshot.unready:
+                return False
+            snapshot.indexes[found[0].key] = found[0]
+            snapshot.missed.append(found[1])
+            self._foreseen = opening, found[1]
+            return True
         key = opening.key(method.scope, method.arguments)
         if key is None or snapshot.knows(key) or key in pending.writes:
             return False
@@ -222,7 +232,7 @@ class Call:
             self.running_s += perf_counter() - began
         if len(snapshot.missed) != misses:
             return self.trail.stop(transaction)
-        if self._foreseen and self._foreseen[1] not in transaction.read and not transaction.saw_pending:
+        if self._foreseen and not (self._has_read_foreseen(snapshot) or transaction.saw_pending):
             self._foreseen[0].holds &= self.error is not None  # A bad argument says nothing about other calls.
         return self.trail.confirm(transaction, self.value, self.error)
 
@@ -236,6 +246,13 @@ class Call:
             transaction.held = guard.key  # saves a fetch
         elif not transaction.count(guard.key, guard.key + "\0"):
             raise LeaseLost(CLAIM_LOST)
+
+    def _has_read_foreseen(self, snapshot: Snapshot) -> bool:
+        assert self._foreseen
+        question = self._foreseen[1]
+        if isinstance(question, str):
+            return question in self.transaction.read
+        return question in snapshot.used or bool(snapshot.unready)
 
     def end(self, revision: int = 0, error: BaseException | Leave | None = None) -> None:
         """Hand the latest run, or this error instead, to the caller. The first ending counts."""

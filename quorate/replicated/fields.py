@@ -91,7 +91,7 @@ class IndexedField(ContainerField):
         rows = get_args(annotation)[1]
         # A generic base leaves the check to the class that names the type.
         declared = {} if isinstance(rows, TypeVar) else indexes
-        self._layouts = [IndexLayout(rows, names, label, is_unique=is_unique) for names, is_unique in declared.items()]
+        self._layouts = {names: IndexLayout(rows, names, label, is_unique=one) for names, one in declared.items()}
         if len(indexes) > INDEXES_MAX:
             raise TypeError(f"{label} has {len(indexes)} indexes, and a table may have {INDEXES_MAX}")
 

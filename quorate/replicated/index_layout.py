@@ -78,6 +78,11 @@ class IndexLayout:
         except ValueError as error:
             raise TypeError(f"{self.label}: {error}") from None
         self.has_time = any(one.kind is _DATETIME for one in self._attributes)
+        self.is_checked = is_unique or self.has_time
+        """Whether a write may be refused for it."""
+        _, kind, (self._place, _, _) = self._attributes[0]
+        self._plain_kind = kind if len(names) == 1 and kind in (str, int) and isinstance(self._place, str) else None
+        """The class of the values that need no conversion."""
         self.values_of: Callable[[Any], Any] = attrgetter(*names)
         """A record's value in this index: that of its attribute, or a tuple for several."""
         if isinstance(records[0], described.TypedDictType):
@@ -85,7 +90,9 @@ class IndexLayout:
 
     def counts_as_unique(self, value: Any) -> bool:
         """Whether only one row may have this value. As in SQL, any number may have None."""
-        return all(part is not None and part is not msgspec.UNSET for part in self.parts(value))
+        if len(self.names) == 1:
+            return value is not None and value is not msgspec.UNSET
+        return all(part is not None and part is not msgspec.UNSET for part in value)
 
     def parts(self, value: Any, *, may_be_short: bool = False) -> tuple[Any, ...]:
         """The values of the attributes in a value of the index."""
@@ -99,6 +106,8 @@ class IndexLayout:
 
     def entry(self, value: Any) -> str:
         """The text that the entries of the rows with this value begin with."""
+        if type(value) is self._plain_kind and (entry := self.definition.entry_of_tree({self._place: value})):
+            return entry
         return self._text(self.parts(value))
 
     def bound(self, value: Any) -> str:

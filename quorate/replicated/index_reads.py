@@ -9,17 +9,18 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import lru_cache
 from heapq import merge
 from typing import TYPE_CHECKING, Final
 
-from storage.kv.commit_protocol import ROWS_READ_MAX, Range, Write
+from storage.kv.commit_protocol import ROWS_READ_MAX, Range, Rows, Write
 from storage.kv.index_entries import Definition
 
 if TYPE_CHECKING:
     from quorate.replicated.transaction import Transaction
 
-_HOLDERS_PAGE: Final = 32
-"""As the first page of a `find`, so that one answer serves both."""
+FIRST_PAGE_ROWS: Final = 32
+"""Of every lookup without a limit, so that one answer serves a `find` and the check of a unique value."""
 
 
 @dataclass(frozen=True, eq=False, slots=True)
@@ -33,7 +34,7 @@ class StoredIndex:
     def span(self, text: str = "") -> Range:
         """The places whose entries begin with the text of whole parts."""
         start = f"{self.key}/{text}"
-        return start, start[:-1] + chr(ord(start[-1]) + 1)
+        return start, start[:-1] + ("$" if text else "0")  # These follow "#" and "/".
 
     def place(self, key: str, entry: str | None) -> str | None:
         """Where a row with this entry is."""
@@ -48,8 +49,16 @@ class StoredIndex:
         return self.table + place[len(self.key) + 1 :].split("#", len(self.definition.parts))[-1]
 
 
+@lru_cache(maxsize=4_096)
+def stored_index(definition: Definition, table: str) -> StoredIndex:
+    """The index of the table with this prefix."""
+    return StoredIndex(table, definition, definition.key(table))
+
+
 class Overlay:
     """Where rows are in an index that the store does not have in this form."""
+
+    __slots__ = ("_index", "_sorted", "places")
 
     def __init__(self, index: StoredIndex) -> None:
         self._index = index
@@ -73,15 +82,23 @@ class Overlay:
 
     def between(self, start: str, end: str, *, reverse: bool = False) -> list[tuple[str, str]]:
         """The places in a range, each with its row's key."""
-        found = self._sorted[bisect_left(self._sorted, (start,)) : bisect_left(self._sorted, (end,))]
+        first = bisect_left(self._sorted, (start,))
+        if first == len(self._sorted) or self._sorted[first][0] >= end:
+            return []
+        found = self._sorted[first : bisect_left(self._sorted, (end,), first)]
         return found[::-1] if reverse else found
 
 
 class IndexReads:
-    """Shows an index as it is after the earlier calls of the batch, and without the run's own writes."""
+    """Shows an index as it is after the earlier calls of the batch, and without the run's own writes.
 
-    def __init__(self, run: Transaction, index: StoredIndex) -> None:
-        self._run, self.index = run, index
+    Its methods are given the run: a reference to that would leave each call to the garbage collector.
+    """
+
+    __slots__ = ("_guessed", "_whole", "index", "spans")
+
+    def __init__(self, index: StoredIndex) -> None:
+        self.index = index
         self.spans: list[tuple[str, str, int]] = []
         """The ranges of places that it has read, each with the number of stored rows."""
         self._guessed: set[Range] = set()
@@ -89,18 +106,27 @@ class IndexReads:
         self._whole: list[tuple[str, str, bytes]] | None = None
         """The whole index, if the run has had to make it from the table."""
 
-    def rows(self, span: Range, *, reverse: bool = False, wanted: int = 0) -> Iterator[tuple[str, str, bytes]]:
+    def rows(
+        self, run: Transaction, span: Range, *, reverse: bool = False, wanted: int = 0
+    ) -> Iterator[tuple[str, str, bytes]]:
         """The place, key and value of each row in a range. Only the part that is consumed counts as read."""
-        return self._with_pending(self._stored(span, wanted, reverse=reverse), span, reverse=reverse)
+        return self._with_pending(run, self._stored(run, span, wanted, reverse=reverse), span, reverse=reverse)
 
-    def holders(self, entry: str) -> Iterator[tuple[str, str, bytes]]:
+    def few(self, run: Transaction, span: Range, page: Rows) -> list[tuple[str, bytes]]:
+        """Count a whole range as read, of which this page has all; returns the keys and values of its rows."""
+        rows = [(self.index.row_key(place), value) for place, value in page[0]]
+        self.spans.append((*span, len(rows)))
+        run.scanned.update(dict(rows))
+        run.note_found(rows)
+        return rows
+
+    def holders(self, run: Transaction, span: Range) -> Iterator[tuple[str, str, bytes]]:
         """The rows with an entry that a write needs to be free. Where that costs a fetch, it is guessed."""
-        span, guesses = self.index.span(entry), self._run.guesses
-        question = (*span, False, _HOLDERS_PAGE)
+        guesses, question = run.guesses, (*span, False, FIRST_PAGE_ROWS)
         if guesses is None or self._whole is not None or not guesses.takes_as_free(self.index, question):
-            return self.rows(span)
+            return self.rows(run, span)
         self._guessed.add(span)
-        return self._with_pending((), span, reverse=False)
+        return self._with_pending(run, (), span, reverse=False)
 
     def validated(self) -> list[tuple[str, str, int]]:
         """What a commit has to find."""
@@ -109,8 +135,6 @@ class IndexReads:
     def forget_guesses(self) -> None:
         """The method begins again."""
         self._guessed.clear()
-        if self._run.guesses:
-            self._run.guesses.forget_free()
 
     def would_show(self, key: str, value: bytes | None) -> bool:
         """Whether a row with this value is in a range that it has read."""
@@ -120,9 +144,9 @@ class IndexReads:
         return place is not None and any(start <= place < end for start, end, _ in self.spans)
 
     def _with_pending(
-        self, stored: Iterable[tuple[str, str, bytes]], span: Range, *, reverse: bool
+        self, run: Transaction, stored: Iterable[tuple[str, str, bytes]], span: Range, *, reverse: bool
     ) -> Iterator[tuple[str, str, bytes]]:
-        pending = self._run.pending
+        pending = run.pending
         if not pending.writes:
             return iter(stored)
         if (overlay := pending.overlays.get(self.index.key)) is None:
@@ -130,26 +154,28 @@ class IndexReads:
             pending.overlays = {**pending.overlays, self.index.key: overlay}
             overlay.add_writes(pending.writes)
         moved = overlay.between(*span, reverse=reverse)
-        self._run.saw_pending |= bool(moved)
+        if not moved:
+            return self._not_written(run, stored) if stored else iter(())
+        run.saw_pending = True
         written = [(place, key, value) for place, key in moved if isinstance(value := pending.writes[key], bytes)]
-        return iter(merge(self._not_written(stored), written, reverse=reverse))
+        return iter(merge(self._not_written(run, stored), written, reverse=reverse))
 
-    def _not_written(self, stored: Iterable[tuple[str, str, bytes]]) -> Iterator[tuple[str, str, bytes]]:
+    def _not_written(
+        self, run: Transaction, stored: Iterable[tuple[str, str, bytes]]
+    ) -> Iterator[tuple[str, str, bytes]]:
         for row in stored:
-            if row[1] in self._run.pending.writes:
-                self._run.saw_pending = True
+            if row[1] in run.pending.writes:
+                run.saw_pending = True
             else:
                 yield row
 
-    def _stored(self, span: Range, wanted: int, *, reverse: bool) -> Iterator[tuple[str, str, bytes]]:
+    def _stored(self, run: Transaction, span: Range, wanted: int, *, reverse: bool) -> Iterator[tuple[str, str, bytes]]:
         (start, end), at, count, rest = span, len(self.spans), 0, span
-        scanned = self._run.scanned
+        scanned = run.scanned
         self.spans.append((start, start, 0))
-        for page in (
-            self._run.lookup_pages(self.index, span, wanted, reverse=reverse) if self._whole is None else [None]
-        ):
+        for page in run.lookup_pages(self.index, span, wanted, reverse=reverse) if self._whole is None else [None]:
             if page is None:
-                yield from self._from_table(*rest)[:: -1 if reverse else 1]
+                yield from self._from_table(run, *rest)[:: -1 if reverse else 1]
                 return
             for row in page:
                 count += 1
@@ -161,12 +187,12 @@ class IndexReads:
                 yield row
         self.spans[at] = start, end, count
 
-    def _from_table(self, start: str, end: str) -> list[tuple[str, str, bytes]]:
+    def _from_table(self, run: Transaction, start: str, end: str) -> list[tuple[str, str, bytes]]:
         """A range, from a scan. A small table is kept for further lookups; a large one may not fit into memory."""
         index, rows = self.index, self._whole
         if rows is None:
             rows, is_whole = [], True
-            for key, value in self._run.stored_rows(index.table):
+            for key, value in run.stored_rows(index.table):
                 if (place := index.place(key, index.entry(value))) and (is_whole or start <= place < end):
                     rows.append((place, key, value))
                 is_whole &= len(rows) <= ROWS_READ_MAX

@@ -7,15 +7,15 @@ what the store has (index_reads.py). An assignment checks its own row's uniquene
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import lru_cache
 from heapq import merge
-from itertools import groupby, islice
-from typing import Any, Generic, TypeVar
+from itertools import chain, groupby, islice
+from operator import itemgetter
+from typing import Any, Generic, TypeAlias, TypeVar
 
 from quorate.errors import Duplicate
 from quorate.replicated.containers import Container, Table
 from quorate.replicated.index_layout import IndexLayout
-from quorate.replicated.index_reads import Overlay, StoredIndex
+from quorate.replicated.index_reads import Overlay, stored_index
 from quorate.replicated.layout import KeyCodec
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transaction import prefix_end
@@ -25,21 +25,23 @@ from storage.kv.commit_protocol import Range
 K = TypeVar("K")
 V = TypeVar("V")
 
-
-@lru_cache(maxsize=4_096)
-def _stored(layout: IndexLayout, table: str) -> StoredIndex:
-    return StoredIndex(table, layout.definition, layout.definition.key(table))
+_Claim: TypeAlias = tuple[str, Any, str | None, bool]
+"""A row's key, its value and entry in an index, and whether no other row has had that entry."""
 
 
 class RunIndex:
     """One index in one run."""
 
+    __slots__ = ("_codec", "_keys", "_own", "_rows", "_rows_seen", "_settled", "_values", "layout", "stored")
+
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
-        self.layout, self.stored = layout, _stored(layout, table)
+        self.layout, self.stored = layout, stored_index(layout.definition, table)
         self._rows, self._keys, self._codec = rows, keys, codec
         self._own = Overlay(self.stored)
         self._values: dict[str, Any] = {}
         """For each of the table's rows that the run holds, the value by which it is in `_own`."""
+        self._settled: set[str] = set()
+        """The rows that were alone with their values when they were assigned. A rival that comes later is checked."""
         self._rows_seen = 0
 
     def items(self, span: Range, *, reverse: bool, wanted: int) -> Iterator[tuple[Any, Any]]:
@@ -50,7 +52,7 @@ class RunIndex:
             self._follow_rows()
         held, run = {*self._values}, rows.reader()
         own = [(place, key, b"") for place, key in self._own.between(*span, reverse=reverse)]
-        stored = run.reads_of(self.stored).rows(span, reverse=reverse, wanted=wanted and wanted + len(held))
+        stored = run.reads_of(self.stored).rows(run, span, reverse=reverse, wanted=wanted and wanted + len(held))
         others = (row for row in stored if row[1] not in held)
         for _, key, raw in merge(others, own, reverse=reverse) if own else others:
             if rows.is_command and (rows.holds(key) or key in run.writes):
@@ -60,64 +62,84 @@ class RunIndex:
             yield self._keys.decode(key, len(table)), rows.found(key, self._codec, raw)
             rows.reader()
 
-    def check(self, records: dict[str, Any]) -> None:
+    def find_few(self, span: Range) -> list[tuple[Any, Any]] | None:
+        """The same as `items` in far fewer steps, for a query that finds at most one row. Otherwise None."""
+        rows, skip = self._rows, len(self.stored.table)
+        if rows.is_command or (found := rows.reader().lookup_few(self.stored, span)) is None:
+            return None
+        rows.note_scan(self.stored.table, self._keys, self._codec)
+        return [(self._keys.decode(key, skip), rows.found(key, self._codec, raw)) for key, raw in found]
+
+    def check(self, records: dict[str, Any]) -> list[_Claim]:
         """Raise Duplicate if these records, at these keys, would give a row a value that another one has."""
         run, stored = self._rows.reader(), self.stored
-        claims: dict[str, list[str]] = {}
+        claims: list[_Claim] = []
+        firsts: dict[str, str] = {}
         for key, record in records.items():
             value = self._value_of(record)
-            if (entry := self._entry(value)) is not None and self.layout.counts_as_unique(value):
-                claims.setdefault(entry, []).append(key)
-        for entry, keys in claims.items():
-            for key in keys:
-                # A row that came as a duplicate stays free to change in all else.
-                if run.knows_before(key) and stored.entry(run.before(key)) == entry:
-                    continue
-                rival = next((other for other in keys if other != key), None) or self._holder(entry, records)
-                if rival and stored.entry(run.before(key)) != entry:
-                    raise self._duplicate(rival, self._value_of(records[key]))
+            entry, is_alone = self._entry(value), False
+            if entry is not None and self.layout.counts_as_unique(value):
+                first = firsts.setdefault(entry, key)
+                # Rows that came as duplicates stay free to change in all else.
+                if first != key and any(stored.entry(run.before(one)) != entry for one in (first, key)):
+                    raise self._duplicate(first, value)
+                if not run.knows_before(key) or stored.entry(run.before(key)) != entry:
+                    is_alone = self._check_others(key, value, entry, records)
+            claims.append((key, value, entry, is_alone))
+        return claims
 
-    def _holder(self, entry: str, ignored: dict[str, Any]) -> str | None:
-        """The key of a row that has an entry now."""
-        rows, run = self._rows, self._rows.reader()
-        for _, key in self._own.between(*self.stored.span(entry)):
-            if key not in ignored and self._entry(self._value(key)) == entry:
-                return key
-        for _, key, _ in run.reads_of(self.stored).holders(entry):
-            is_own = rows.holds(key) or key in run.writes
-            if key not in ignored and (not is_own or self._entry(self._value(key)) == entry):
-                return key
-        return None
+    def _check_others(self, key: str, value: Any, entry: str, ignored: dict[str, Any]) -> bool:
+        """Returns whether no row has had the entry, not even one that has moved away and may come back."""
+        rows, run, span = self._rows, self._rows.reader(), self.stored.span(entry)
+        is_alone = True
+        others = map(itemgetter(1), chain(self._own.between(*span), run.reads_of(self.stored).holders(run, span)))
+        for other in others:
+            is_alone = False
+            is_own = rows.holds(other) or other in run.writes
+            if other not in ignored and (not is_own or self._entry(self._value(other)) == entry):
+                if self.stored.entry(run.before(key)) != entry:
+                    raise self._duplicate(other, value)
+                break
+        return is_alone
 
-    def note(self, key: str) -> None:
-        """Put a row of the run where it is now."""
-        value = self._values[key] = self._value(key)
-        self._own.set(key, self._entry(value))
+    def assigned(self, claims: list[_Claim]) -> None:
+        """Note that the records which `check` has passed are in their rows."""
+        for key, value, entry, is_alone in claims:
+            self._values[key] = value
+            self._own.set(key, entry)
+            if is_alone:
+                self._settled.add(key)
+            else:
+                self._settled.discard(key)
 
     def finish(self) -> None:
         """Check the rows that the run has written, which it may have changed in place."""
-        if not (self.layout.is_unique or self.layout.has_time):
-            return
         self._follow_rows()
-        run = self._rows.reader()
-        written = [key for key, value in self._values.items() if value is not ABSENT and key in run.writes]
+        run, settled = self._rows.reader(), self._settled
+        written = [key for key, value in self._values.items() if key not in settled and key in run.writes]
         for key in written:
-            if self._own.places[key] is None:
+            if self._own.places[key] is None and self._values[key] is not ABSENT:
                 before = run.before(key)
                 if before is None or self.stored.entry(before) is not None:
                     self.layout.entry(self._values[key])  # It raises why no lookup would find the row.
-        if self.layout.is_unique:
+        if written and self.layout.is_unique:
             self.check({key: self._rows.value(key) for key in written})
+
+    def _note(self, key: str) -> None:
+        """Put a row of the run where it is now."""
+        value = self._values[key] = self._value(key)
+        self._own.set(key, self._entry(value))
+        self._settled.discard(key)
 
     def _follow_rows(self) -> None:
         values, table = self._values, self.stored.table
         for key, value in values.items():
             if (now := self._value(key)) is not value and (now != value or self.layout.has_time):
-                self.note(key)
+                self._note(key)
         for key in self._rows.keys_after(self._rows_seen):
             self._rows_seen += 1
             if key not in values and key.startswith(table):
-                self.note(key)
+                self._note(key)
 
     def _value(self, key: str) -> Any:
         return self._value_of(self._rows.value(key))
@@ -171,7 +193,13 @@ class Index(Container, Generic[K, V]):
 
     def find(self, value: object, *, reverse: bool = False, limit: int | None = None) -> Iterator[tuple[K, V]]:
         """The keys and rows that have this value, at most `limit` of them.  The result is false if there are none."""
-        return self._items(self._index.stored.span(self._index.layout.entry(value)), reverse, limit)
+        index = self._index
+        span = index.stored.span(index.layout.entry(value))
+        if limit is None and not reverse:
+            self._rows.note_lookup(value, self._key, index.layout)
+            if index.layout.is_unique and (few := index.find_few(span)) is not None:
+                return _Found(iter(few))
+        return self._items(span, reverse, limit)
 
     def range(
         self,
@@ -220,15 +248,19 @@ class Index(Container, Generic[K, V]):
 class IndexedTable(Table[K, V]):
     """The view of a table that has indexes."""
 
-    __slots__ = ("_indexes",)
+    __slots__ = ("_indexes", "_layouts")
+    _layouts: dict[tuple[str, ...], IndexLayout]
     _indexes: dict[tuple[str, ...], RunIndex]
+    """Those that the run has used, and in a command all that may refuse a write."""
 
     def by(self, *attributes: str | tuple[str, ...]) -> Index[K, V]:
         """The index on these attributes."""
         names: Any = attributes[0] if len(attributes) == 1 and isinstance(attributes[0], tuple) else attributes
-        if names not in self._indexes:
-            known = ", ".join(f"by({', '.join(map(repr, one))})" for one in self._indexes)
+        if names not in self._layouts:
+            known = ", ".join(f"by({', '.join(map(repr, one))})" for one in self._layouts)
             raise TypeError(f"{self._codec.label} has no index on {names!r:.80}; it has {known}")
+        if names not in self._indexes:
+            self._indexes[names] = RunIndex(self._rows, self._key, self._keys, self._codec, self._layouts[names])
         view: Index[K, V] = object.__new__(Index)
         view._rows, view._key, view._codec, view._index = self._rows, self._key, self._codec, self._indexes[names]
         return view
@@ -249,22 +281,25 @@ class IndexedTable(Table[K, V]):
 
     def _assign(self, records: dict[str, Any]) -> None:
         self._rows.writer(self._codec.label)
-        unique = [index for index in self._indexes.values() if index.layout.is_unique]
-        for index in unique:
-            index.check(records)
+        checked = [(index, index.check(records)) for index in self._indexes.values() if index.layout.is_unique]
         for key, value in records.items():
             self._rows.put(key, self._codec, value)
-            for index in unique:
-                index.note(key)
+        for index, claims in checked:
+            index.assigned(claims)
 
 
-def open_indexed(rows: Rows, key: str, codec: ValueCodec, keys: KeyCodec, layouts: list[IndexLayout]) -> Container:
-    """A view of the table at `key`.  All views of one run share what it knows about the indexes."""
+def open_indexed(
+    rows: Rows, key: str, codec: ValueCodec, keys: KeyCodec, layouts: dict[tuple[str, ...], IndexLayout]
+) -> Container:
+    """A view of the table at `key`.  All views of one command share what it knows about the indexes."""
     view: IndexedTable[Any, Any] = object.__new__(IndexedTable)
-    view._rows, view._key, view._codec, view._keys = rows, key, codec, keys
+    view._rows, view._key, view._codec, view._keys, view._layouts = rows, key, codec, keys, layouts
+    if not rows.is_command:
+        view._indexes = {}
+        return view
     # A run may reach one table through two classes, whose indexes differ.
     if (key, codec) not in rows.indexes:
-        made = {layout.names: RunIndex(rows, key, keys, codec, layout) for layout in layouts}
+        made = {names: RunIndex(rows, key, keys, codec, one) for names, one in layouts.items() if one.is_checked}
         rows.indexes = {**rows.indexes, (key, codec): made}
     view._indexes = rows.indexes[key, codec]
     return view

@@ -18,9 +18,12 @@ from typing import Any, Final
 from uuid import UUID
 
 from quorate.replicated.guesses import Trust
+from quorate.replicated.index_layout import IndexLayout
+from quorate.replicated.index_reads import FIRST_PAGE_ROWS, StoredIndex, stored_index
 from quorate.replicated.layout import KeyCodec
 from quorate.replicated.transaction import Transaction
 from quorate.replicated.values import ValueCodec, field_names
+from storage.kv.commit_protocol import PageRequest
 from storage.kv.keys import KEY_BYTES_MAX
 
 _KEYS_MIN: Final = 256
@@ -50,6 +53,25 @@ class Opening:
         return key if len(key) <= KEY_BYTES_MAX and key.isascii() else None
 
 
+class OpeningLookup:
+    """The same for a method that first finds rows by an argument."""
+
+    keys = None
+
+    def __init__(self, table: str, layout: IndexLayout, position: int) -> None:
+        self._table, self._layout, self._position = table, layout, position
+        self.holds = True
+
+    def page(self, scope: str, arguments: tuple[Any, ...]) -> tuple[StoredIndex, PageRequest] | None:
+        """The index and its first page for these arguments, if they are valid."""
+        try:
+            entry = self._layout.entry(arguments[self._position])
+        except (IndexError, TypeError, ValueError):
+            return None
+        index = stored_index(self._layout.definition, scope + self._table)
+        return index, (*index.span(entry), False, FIRST_PAGE_ROWS)
+
+
 class Habits:
     """What the calls of one method have shown in this process."""
 
@@ -60,7 +82,7 @@ class Habits:
         """Whether its runs must be able to tell which record has which (unknown_fields.py)."""
         self.trusts: dict[Hashable, Trust] = defaultdict(Trust)
         """For each table, and each line of code that tests for one of its keys."""
-        self.opening: Opening | None = None
+        self.opening: Opening | OpeningLookup | None = None
 
 
 class Prefetch:
@@ -105,7 +127,7 @@ class Prefetch:
     def expect_beside(self, key: Any, prefix: str, keys: KeyCodec) -> None:
         """Have the fetch of a key bring those that the method is likely to read after it."""
         run = self._run
-        if self._habits.opening is None and not (run.read or run.read_spans or run.counted):
+        if self._habits.opening is None and not (run.read or run.read_spans or run.counted or run.indexes):
             self._note_opening(key, prefix, keys)
         if keys not in self._habits.scattered:
             if not (run.read and any(read.startswith(prefix) for read in run.read)):
@@ -114,6 +136,13 @@ class Prefetch:
         limit = min(_KEYS_MIN + _GROWTH * len(run.read), _KEYS_MAX)
         lacking = filter(run.lacks, _stored(self._beside(key, prefix, keys), prefix, keys))
         self._guesses.snapshot.expect(islice(lacking, limit))
+
+    def note_lookup(self, value: Any, table: str, layout: IndexLayout) -> None:
+        """Remember a `find` that is the run's first read, if its value is an argument."""
+        run, positions = self._run, [at for at, argument in enumerate(self._arguments) if argument is value]
+        is_first = not (run.read or run.read_spans or run.counted or run.indexes)
+        if is_first and len(positions) == 1 and table.startswith(self._scope):
+            self._habits.opening = OpeningLookup(table.removeprefix(self._scope), layout, positions[0])
 
     def _note_opening(self, key: Any, prefix: str, keys: KeyCodec) -> None:
         positions = [at for at, argument in enumerate(self._arguments) if argument is key]

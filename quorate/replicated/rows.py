@@ -12,6 +12,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
 from quorate.replicated.alignment import has_objects
+from quorate.replicated.index_layout import IndexLayout
 from quorate.replicated.layout import KeyCodec
 from quorate.replicated.prefetch import Habits, Prefetch
 from quorate.replicated.transaction import Transaction
@@ -103,6 +104,11 @@ class Rows:
     def note_scan(self, prefix: str, keys: KeyCodec | None, codec: ValueCodec) -> None:
         """Note that the method loops over a table or a queue, whose rows may hold the keys that it reads next."""
         self._scanned[prefix] = keys, codec
+
+    def note_lookup(self, value: object, table: str, layout: IndexLayout) -> None:
+        """Note that the method finds rows by a value, which may be its first read and one of its arguments."""
+        if self._habits.opening is None and self._transaction.guesses:
+            self.prefetch().note_lookup(value, table, layout)
 
     def require(self, keys: list[str]) -> None:
         """Fetch together those of these rows that are not here."""
@@ -257,9 +263,11 @@ class Rows:
         return TypeError(f"{self.query} is a query and cannot change {label}; make it a @command")
 
     def _check_indexes(self) -> bool:
-        for table in self.indexes.values():
+        tables, self.indexes = self.indexes, {}  # They refer to this object.
+        for table in tables.values():
             for index in table.values():
-                index.finish()
+                if index.layout.is_checked:
+                    index.finish()
         guesses = self._transaction.guesses
         return guesses is None or guesses.check_free()
 

@@ -129,8 +129,10 @@ class Snapshot:
         """Miss all of these at once that are not known."""
         while questions := [question for question in questions if question not in self._known]:
             for question in questions:
-                for key in (question,) if isinstance(question, str) else question[:2]:
-                    if not asks_index(question):
+                if isinstance(question, str):
+                    check_key(question.removesuffix("\0"))
+                elif not asks_index(question):
+                    for key in question[:2]:
                         check_key(key.removesuffix("\0"))  # a range may begin just after the longest key
             self.missed += questions
             if self.on_miss is None:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias
 from msgspec.structs import asdict
 
 from quorate.key_value import check_key, checked_put, exception_of, refuse
-from quorate.replicated.index_reads import IndexReads, Overlay, StoredIndex
+from quorate.replicated.index_reads import FIRST_PAGE_ROWS, IndexReads, Overlay, StoredIndex
 from storage.kv.claim_protocol import Claim, Claimed
 from storage.kv.commit_protocol import (
     ROWS_READ_MAX,
@@ -118,14 +118,14 @@ class Pages:
         """Ranges of which every row is in `rows`."""
         self._size = 0
 
-    def add(self, rows: list[tuple[str, bytes]], span: Range) -> None:
-        """Keep a page, which has all rows of the span."""
+    def add(self, rows: list[tuple[str, bytes]], span: Range | None) -> None:
+        """Keep a page, which has all rows of the span if there is one."""
         if self._size > _PAGED_BYTES_MAX:
             self.rows, self._spans, self._size = {}, [], 0
         self.rows.update(rows)
         self._size += _PAGED_ROW_BYTES * len(rows) + sum(map(len, map(itemgetter(1), rows)))
         # U+FFFD may stand for any byte, so the store can sort such a key elsewhere than Python does.
-        if "\ufffd" not in span[0] + span[1]:
+        if span and "\ufffd" not in span[0] + span[1]:
             self._spans = _joined([*self._spans[-_PAGED_SPANS_MAX:], span])
 
     def get(self, key: str) -> bytes | None:
@@ -201,7 +201,7 @@ class Transaction:
         """Its lookups in an index."""
         if index.key not in self.indexes:
             self._begin_ranges()
-            self.indexes = {**self.indexes, index.key: IndexReads(self, index)}
+            self.indexes = {**self.indexes, index.key: IndexReads(index)}
         return self.indexes[index.key]
 
     def before(self, key: str) -> Write:
@@ -218,18 +218,29 @@ class Transaction:
 
     def lookup_pages(self, index: StoredIndex, span: Range, wanted: int, *, reverse: bool) -> Iterator[_Found | None]:
         """The pages of a range of stored places, with each row's key. They end with None if there is no such index."""
-        (start, end), limit = span, min(max(wanted, _FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
+        (start, end), limit = span, min(max(wanted, FIRST_PAGE_ROWS), LIST_LIMIT_MAX)
         while page := self._source.lookup(index, (start, end, reverse, limit)):
             rows = [(place, index.row_key(place), value) for place, value in page[0]]
-            if rows:
-                self.pages = self.pages or Pages()
-                self.pages.add([row[1:] for row in rows], ("", ""))
+            self.note_found([row[1:] for row in rows])
             yield rows
             if not page[1]:
                 return
             start, end = (start, rows[-1][0]) if reverse else (rows[-1][0] + "\0", end)
             limit = min(limit * _PAGE_GROWTH, FULL_PAGE_ROWS)
         yield None
+
+    def lookup_few(self, index: StoredIndex, span: Range) -> list[tuple[str, bytes]] | None:
+        """The short way to the keys and values of a range that has at most one row. None if it does not apply."""
+        page = None if self.pending.writes else self._source.lookup(index, (*span, False, FIRST_PAGE_ROWS))
+        if page is None or page[1] or len(page[0]) > 1:
+            return None
+        return self.reads_of(index).few(self, span, page)
+
+    def note_found(self, rows: list[tuple[str, bytes]]) -> None:
+        """Keep the rows that a lookup has brought, so that reading one by its key needs no fetch."""
+        if rows:
+            self.pages = self.pages or Pages()
+            self.pages.add(rows, None)
 
     def stored_rows(self, prefix: str) -> Iterator[tuple[str, bytes]]:
         """All of the source's rows with a prefix. The caller must take them all."""
@@ -389,6 +400,8 @@ class Transaction:
                 state.clear()
         for reads in self.indexes.values():
             reads.forget_guesses()
+        if self.indexes and self.guesses:
+            self.guesses.forget_free()
 
     def keep(self) -> None:
         """Add its writes to the pending ones."""

@@ -46,7 +46,9 @@ unit: $(READY)  ## Run the unit tests alone
 lint: $(READY)  ## Style and types
 	@$(RUN) -m ruff check .
 	@$(RUN) -m ruff format --check .
-	@$(RUN) -m mypy .
+	@$(RUN) -m mypy . tests/typed/program.py
+	@# The wheels have pyright and Node.js. Without this variable, it would ask PyPI for a newer release.
+	@PYRIGHT_PYTHON_IGNORE_WARNINGS=1 $(RUN) -m pyright --pythonpath $(RUN) tests/typed/program.py
 
 format: $(READY) ## Put the code into the project's format
 	@$(RUN) -m ruff format .

@@ -1,0 +1,109 @@
+"""Indexes of tables on real servers: across a restore, a kill and an upgrade, and with limited keys."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from quorate import Duplicate, Replicated, SyncClient, Table, command, query
+from tests.cluster.harness import generate
+from tests.support.cluster import Cluster
+from tests.support.command import PROGRAM
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
+
+DEFINITIONS = "replicated/site/default/~index/"
+
+
+@dataclass
+class User:
+    """A row."""
+
+    email: str
+
+
+class OldSite(Replicated, name="site"):
+    """Code without the index."""
+
+    users: Table[int, User]
+
+    @command
+    def add(self, emails: dict[int, str]) -> None:
+        """Assign rows."""
+        self.users.update({key: User(email) for key, email in emails.items()})
+
+
+class Site(OldSite, name="site"):
+    """Code with it."""
+
+    users: Table[int, User] = Table(unique=["email"])
+
+    @query
+    def ids_of(self, email: str) -> list[int]:
+        """A lookup."""
+        return [key for key, _ in self.users.by("email").find(email)]
+
+
+def test_an_index_is_added_to_a_large_table_and_outlasts_a_restore_and_a_kill(cluster: Cluster, tmp_path: Path) -> None:
+    """No commit could validate a scan of so many rows."""
+    servers = list(cluster.form().running)
+    with SyncClient(*(one.address for one in servers), timeout_s=30) as client:
+        site = Site.on(client)
+        for first in range(0, 12_000, 4_000):
+            OldSite.on(client).add({key: f"{key}@x" for key in range(first, first + 4_000)})
+        with pytest.raises(Duplicate):
+            site.add({-1: "11999@x"})
+        assert servers[0].cli("backup", str(tmp_path / "backup")).code == 0
+        site.add({7: "seven", -1: "7@x"})
+        assert site.ids_of("7@x") == [-1]
+
+        assert servers[0].cli("restore", str(tmp_path / "backup"), "--replace").code == 0
+        site.add({-2: "seven"})
+        assert (site.ids_of("7@x"), site.ids_of("seven")) == ([7], [-2])
+
+        cluster.leader().kill()
+        assert site.ids_of("seven") == [-2]
+
+
+def test_a_key_that_only_reads_finds_rows_with_and_without_the_definition(cluster: Cluster, tmp_path: Path) -> None:
+    """A key for one instance may define the index."""
+    cluster.key = generate(tmp_path / "cluster.key")
+    rights = "--client-of", str(cluster.key), "--prefix", "replicated/site/default/", "--role"
+    reads, writes = (generate(tmp_path / f"{role}.key", *rights, role) for role in ("read", "write"))
+    address = cluster.form(1).leader().address
+    with (
+        SyncClient(address, key=reads, timeout_s=30) as reader,
+        SyncClient(address, key=writes, timeout_s=30) as writer,
+    ):
+        OldSite.on(writer).add({1: "a"})
+        assert Site.on(reader).ids_of("a") == Site.on(reader).ids_of.stale("a").answer == [1]
+        assert not writer.kv.list(DEFINITIONS).items
+
+        Site.on(writer).add({2: "b"})
+        assert writer.kv.list(DEFINITIONS).items
+        assert Site.on(reader).ids_of("b") == [2]
+
+
+def test_values_are_unique_on_servers_of_0_3_0_and_after_their_upgrade(cluster: Cluster, previous) -> None:
+    """The client scans until the servers can keep the index."""
+    cluster.program = previous
+    server = cluster.form(1).leader()
+    with SyncClient(server.address, timeout_s=30) as client:
+        site = Site.on(client)
+
+        def check(key: int) -> None:
+            site.add({key: str(key)})
+            with pytest.raises(Duplicate):
+                site.add({9: "1"})
+            assert site.ids_of(str(key)) == [key]
+
+        check(1)
+        server.kill()
+        server.program = PROGRAM
+        server.start()
+        cluster.leader()
+        wait_until("the index is defined", lambda: site.ids_of("1") == [1] and client.kv.list(DEFINITIONS).items)
+        check(2)

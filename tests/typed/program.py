@@ -1,0 +1,59 @@
+"""What mypy and pyright see in a program. `make lint` runs both, and each reports an `ignore` that it does not need."""
+
+# pyright: strict, reportUnnecessaryTypeIgnoreComment=true
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import assert_type
+
+from quorate import Index, Queue, Replicated, SyncClient, Table, command, consume, query
+
+
+@dataclass
+class User:
+    """A row."""
+
+    email: str
+    plan: str
+
+
+class Site(Replicated, name="site"):
+    """Its tables keep their types, with and without indexes."""
+
+    users: Table[int, User] = Table(unique=["email"], index=["plan", ("plan", "email")])
+    visits: Table[tuple[str, int], str]
+    outbox: Queue[User]
+
+    @query
+    def right(self) -> list[str]:
+        """Keys and rows have their types."""
+        assert_type(self.users.by("email"), Index[int, User])
+        assert_type(self.users.by("plan", "email").range(prefix=("pro",)), Iterator[tuple[int, User]])
+        assert_type(self.users.by("email").duplicates(), Iterator[list[int]])
+        assert_type(self.visits.range(("ann",), ("bob", 1)), Iterator[tuple[tuple[str, int], str]])
+        return [user.email for _, user in self.users.by("plan").find("pro")]
+
+    @command
+    def wrong(self, number: int) -> None:
+        """Each line is an error."""
+        self.users[number] = "ann"  # type: ignore[assignment]
+        self.users.set("1", User("", ""), ttl_s=1)  # type: ignore[arg-type]
+        self.users.range("1")  # type: ignore[arg-type]
+        for _, user in self.users.by("email").find("ann"):
+            user.emial = ""  # type: ignore[attr-defined]
+
+    @command
+    def welcome(self, user: User) -> None:
+        """A handler."""
+        self.outbox.append(user, delay_s=1)
+
+
+def handlers(client: SyncClient) -> None:
+    """A handler takes the queue's items."""
+    site = Site.on(client)
+
+    async def send(_user: User) -> None: ...
+
+    consume(site.outbox, send)
+    consume(site.outbox, site.welcome)
+    consume(site.outbox, site.wrong)  # type: ignore[arg-type]

@@ -13,6 +13,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
+from heapq import merge
 from itertools import chain, islice, repeat, takewhile
 from operator import itemgetter
 from typing import Final, Self, TypeAlias
@@ -27,6 +28,7 @@ EXPIRY_MAX_MS: Final = 100 * 366 * 86_400_000
 """The longest time until a deadline."""
 
 _NO_DEADLINES: Final = array("Q")
+_SORTED_MAX: Final = 65_536
 _END: Final = b"\xff"
 """Above every place in an order."""
 
@@ -55,7 +57,7 @@ class RecordMap(SortedMap):
         """Build the map from records in ascending key order."""
         made = super().of_sorted(pairs)
         made._deadlines = []
-        first, second = (sorted(places) for places in made._take_new_blocks())
+        first, second = map(_in_order, made._take_new_blocks())
         made._orders = SortedMap.of_sorted(zip(first, repeat(b""))), SortedMap.of_sorted(zip(second, repeat(b"")))
         return made
 
@@ -140,11 +142,13 @@ class RecordMap(SortedMap):
         """Note the deadlines of blocks that were appended whole; returns the places for each order."""
         places: tuple[list[bytes], list[bytes]] = [], []
         for block in self._blocks[len(self._deadlines) :]:
-            self._deadlines.append(_deadlines_of(block))
-            self.timed_count += len(self._deadlines[-1])
-            for key, record in block.items() if self._deadlines[-1] else ():
-                if deadline := deadline_of(record):
-                    places[not moves(key)].append(_place(deadline, key))
+            deadlines = deadlines_in(block.values())
+            self._deadlines.append(array("Q", sorted(deadlines)) if deadlines else _NO_DEADLINES)
+            self.timed_count += len(deadlines)
+            if deadlines:
+                keys = [key for key, record in block.items() if record[0] == IS_TIMED]
+                for key, deadline in zip(keys, deadlines, strict=True):
+                    places[not moves(key)].append(deadline.to_bytes(8) + key)
         return places
 
     def _split(self, number: int, new: bytes) -> dict[bytes, bytes]:
@@ -163,6 +167,11 @@ class RecordMap(SortedMap):
 
 def _place(deadline: int, key: bytes = b"") -> bytes:
     return deadline.to_bytes(8) + key
+
+
+def _in_order(places: list[bytes]) -> Iterator[bytes]:
+    """Sorted in parts: a snapshot is loaded by a thread, and one sort of a million would stop the server's loop."""
+    return merge(*(sorted(places[first : first + _SORTED_MAX]) for first in range(0, len(places), _SORTED_MAX)))
 
 
 def _deadlines_of(block: dict[bytes, bytes]) -> array[int]:

@@ -22,7 +22,7 @@ from storage.kv.claim_protocol import WAITING_KEY
 from storage.kv.records import IS_TIMED, deadline_of, deadlines_in
 from storage.kv.sorted_map import SortedMap
 
-EXPIRED_KEYS_MAX = 512
+EXPIRED_KEYS_MAX = 256
 """How many overdue keys one entry of the log removes: the commands of that entry wait for it."""
 EXPIRY_MAX_MS: Final = 100 * 366 * 86_400_000
 """The longest time until a deadline."""

@@ -75,7 +75,7 @@ class Cluster:
         self._answer(leader, lambda number: Propose([(number, RAW + encode(commit))]))
         self.until(lambda: self.holds(leader, keys[0]))
 
-    def shows(self, process: GuardedProcess, key: str, how: int = LINEARIZABLE) -> bool:
+    def shows(self, process: GuardedProcess, key: str, how: str = LINEARIZABLE) -> bool:
         """Whether a read that begins now finds the key. A refused one is asked again."""
         code, answer = self._answer(process, lambda number: Read([(number, RAW + get(key), how)]))
         if how == ATTESTED:
@@ -85,7 +85,8 @@ class Cluster:
         return isinstance(decode_result(answer), Found)
 
     def _answer(self, process: GuardedProcess, message: Callable[[int], Propose | Read]) -> tuple[str, bytes]:
-        number, heard = next(self._keys), []
+        number = next(self._keys)
+        heard: list[tuple[str, bytes]] = []
         applier = process.server.applier
         take = applier.take_answers
 
@@ -117,7 +118,7 @@ def running(seed: int) -> Iterator[Cluster]:
             yield cluster
 
 
-def after_an_outage(cluster: Cluster, how: int) -> bool:
+def after_an_outage(cluster: Cluster, how: str) -> bool:
     """All servers were down at the deadline."""
     cluster.set(500, "login")
     for process in cluster.all:
@@ -129,7 +130,7 @@ def after_an_outage(cluster: Cluster, how: int) -> bool:
     return cluster.shows(next(one for one in cluster.all if one.leads), "login", how)
 
 
-def after_a_pause(cluster: Cluster, how: int) -> bool:
+def after_a_pause(cluster: Cluster, how: str) -> bool:
     """The leader stood still at the deadline, and leads on."""
     cluster.set(50, "login")
     leader = cluster.leader
@@ -139,7 +140,7 @@ def after_a_pause(cluster: Cluster, how: int) -> bool:
     return cluster.shows(leader, "login", how)
 
 
-def at_a_follower(cluster: Cluster, how: int) -> bool:
+def at_a_follower(cluster: Cluster, how: str) -> bool:
     """The deadline passes just as a follower is asked."""
     cluster.set(HOUR_MS, "login")
     cluster.run(0.1)
@@ -148,7 +149,7 @@ def at_a_follower(cluster: Cluster, how: int) -> bool:
     return cluster.shows(cluster.follower, "login", how)
 
 
-def in_a_mass_expiry(cluster: Cluster, how: int) -> bool:
+def in_a_mass_expiry(cluster: Cluster, how: str) -> bool:
     """The key is the last of many that are due."""
     cluster.set(HOUR_MS, *(f"k{number}" for number in range(40)), "login")
     cluster.errors_ms[cluster.leader.id] = HOUR_MS
@@ -164,7 +165,7 @@ STORIES = after_an_outage, after_a_pause, at_a_follower, in_a_mass_expiry
 
 @pytest.mark.parametrize("how", [LINEARIZABLE, ATTESTED])
 @pytest.mark.parametrize("story", STORIES)
-def test_no_read_shows_an_overdue_key(story: Callable[[Cluster, int], bool], how: int) -> None:
+def test_no_read_shows_an_overdue_key(story: Callable[[Cluster, str], bool], how: str) -> None:
     """And the replicas stay equal."""
     with running(1) as cluster:
         assert not story(cluster, how)
@@ -173,7 +174,7 @@ def test_no_read_shows_an_overdue_key(story: Callable[[Cluster, int], bool], how
 
 
 @pytest.mark.parametrize("story", STORIES)
-def test_a_leader_that_ignores_deadlines_at_reads_is_found_out(story: Callable[[Cluster, int], bool]) -> None:
+def test_a_leader_that_ignores_deadlines_at_reads_is_found_out(story: Callable[[Cluster, str], bool]) -> None:
     """So the stories can fail."""
     with mock.patch.object(WallClock, "read_index", lambda _, commit, __: commit), running(1) as cluster:
         assert story(cluster, LINEARIZABLE)

@@ -57,7 +57,7 @@ def check_size(data: bytes) -> None:
 
 
 def encode_commands(commands: Sequence[bytes], time_ms: int = 0, wall_ms: int = 0) -> bytes:
-    """Pack a batch of commands into one entry, with the log's time (turn.py) and any wall time (wall_clock.py)."""
+    """Pack a batch of commands into one entry, with the log's time (actors/raft/turn.py) and any wall time."""
     if wall_ms:
         return _STAMPED + (time_ms << 8 * _TIME_BYTES | wall_ms).to_bytes(2 * _TIME_BYTES, "big") + _encode(commands)
     return _COMMANDS + time_ms.to_bytes(_TIME_BYTES, "big") + _encode(commands)

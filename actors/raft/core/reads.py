@@ -15,7 +15,8 @@ actor answers it from the state machine once that index is applied. Rules:
    that follower and the leader are a majority of the voters, the request needs no round.
 7. A local read gets no index: a commit validates it, by revisions. That cannot tell a wrong value from the right one,
    so only a copy that nothing speaks against serves such reads. A copy that is far behind would only lose commits.
-8. A read whose round is answered is held while the state may show a key that was due when it came (../wall_clock.py).
+8. A read whose round is answered is held while the state may show a key that was due when it came
+   (actors/raft/wall_clock.py).
 """
 
 from collections.abc import Callable

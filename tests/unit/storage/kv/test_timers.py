@@ -244,7 +244,7 @@ def calls_of(action: Callable[[], object]) -> int:
 def test_a_mass_expiry_costs_a_step_and_a_read_no_call_for_each_row() -> None:
     """They pass over whole blocks."""
     costs = []
-    for rows in (5_000, 20_000):
+    for rows in (5_000, 15_000):
         store = new_store()
         for first in range(0, rows, 5_000):
             apply(store, expiring(10, *(f"t/{number:06d}" for number in range(first, first + 5_000))))

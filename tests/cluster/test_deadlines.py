@@ -39,3 +39,24 @@ def test_an_outage_counts_towards_a_deadline(cluster: Cluster) -> None:
     expire(leader, {"short": 100})
     for server in cluster.servers:
         server.wait_status("the keys to go", lambda status: status["store_keys"] == 1)
+
+
+@pytest.mark.long
+def test_deadlines_wait_for_the_last_server_of_0_3_0(cluster: Cluster, previous: tuple[str, str]) -> None:
+    """Until then it can apply every entry of a newer leader."""
+    new, _, old = cluster.add(), cluster.add(), cluster.add()
+    current, old.program = old.program, previous
+    for server in cluster.servers:
+        server.start()
+    cluster.agree()
+    assert cluster.leader() is not old
+    expire(new, {"refused": 3_600_000})
+    new.put("kept", "1")
+    assert (old.get("kept"), old.get("refused")) == (b"1", None)
+    old.stop()
+    old.program = current
+    old.start()
+    cluster.leader().wait_status("level 4", lambda status: status["level"] >= 4)
+    expire(cluster.leader(), {"short": 100, "long": 3_600_000})
+    wait_until("the key to go", lambda: old.get("short") is None)
+    assert sorted(cluster.same_state()) == ["kept", "long"]

@@ -128,7 +128,6 @@ def test_reads_agree_with_a_model_while_keys_expire_in_steps(seed: int, monkeypa
     """Also at a twin that often starts from a snapshot, and for a watch once all steps are done."""
     monkeypatch.setattr(keyspace, "EXPIRED_KEYS_MAX", 2)
     monkeypatch.setattr(sorted_map, "BLOCK_PAIRS_MAX", 8)
-    monkeypatch.setattr(sorted_map, "_MERGE_PAIRS", 2)
     model, left_over = Model(seed), 0
     for number in range(300):
         if model.rng.random() < 0.7:

@@ -89,8 +89,8 @@ class MemoryStore:
         store, leases = self.store, self.store.keyspace.leases
         for lease in [*leases]:
             if lease.ends_ms > store.time_ms:
-                ends_ms = lease.ends_ms + by_ms - (0 if lease.id in self.held_leases else leases_by_ms)
-                leases.renew(lease, ends_ms - lease.ttl_ms)
+                aged_ms = lease.ends_ms - lease.ttl_ms - leases_by_ms
+                leases.renew(lease, by_ms + (store.time_ms if lease.id in self.held_leases else aged_ms))
         store.advance(store.time_ms + by_ms)
 
     def _postpone_claims(self, by_ms: int) -> None:

@@ -65,7 +65,7 @@ class _PytestStore(MemoryStore):
     _test = ""
 
     def _catch_up(self, ahead_ms: int) -> None:
-        # As in "test_shop.py::test_order (setup)". It is unset between tests.
+        # It ends in the phase, such as " (setup)", and is unset between tests.
         test = os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")[0]
         if test and test != self._test:
             self._test = test

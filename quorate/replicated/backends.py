@@ -136,7 +136,7 @@ class MemoryBackend(_Backend):
         """An object of `in_memory()` may serve a singleton of a real client, whose lock is in another store."""
         guard, fence = current_guard(), FENCE.get()
         if isinstance(fence, ClaimFence):
-            is_here = getattr(fence.client, "_memory", None) is self._memory
+            is_here = isinstance(fence.client, AsyncMemoryClient) and memory_of(fence.client) is self._memory
             if is_here and not self._memory.revision_of(fence.guard.key):
                 raise LeaseLost(CLAIM_LOST)
         elif guard and fence and is_lost_in(self._memory, fence.lock):

@@ -31,6 +31,7 @@ LINES = [
 # Those of etcd, Patroni, gunicorn and uvicorn.
 OPTIONS_OF_OTHERS = {
     "--initial-cluster",
+    "--parallel",
     "--preload",
     "--scale",
     "--threads",

@@ -9,6 +9,8 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from math import inf, nan
 from pathlib import Path
 from queue import SimpleQueue
@@ -29,11 +31,16 @@ from quorate import (
     singleton,
 )
 from quorate.internals import second_client
-from quorate.testing import MemoryClient
+from quorate.testing import MemoryClient, count_requests
 from tests.unit.project.sources import ROOT
 
 DAY_S = 86_400
 PATIENCE_S = 60
+
+
+@dataclass
+class Book:
+    year: int
 
 
 class Site(Replicated, name="site"):
@@ -122,6 +129,47 @@ async def test_a_coroutine_is_retried_until_its_item_is_set_aside(client: Memory
             assert tried == [7]
             await client.drain_aio(DAY_S)
         assert (tried, await site.counts.aio()) == ([7] * 5, (0, 0, 1))
+
+
+def test_threads_and_consumers_lose_nothing_while_the_clock_jumps(client: MemoryClient) -> None:
+    """One failed attempt would set an item aside."""
+    site, handled = Site.on(client), list[int]()
+
+    def add(job: int) -> None:
+        site.add(job, delay_s=job % 3)
+        client.advance(DAY_S)
+
+    with (
+        consume(site.jobs, handled.append, concurrency=4, attempts=1),
+        consume(site.jobs, handled.append, attempts=1),
+        ThreadPoolExecutor(4) as threads,
+    ):
+        list(threads.map(add, range(200)))
+        client.drain()
+    assert sorted(handled) == [*range(200)]
+
+
+def test_an_index_is_built_at_once_also_after_a_clearing(client: MemoryClient) -> None:
+    """The table is larger than what one step builds."""
+
+    class Shelf(Replicated, name="shelf"):
+        books: Table[int, Book] = Table(index=["year"])
+
+        @command
+        def fill(self) -> None:
+            self.books.update({key: Book(key % 100) for key in range(300)})
+
+        @query
+        def of(self, year: int) -> list[int]:
+            return [key for key, _ in self.books.by("year").find(year)]
+
+    shelf = Shelf.on(client)
+    for _ in range(2):
+        shelf.fill()
+        with count_requests():
+            assert shelf.of(7) == [7, 107, 207]
+        client.clear()
+        assert shelf.of(7) == []
 
 
 def test_a_running_handler_keeps_its_item_for_a_day(client: MemoryClient) -> None:

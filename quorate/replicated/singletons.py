@@ -117,7 +117,7 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
         fence = _own_fence("wait_until_lost")
         if timeout_s is not None and not timeout_s >= 0:
             raise ValueError(f"timeout_s is a number of seconds, 0 or more, or None, not {timeout_s!r:.80}")
-        if asyncio._get_running_loop() is not None and hub_of_caller() is None:
+        if _is_on_loop():
             raise RuntimeError(
                 "wait_until_lost would block the event loop: a coroutine is cancelled when the lock is lost, "
                 "so write `await asyncio.Event().wait()`"
@@ -238,6 +238,15 @@ def _own_fence(name: str) -> Fence:
     if fence is None:
         raise RuntimeError(f"singleton.{name} belongs to a singleton's work: call it there, or in a fenced function")
     return fence
+
+
+def _is_on_loop() -> bool:
+    """Whether the caller is a coroutine or a callback.  Under gevent, the loop may be that of another greenlet."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return hub_of_caller() is None
 
 
 def _check_work(work: Callable[[], object]) -> None:

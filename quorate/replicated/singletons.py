@@ -23,7 +23,7 @@ from quorate.internals import async_client, loop_of
 from quorate.key_value import check_key, check_ttl
 from quorate.lock import check_name
 from quorate.replicated.client_loop import call_soon, submit, wait_for
-from quorate.replicated.fence import FENCE, Fence
+from quorate.replicated.fence import FENCE, ClaimFence, Fence
 from quorate.sync_client import SyncClient
 from transport.client.errors import ClientError, Unreachable
 from transport.telemetry.logs import logger
@@ -235,7 +235,7 @@ class _Run:
 
 def _own_fence(name: str) -> Fence:
     fence = FENCE.get()
-    if fence is None:
+    if fence is None or isinstance(fence, ClaimFence):
         raise RuntimeError(f"singleton.{name} belongs to a singleton's work: call it there, or in a fenced function")
     return fence
 

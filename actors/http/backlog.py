@@ -100,8 +100,9 @@ class Ages:
 
     def note(self, revision: int, now: float) -> None:
         """The store is at this revision."""
-        if self._seen and revision < self._seen[-1][0]:
-            self._seen.clear()  # it was replaced
+        # Answers may overtake each other, which must not reset the ages of older items.
+        while self._seen and revision < self._seen[-1][0]:
+            self._seen.pop()
         if not self._seen or revision > self._seen[-1][0]:
             self._seen.append((revision, now))
         if len(self._seen) > _SIGHTINGS_MAX:

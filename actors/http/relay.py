@@ -19,12 +19,12 @@ from aiohttp.typedefs import Handler
 from msgspec.structs import replace
 
 from actors.gateway.admission.admission import Admission
-from actors.gateway.admission.permissions import EVERY_KEY
 from actors.gateway.admission.tokens import Grant, Tokens
 from actors.http.app import make_app
 from actors.http.callers import CALLER, PROBES
 from actors.http.checks import ApiError, request_log
 from actors.http.port import HttpError
+from actors.http.replicated import KEY_FILE_PREFIXES
 from transport.address import Address
 from transport.client.connection import ClientLink
 from transport.client.dealer import make_context
@@ -95,12 +95,12 @@ class RemoteGateway:
 async def relayed_page(server: Address, key: ClusterKey | None, listen: Address) -> AsyncIterator[str]:
     """Serve the page of `server` at `listen`, and give its link.  Raises HttpError if it cannot listen."""
     token = secrets.token_urlsafe(32)
-    # The server enforces a key file's prefixes.  The page needs them to ask only for what it may read.
-    prefixes = [*key.grant.prefixes] if key and key.grant else [EVERY_KEY]
-    tokens = Tokens([Grant("page", sha256(token.encode()).hexdigest(), "read", prefixes)])
+    tokens = Tokens([Grant("page", sha256(token.encode()).hexdigest(), "read")])
     with closing(RemoteGateway(server, key)) as gateway:
         app = make_app(gateway, listen, Admission(tokens, is_closed=True))
         app.middlewares.append(_guard_probes)
+        if key and key.grant:
+            app[KEY_FILE_PREFIXES] = [*key.grant.prefixes]
         runner = web.AppRunner(
             app, access_log=None, logger=request_log, shutdown_timeout=0.1, handler_cancellation=True
         )

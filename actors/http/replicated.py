@@ -15,6 +15,7 @@ from urllib.parse import quote, unquote
 
 from aiohttp import web
 
+from actors.gateway.admission.permissions import EVERY_KEY
 from actors.gateway.operations.metrics import QUEUE_STATES
 from actors.http.api import flag, json_response, prefix_of
 from actors.http.backlog import Backlog, Queue
@@ -24,8 +25,12 @@ from storage.kv.catalog_protocol import ROOT, Browse, Catalog, Row
 from storage.kv.claim_protocol import SIDE
 from storage.kv.claims import Name, state_prefix
 from transport.protocol import Code
+from transport.util.text import shortened
 
 Json = dict[str, Any]
+
+KEY_FILE_PREFIXES: Final = web.AppKey("key_file_prefixes", list[str])
+"""Those of `quorate page`.  The server enforces them, and so refuses a query that asks for more."""
 
 _DIGITS: Final = 20
 _INT: Final = re.compile(r"-?[0-9]{20}")
@@ -107,15 +112,21 @@ def _scope(request: web.Request, depths: tuple[int, ...]) -> tuple[str, list[str
         raise ApiError(400, Code.BAD_REQUEST, f"the prefix here is {known}")
     # The errors of failed items lie beside them.
     wanted = [prefix, prefix.removesuffix("failed/") + "errors/"] if _state(prefix) == "failed" else [prefix]
-    grant = request[CALLER].grant()
     within = {
         max(one, allowed, key=len)
         for one in wanted
-        for allowed in (grant.prefixes if grant else [""])
+        for allowed in _readable_prefixes(request)
         if one.startswith(allowed) or allowed.startswith(one)
     }
     request[CALLER].require("read", within or [prefix])
+    if not within:
+        raise ApiError(403, "forbidden", f"this key file may read nothing under {shortened(prefix)}")
     return prefix, sorted(within)
+
+
+def _readable_prefixes(request: web.Request) -> list[str]:
+    grant = request[CALLER].grant()
+    return request.app.get(KEY_FILE_PREFIXES, grant.prefixes if grant else [EVERY_KEY])
 
 
 def _state(prefix: str) -> str:
@@ -138,7 +149,7 @@ def _queue(request: web.Request, queue: Queue, oldest_s: float) -> Json:
     states: Json = {}
     for state in QUEUE_STATES:
         prefix = queue.prefix if state == "ready" else state_prefix(queue.prefix, state)
-        is_known = queue.counts[state] or request[CALLER].may("read", [prefix])
+        is_known = queue.counts[state] or prefix.startswith(tuple(_readable_prefixes(request)))
         states[state] = {"prefix": prefix, "count": queue.counts[state] if is_known else None}
     return {**report, "kind": "queue", **states, "oldest_s": oldest_s}
 

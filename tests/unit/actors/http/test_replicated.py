@@ -244,6 +244,7 @@ def test_ages_stay_close_over_days_of_scrapes() -> None:
     ages = backlog.Ages()
     for now in range(15, 300_001, 15):
         ages.note(now, now)
+    ages.note(299_990, 300_000)  # a late answer
     for age in (900, 9_000, 290_000):
         assert 0.95 * age <= ages.of(Row("", b"", 0, 300_000 - age), 300_000) <= age
 

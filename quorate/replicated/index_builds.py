@@ -10,7 +10,8 @@ from quorate.replicated.call import Call, Leave
 from quorate.replicated.index_reads import StoredIndex
 from quorate.replicated.links import IndexUnready, Link, decoded
 from quorate.replicated.snapshot import Snapshot
-from storage.kv.commit_protocol import Fetched, IndexFetch, Unindexed
+from quorate.replicated.transaction import prefix_end
+from storage.kv.commit_protocol import Fetch, Fetched, IndexFetch, Unindexed
 from storage.kv.protocol import Changed, Put, encode
 from transport.client.errors import Refused
 from transport.protocol import ForStore
@@ -30,6 +31,8 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answe
     """Return once the calls that are still open can try again."""
     index = snapshot.indexes[answer.key]
     snapshot.unready[index.key] = 0
+    for call in calls:
+        call.losses = 0  # A commit that needed the index has lost to no rival, and no warning should say so.
     if answer.state == "building":
         if all(call.is_alone for call in calls):
             await _wait_for_build(link, calls, index, answer.done)
@@ -37,8 +40,16 @@ async def prepare_index(link: Link, snapshot: Snapshot, calls: list[Call], answe
         for call in calls:
             if call.runs and index.key in call.transaction.indexes:
                 call.end(error=Leave.ALONE)
-    elif answer.state == "unavailable" or not await _define(link, index):
+    elif answer.state == "unavailable" or await _is_needless(link, calls, index) or not await _define(link, index):
         snapshot.unready[index.key] = monotonic() + _SCAN_S
+
+
+async def _is_needless(link: Link, calls: list[Call], index: StoredIndex) -> bool:
+    """A query must leave no key in an instance that is misspelt, or has been deleted."""
+    if not all(call.is_query for call in calls):
+        return False
+    count = Fetch([], [], [(index.table, prefix_end(index.table))])
+    return not decoded(await link.read(ForStore(encode(count))), Fetched).counts[0]
 
 
 async def _define(link: Link, index: StoredIndex) -> bool:

@@ -78,8 +78,7 @@ class IndexLayout:
         except ValueError as error:
             raise TypeError(f"{self.label}: {error}") from None
         self.has_time = any(one.kind is _DATETIME for one in self._attributes)
-        self.is_checked = is_unique or self.has_time
-        """Whether a write may be refused for it."""
+        """Whether values that are equal to Python may differ here, as in the hour that repeats in autumn."""
         _, kind, (self._place, _, _) = self._attributes[0]
         self._plain_kind = kind if len(names) == 1 and kind in (str, int) and isinstance(self._place, str) else None
         """The class of the values that need no conversion."""
@@ -143,8 +142,6 @@ class IndexLayout:
         if not (is_alike and isinstance(value, kind)) or isinstance(value, Enum):
             expected = f"{attribute.name} of type {attribute.kind.__name__}"
             raise TypeError(f"{self.label}: expected {expected}, got {value!r:.80}")
-        if isinstance(value, _DATETIME) and value.utcoffset() is None:
-            raise ValueError(f"{self.label}: {attribute.name} needs a time zone; try datetime.now(UTC)")
         return value if kind in (str, int, bool) else msgspec.json.decode(to_json(value))
 
 

@@ -113,7 +113,7 @@ class RunIndex:
                 self._settled.discard(key)
 
     def finish(self) -> None:
-        """Check the rows that the run has written, which it may have changed in place."""
+        """For a unique index: check the rows that the run has written, which it may have changed in place."""
         self._follow_rows()
         run, settled = self._rows.reader(), self._settled
         written = [key for key, value in self._values.items() if key not in settled and key in run.writes]
@@ -122,7 +122,7 @@ class RunIndex:
                 before = run.before(key)
                 if before is None or self.stored.entry(before) is not None:
                     self.layout.entry(self._values[key])  # It raises why no lookup would find the row.
-        if written and self.layout.is_unique:
+        if written:
             self.check({key: self._rows.value(key) for key in written})
 
     def _note(self, key: str) -> None:
@@ -251,7 +251,7 @@ class IndexedTable(Table[K, V]):
     __slots__ = ("_indexes", "_layouts")
     _layouts: dict[tuple[str, ...], IndexLayout]
     _indexes: dict[tuple[str, ...], RunIndex]
-    """Those that the run has used, and in a command all that may refuse a write."""
+    """Those that the run has used, and in a command all unique ones."""
 
     def by(self, *attributes: str | tuple[str, ...]) -> Index[K, V]:
         """The index on these attributes."""
@@ -299,7 +299,7 @@ def open_indexed(
         return view
     # A run may reach one table through two classes, whose indexes differ.
     if (key, codec) not in rows.indexes:
-        made = {names: RunIndex(rows, key, keys, codec, one) for names, one in layouts.items() if one.is_checked}
+        made = {names: RunIndex(rows, key, keys, codec, one) for names, one in layouts.items() if one.is_unique}
         rows.indexes = {**rows.indexes, (key, codec): made}
     view._indexes = rows.indexes[key, codec]
     return view

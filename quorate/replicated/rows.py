@@ -266,7 +266,7 @@ class Rows:
         tables, self.indexes = self.indexes, {}  # They refer to this object.
         for table in tables.values():
             for index in table.values():
-                if index.layout.is_checked:
+                if index.layout.is_unique:
                     index.finish()
         guesses = self._transaction.guesses
         return guesses is None or guesses.check_free()

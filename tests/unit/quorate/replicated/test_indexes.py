@@ -20,6 +20,7 @@ from quorate.testing import MemoryClient, Servers, count_requests
 from storage.kv import protocol as kv
 from storage.kv.store import KeyValueStore
 from tests.support.pages import programs
+from tests.support.waiting import wait_until
 
 T = TypeVar("T")
 
@@ -292,6 +293,7 @@ NOON = datetime(2030, 1, 2, 12, tzinfo=UTC)
         (Rank, [Rank.LOW, Rank.HIGH]),
         (Literal["a", "b"], ["a", "b"]),
         (UUID, [UUID(int=9), UUID(int=10), UUID(int=2**127)]),
+        (datetime, [NOON.replace(tzinfo=None), NOON.replace(hour=13, tzinfo=None)]),
         (date, [date(999, 1, 1), date(2030, 1, 2)]),
         (datetime, [NOON.astimezone(timezone(timedelta(hours=5))), NOON + timedelta(microseconds=1)]),
     ],
@@ -337,9 +339,8 @@ def test_a_value_of_the_wrong_type_is_refused_and_not_just_absent() -> None:
     for attributes, value in (("age", "1"), ("age", True), ("plan", Rank.LOW), (("plan", "age"), (Plan.PRO,))):
         with pytest.raises(TypeError, match=r"Site\.users\.by"):
             site.ask(found, attributes, value)
-    row = msgspec.defstruct("Row", [("at", datetime)])
-    with pytest.raises(ValueError, match="needs a time zone"):
-        site_of(row, index=["at"]).in_memory().change(put, 1, row(NOON.replace(tzinfo=None)))
+    with pytest.raises(ValueError, match="can have no entry"):
+        site_of(Data, unique=["id"]).in_memory().change(put, 1, Data(10**50))
 
 
 def test_a_lookup_is_false_without_rows_and_long_texts_are_found() -> None:
@@ -441,6 +442,7 @@ async def test_a_command_runs_again_if_a_row_comes_into_its_lookup() -> None:
     """It also does if one leaves, and not for any other row."""
     client = Local()
     site, old = Site.on(client), OldSite.on(Local(client.store))
+    await old.change.aio(put, 9, User(None))
     await site.ask.aio(found, "age", 5)
 
     def note_count(state: Site) -> None:
@@ -532,6 +534,47 @@ async def test_a_call_waits_for_a_build_and_others_go_on() -> None:
     client.ms_per_request = 100
 
     assert [type(outcome) for outcome in await waiting] == [Duplicate, type(None)]
+
+
+async def test_a_query_leaves_no_key_in_an_empty_instance() -> None:
+    """Otherwise each misspelt name would take room for good."""
+    client = Local()
+    assert await Site.on(client).ask.aio(found, "email", "a") == []
+    assert len(client.store) == 0
+
+
+@pytest.mark.parametrize("level", [3, 4])
+async def test_a_batch_fetches_the_lookups_of_its_arguments_before_it_runs(level: int) -> None:
+    """A bad argument fails its own call, and an index that is not there is no harm."""
+    runs = []
+
+    class Logins(Site, name="site"):
+        @query
+        def ids_of(self, email: Any) -> list[int]:
+            runs.append(email)
+            return found(self, "email", email)
+
+    client = Local(level=level)
+    site = Logins.on(client)
+    await OldSite.on(client).change.aio(fill, people(20))
+    for _ in range(2):
+        runs.clear()
+        calls = (site.ids_of.aio(email) for email in (7, *(f"{number}@x" for number in range(20))))
+        bad, *answers = await asyncio.gather(*calls, return_exceptions=True)
+        assert (type(bad), answers) == (TypeError, [[number] for number in range(20)])
+    assert level == 3 or runs.count("19@x") == 1
+
+
+def test_an_expired_row_frees_its_value() -> None:
+    """No program has to remove it."""
+    with MemoryClient() as client:
+        site = Site.on(client)
+        site.change(lambda state: state.users.set(1, User("a"), ttl_s=60))
+        with pytest.raises(Duplicate):
+            site.change(put, 2, User("a"))
+        client.advance(61)
+        site.change(put, 2, User("a"))
+        assert site.ask(found, "email", "a") == [2]
 
 
 async def test_a_client_that_only_reads_scans_until_another_defines_the_index() -> None:
@@ -641,10 +684,8 @@ def test_a_loop_may_move_the_rows_that_it_visits() -> None:
 
 def test_a_watch_runs_again_only_for_rows_of_its_lookup() -> None:
     """A row may come into it, change in it, and leave it."""
-    runs = []
 
     def notes(state: Site) -> list[str]:
-        runs.append(1)
         return [user.note for _, user in state.users.by("age").find(500)]
 
     with MemoryClient() as client:
@@ -671,8 +712,7 @@ def test_watches_and_stale_answers_use_indexes_on_a_cluster() -> None:
             assert next(answers) == [7]
             old.change(put, 3, User("3@x", age=7))
             assert next(answers) == [3, 7]
-            while site.ask.stale(found, "age", 7).answer != [3, 7]:
-                pass
+            wait_until("the copy has it", lambda: site.ask.stale(found, "age", 7).answer == [3, 7])  # noqa: B023 - used at once
             options = {"stop": 6, "reverse": True, "limit": 3}
             assert site.ask.stale(ranged, "age", options).answer == [5, 4, 2]
 

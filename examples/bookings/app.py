@@ -10,10 +10,10 @@ from typing import Annotated
 from fastapi import Body, FastAPI, Path, Request, WebSocket, WebSocketDisconnect
 from fastapi.responses import FileResponse, JSONResponse, Response
 
-from quorate import ClientError, hosted, singleton
+from quorate import ClientError, consume, hosted
 
 from .desk import Booking, Desk, SeatTakenError
-from .mail import send_outbox
+from .mail import send_mail
 
 DOTTED_WORDS = r"[A-Za-z0-9_+'-]+(\.[A-Za-z0-9_+'-]+)*"
 
@@ -27,11 +27,11 @@ desk: Desk
 
 @asynccontextmanager
 async def lifespan(_: FastAPI) -> AsyncIterator[None]:
-    """Share this host's server with its other workers.  One worker in the whole cluster sends the mail."""
+    """Share this host's server with its other workers.  All workers of the cluster share the outbox."""
     global desk  # noqa: PLW0603
     async with server as client:
         desk = Desk.on(client)
-        async with singleton(client, "mailer", partial(send_outbox, desk)):
+        async with consume(desk.outbox, partial(send_mail, desk), concurrency=4):
             yield
 
 

@@ -2,12 +2,9 @@
 
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from itertools import islice
 from uuid import UUID, uuid4
 
-from quorate import Queue, Replicated, Table, command, query
-
-BATCH = 100
+from quorate import Counter, Queue, Replicated, Table, command, query
 
 
 class SeatTakenError(Exception):
@@ -31,6 +28,7 @@ class Desk(Replicated, name="bookings"):
 
     seats: Table[tuple[int, str], Booking]
     outbox: Queue[Booking]
+    unsent: Counter
 
     @command
     def book(self, show: int, seat: str, email: str) -> Booking:
@@ -39,6 +37,7 @@ class Desk(Replicated, name="bookings"):
         if booking is None:
             booking = self.seats[show, seat] = Booking(uuid4(), show, seat, email, datetime.now(UTC))
             self.outbox.append(booking)
+            self.unsent.add()
         elif booking.email != email:
             raise SeatTakenError(f"Seat {seat} is taken.")
         return booking
@@ -51,17 +50,12 @@ class Desk(Replicated, name="bookings"):
     @query
     def totals(self) -> dict[str, int]:
         """The figures of all shows."""
-        return {"booked": len(self.seats), "unsent": len(self.outbox)}
-
-    @query
-    def unsent(self) -> list[Booking]:
-        """The oldest bookings in the outbox."""
-        return list(islice(self.outbox, BATCH))
+        return {"booked": len(self.seats), "unsent": self.unsent.value}
 
     @command
-    def mark_sent(self, bookings: list[Booking]) -> None:
-        """Take these bookings from the front of the outbox, unless an earlier call has."""
-        for booking in bookings:
-            if self.outbox.peek() == booking:
-                self.outbox.popleft()
-                self.seats[booking.show, booking.seat].mailed = True
+    def mark_sent(self, show: int, seat: str) -> None:
+        """Note that a booking's mail has gone out, unless an earlier call has."""
+        booking = self.seats[show, seat]
+        if not booking.mailed:
+            booking.mailed = True
+            self.unsent.add(-1)

@@ -5,7 +5,6 @@ Copy this file over desk.py and restart the hosts one by one.  Then run it once 
 
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from itertools import islice
 from uuid import UUID, uuid4
 
 from quorate import Counter, Queue, Replicated, Table, command, hosted, query
@@ -37,6 +36,7 @@ class Desk(Replicated, name="bookings"):
 
     seats: Table[tuple[int, str], Booking]
     outbox: Queue[Booking]
+    unsent: Counter
     revenue: Counter
 
     @command
@@ -47,6 +47,7 @@ class Desk(Replicated, name="bookings"):
             booking = self.seats[show, seat] = Booking(uuid4(), show, seat, email, datetime.now(UTC))
             self._charge(booking)
             self.outbox.append(booking)
+            self.unsent.add()
         elif booking.email != email:
             raise SeatTakenError(f"Seat {seat} is taken.")
         return booking
@@ -59,20 +60,15 @@ class Desk(Replicated, name="bookings"):
     @query
     def totals(self) -> dict[str, int]:
         """The figures of all shows."""
-        return {"booked": len(self.seats), "unsent": len(self.outbox), "revenue": self.revenue.value}
-
-    @query
-    def unsent(self) -> list[Booking]:
-        """The oldest bookings in the outbox."""
-        return list(islice(self.outbox, BATCH))
+        return {"booked": len(self.seats), "unsent": self.unsent.value, "revenue": self.revenue.value}
 
     @command
-    def mark_sent(self, bookings: list[Booking]) -> None:
-        """Take these bookings from the front of the outbox, unless an earlier call has."""
-        for booking in bookings:
-            if self.outbox.peek() == booking:
-                self.outbox.popleft()
-                self.seats[booking.show, booking.seat].mailed = True
+    def mark_sent(self, show: int, seat: str) -> None:
+        """Note that a booking's mail has gone out, unless an earlier call has."""
+        booking = self.seats[show, seat]
+        if not booking.mailed:
+            booking.mailed = True
+            self.unsent.add(-1)
 
     @command
     def migrate(self, start: tuple[int, str] | None) -> tuple[int, str] | None:

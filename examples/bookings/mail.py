@@ -8,12 +8,10 @@ from email.message import EmailMessage
 from .desk import Booking, Desk
 
 
-async def send_outbox(desk: Desk) -> None:
-    """Send mails as they come.  A crash between sending and marking sends that batch again, and loses none."""
-    async for bookings in desk.unsent.watch():
-        if bookings:
-            await asyncio.to_thread(_send, [_confirmation(booking) for booking in bookings])
-            await desk.mark_sent.aio(bookings)
+async def send_mail(desk: Desk, booking: Booking) -> None:
+    """Send one mail.  After an error or a crash, the booking comes here again."""
+    await asyncio.to_thread(_send, _confirmation(booking))
+    await desk.mark_sent.aio(booking.show, booking.seat)
 
 
 def _confirmation(booking: Booking) -> EmailMessage:
@@ -27,17 +25,10 @@ def _confirmation(booking: Booking) -> EmailMessage:
     return mail
 
 
-def _send(mails: list[EmailMessage]) -> None:
+def _send(mail: EmailMessage) -> None:
     server = os.environ.get("SMTP_SERVER")
     if not server:
-        print(*mails, sep="\n", flush=True)
+        print(mail, flush=True)
         return
     with smtplib.SMTP(server, timeout=10) as smtp:
-        for mail in mails:
-            try:
-                smtp.send_message(mail)
-            except smtplib.SMTPRecipientsRefused as error:
-                if any(code < 500 for code, _ in error.recipients.values()):
-                    raise
-                # An address that is refused for good must not hold up the mails behind it.
-                print(f"undeliverable: {error}", flush=True)
+        smtp.send_message(mail)

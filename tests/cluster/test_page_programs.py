@@ -56,15 +56,15 @@ def test_the_lock_gives_a_token_and_the_lease_ends_with_the_program(server: Serv
     assert set(server.state()) == {"report/done"}
 
 
-async def test_the_programs_about_replicated_classes_see_bookings_and_send_mail(server: Server) -> None:
-    """A watch and a stale read see a booking, and the singleton sends an order's mail."""
+async def test_the_programs_about_replicated_classes_see_bookings_and_poll(server: Server) -> None:
+    """A watch and a stale read see a booking, and the singleton runs its work."""
     printed: asyncio.Queue[object] = asyncio.Queue()
     page = {"__name__": __name__, "print": lambda first, *_: printed.put_nowait(first)}
-    desk, watch, stale, shop = (
+    desk, watch, stale, poller = (
         blocks("docs/replicated.md", heading)[0].text
         for heading in ("Replicated classes", "Watching a query", "Stale answers", "Work for one replica")
     )
-    exec(f"{desk}\n{shop}\nasync def watch():\n{indent(watch, '    ')}", page)
+    exec(f"{desk}\n{poller}\nasync def watch():\n{indent(watch, '    ')}", page)
 
     async with asyncio.timeout(DEADLINE_S), Client(server.address, timeout_s=DEADLINE_S) as client:
         page["desk"] = page["Desk"].on(client)
@@ -75,10 +75,9 @@ async def test_the_programs_about_replicated_classes_see_bookings_and_send_mail(
         watching.cancel()
 
         async def serve() -> None:
-            await page["Shop"].on(client).order.aio("ann")
-            assert await printed.get() == "Thank you, ann"
+            assert await printed.get() == "polled"
 
-        await page["main"](client, printed.put, serve)
+        await page["main"](client, lambda: printed.put("polled"), serve)
 
     with SyncClient(server.address, timeout_s=DEADLINE_S) as blocking:
         page["desk"] = page["Desk"].on(blocking)

@@ -231,6 +231,21 @@ def with_deadlines(run: Callable[[int, Plain], Plain]) -> None:
     run(0, ["commit_timed", 0, [], [], [], [], {"t/": b""}, [], None, {"t/": -1}])
 
 
+def with_claims(run: Callable[[int, Plain], Plain]) -> None:
+    """Items that are delayed, claimed, renewed, ended in each way, and lost."""
+    queue, delayed = "replicated/c/i/q/", "replicated/c/i/~queue/q/delayed/"
+    timers = dict.fromkeys([delayed + "a/", delayed + "b/"], 500)
+    writes = dict.fromkeys([*timers, queue + "!" * 300, queue + "by hand"], b"0")
+    run(0, ["commit_timed", 0, [], [], [], [], writes, [[queue, b"1"]] * 4, None, timers])
+    for _ in range(2):
+        items = run(0, ["claim", queue, 1_000, [*"abcdef"]])[2]
+    a, b, c, d, e, _ = (claim for claim, _ in items.values())
+    endings = [[a, "retry", 200], [b, "done"], [c, "set_aside", 0, "why"], ["d", "give_back"], [d, "done"]]
+    run(600, ["claim", queue, 1_000, [], endings, [e, b]])
+    run(600, ["commit_timed", 0, [], [], [], [], {"replicated/c/i/n": 1}, [], None, {}, [[queue, 1_000, [*"ghijkl"]]]])
+    run(0, ["claim", "q/", 1_000])
+
+
 def with_indexes(run: Callable[[int, Plain], Plain]) -> None:
     """Lookups while an index is built and after it, of values of each type. The last build is left unfinished."""
     table = "replicated/c/i/t/"
@@ -302,6 +317,7 @@ def main(level: int, folder: Path) -> None:
     if level > 3:
         at_level_4(run)
         with_deadlines(run)
+        with_claims(run)
         with_indexes(run)
     kept = encode((steps, b"".join(machine.snapshot())))
     (folder / f"level-{level}.xz").write_bytes(lzma.compress(kept, preset=9))

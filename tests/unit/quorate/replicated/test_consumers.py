@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -31,6 +31,7 @@ from quorate.testing import MemoryClient, Servers
 from storage.kv.claim_protocol import Claim
 from storage.kv.claims import state_prefix
 from storage.kv.protocol import decode_command
+from tests.support.pages import blocks
 from tests.support.waiting import wait_until
 
 
@@ -198,6 +199,69 @@ async def test_a_command_takes_effect_once_when_answers_are_lost(
             await until(lambda: Work.on(client, name + " too").state()[1] >= 222)
         assert isinstance(decode_command(sent[0]), Claim)
         assert (await work.state.aio(), await other.state.aio(), await work.failed.aio()) == (([], 0), ([], 222), [])
+
+
+def test_a_delayed_item_is_unseen_until_its_time_and_keeps_its_order(memory: MemoryClient) -> None:
+    work = Work.on(memory)
+    work.add(*range(20), delay_s=60)
+    work.add(99)
+    memory.advance(59.999)
+    assert work.state() == ([99], 0)
+    memory.advance(0.001)
+    assert work.state() == ([99, *range(20)], 0)
+
+
+def test_a_failing_item_comes_after_growing_pauses_and_is_then_set_aside(memory: MemoryClient) -> None:
+    def waits(failures: int) -> bool:
+        return any(key.endswith(f"={failures}") for key in keys(memory, "default", "delayed"))
+
+    work = Work.on(memory)
+    work.add(-1, 5)
+    with consume(work.jobs, work.count, attempts=4, retry_s=10):
+        for failures, pause_s in enumerate([10, 20, 40], 1):
+            wait_until("it waits", partial(waits, failures))
+            memory.advance(pause_s - 0.001)
+            assert waits(failures)
+            memory.advance(pause_s / 2 + 0.002)
+        wait_until("it is set aside", work.failed)
+    (failed,) = work.failed()
+    assert (failed.item, failed.error, failed.attempts) == (-1, "ValueError: -1 is negative", 4)
+    assert work.state() == ([], 5)
+
+    work.settle(failed.id, again=True)
+    assert (work.state(), work.failed(), keys(memory, "default", "errors")) == (([-1], 5), [], [])
+    with pytest.raises(KeyError):
+        work.settle(failed.id, again=False)
+
+
+async def test_the_manuals_job_service_retries(memory: MemoryClient) -> None:
+    page: dict[str, Any] = {"__name__": __name__}
+    exec(blocks("docs/queues.md", "A job service")[0].text, page)
+    jobs, download = page["Jobs"].on(memory), AsyncMock(side_effect=[*[OSError("down")] * 3, "text"])
+
+    async def serve() -> None:
+        jobs.submit(page["Job"](1, "url"))
+        await memory.drain_aio(60)
+        (failed,) = jobs.failed()
+        assert (failed.error, jobs.result(1)) == ("OSError: down", None)
+        jobs.resend(failed.id)
+        await memory.drain_aio()
+
+    await page["work"](memory, download, serve)
+    assert (jobs.failed(), jobs.result(1)) == ([], "text")
+
+
+def test_the_manuals_timer_frees_unpaid_seats(memory: MemoryClient) -> None:
+    page: dict[str, Any] = {"__name__": __name__}
+    exec(blocks("docs/queues.md", "A durable timer")[0].text, page)
+    holds, consumer = page["Holds"].on(memory), page["start"](memory)
+    assert [holds.hold("A1"), holds.hold("A2")] == [True, True]
+    holds.pay("A1")
+    memory.drain(599)
+    assert not holds.hold("A2")
+    memory.drain(1)
+    assert [holds.hold("A1"), holds.hold("A2")] == [False, True]
+    consumer.stop()
 
 
 def test_an_item_that_does_not_decode_is_set_aside_and_blocks_nothing(memory: MemoryClient) -> None:

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 
 from quorate.client import Client
 from quorate.errors import Compacted, LeaseLost
-from quorate.internals import async_client, loop_of, next_changes, second_client
+from quorate.internals import async_client, loop_of, next_changes, second_client, spawn
 from quorate.key_value import check_ttl, result_of
 from quorate.memory import AsyncMemoryClient, note_consumer
 from quorate.replicated.client_loop import call_soon, submit, wait_for
@@ -183,10 +183,12 @@ class _Consumer:
         """A revision at which the queue was empty; None if it had items at the last look."""
         self._trouble: type[ClientError] | None = None
         self._is_stopping = False
+        self._looked_at = monotonic()
+        """When the loop last looked for claims to renew."""
 
     async def serve(self, stopping: asyncio.Event) -> None:
         """Work until told to stop, or until the client is closed."""
-        taking, renewing = asyncio.create_task(self._take()), asyncio.create_task(self._renew())
+        taking, renewing = spawn(self._client, self._take()), spawn(self._client, self._renew())
         has_ended = threading.Event()
         # A SyncClient's loop runs no code of the program, and in memory no time passes.
         if self._settings.queue.backend.client is self._client and not isinstance(self._client, AsyncMemoryClient):
@@ -237,8 +239,9 @@ class _Consumer:
             if self._empty_at is not None:
                 await self._until_item(self._empty_at)
             tokens = [self._new_token() for _ in range(self._settings.concurrency - len(self._slots))]
-            for job in self._accept(await self._insist(self._claim(tokens)), tokens):
-                slot = asyncio.create_task(self._work(job))
+            sent = monotonic()
+            for job in self._accept(await self._insist(self._claim(tokens)), tokens, sent):
+                slot = spawn(self._client, self._work(job))
                 self._slots.add(slot)
                 slot.add_done_callback(self._end_slot)
 
@@ -265,20 +268,24 @@ class _Consumer:
         """Handle one item after another, until none is ready."""
         jobs = [first]
         while jobs and not self._is_stopping:
-            job, token = jobs[0], self._new_token()
+            job, token, sent = jobs[0], self._new_token(), monotonic()
             result = await self._attempt(job, token)
             job.end()
             if isinstance(result, Ending):
-                job.ending = result
+                job.ending, sent = result, monotonic()
                 result = await self._insist(self._claim(self._unless_stopping(token), [result]))
                 if job.claim in result.lost and not job.may_have_committed:
                     _log.warning("a consumer of %s has lost an item that it was handling", self._queue)
             del self._tokens[job.token]
-            jobs = self._accept(result, [token])
+            jobs = self._accept(result, [token], sent)
 
     async def _attempt(self, job: Job, token: str) -> Ending | Claimed:
         """Run the handler. A command ends the claim itself, and takes the next item with this token."""
         settings = self._settings
+        if (now := monotonic()) > job.renewed_at + self._ttl_s / 2:  # the answer with the item was held up
+            _note_renewal([job], now, await self._insist(self._claim(renewed=[job.claim])))
+        if job.is_over:
+            return Ending(job.claim, "give_back")
         if job.item_name.is_lost:
             return self._failure(job, _LOST)
         try:
@@ -316,13 +323,14 @@ class _Consumer:
         self._tokens[token] = None
         return token
 
-    def _accept(self, claimed: Claimed, tokens: list[str]) -> list[Job]:
-        """The items that these tokens have got."""
+    def _accept(self, claimed: Claimed, tokens: list[str], sent: float) -> list[Job]:
+        """The items that these tokens have got, from a request that was not sent before this time."""
         self._empty_at = claimed.revision if self._queue in claimed.drained else None
         jobs = []
         for token in tokens:
             if token in claimed.items:
                 job = self._tokens[token] = Job(self._client, self._queue, *claimed.items[token])
+                job.renewed_at = sent
                 jobs.append(job)
             else:
                 del self._tokens[token]
@@ -333,12 +341,13 @@ class _Consumer:
     async def _renew(self) -> None:
         while True:
             await asyncio.sleep(self._ttl_s / _RENEWALS)
+            self._looked_at = monotonic()
             if not (jobs := self._unrenewed(self._ttl_s / _RENEWALS)):
                 continue
             sent = monotonic()
             timeout_s = max(_RESEND_MAX_S, min(job.renewed_at for job in jobs) + self._ttl_s - sent)
             try:
-                _note_renewal(jobs, sent, await self._send(self._claim(renewed=jobs), timeout_s))
+                _note_renewal(jobs, sent, await self._send(self._claim(renewed=[job.claim for job in jobs]), timeout_s))
             except ClientError as error:
                 self._report(error)
                 for job in self._unrenewed(self._ttl_s):
@@ -349,10 +358,13 @@ class _Consumer:
         spare, loop = None, loop_of(self._client)
         try:
             while not has_ended.wait(self._ttl_s / _RENEWALS) and not loop.is_closed():
-                if loop.is_running() and self._unrenewed(2.5 * self._ttl_s / _RENEWALS):
+                if loop.is_running() and self._tokens and monotonic() > self._looked_at + 2 * self._ttl_s / _RENEWALS:
                     spare, jobs, sent = spare or second_client(self._client), self._unrenewed(0), monotonic()
+                    # The loop may have yet to read the answer that brings a token's item.
+                    unread = [token for token, job in self._tokens.copy().items() if job is None]
+                    claim = self._claim(renewed=[*(job.claim for job in jobs), *unread])
                     with suppress(ClientError):
-                        result = spare.propose(ForStore(encode(self._claim(renewed=jobs))))
+                        result = spare.propose(ForStore(encode(claim)))
                         _note_renewal(jobs, sent, result_of(result, Claimed))
         finally:
             if spare:
@@ -364,8 +376,8 @@ class _Consumer:
 
     # --- requests -----------------------------------------------------------------------------------------------------
 
-    def _claim(self, tokens: Sequence[str] = (), endings: Sequence[Ending] = (), renewed: Sequence[Job] = ()) -> Claim:
-        return Claim(self._queue, round(self._ttl_s * 1_000), [*tokens], [*endings], [job.claim for job in renewed])
+    def _claim(self, tokens: Sequence[str] = (), endings: Sequence[Ending] = (), renewed: Sequence[str] = ()) -> Claim:
+        return Claim(self._queue, round(self._ttl_s * 1_000), [*tokens], [*endings], [*renewed])
 
     async def _send(self, claim: Claim, timeout_s: float | None = None) -> Claimed:
         answer = await self._client.propose(ForStore(encode(claim)), timeout_s=timeout_s)
@@ -387,7 +399,7 @@ class _Consumer:
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, _RESEND_MAX_S if is_transient(error) else _REFUSED_MAX_S)
             else:
-                return replace(claimed, lost=[]) if may_be_applied else claimed
+                return replace(claimed, lost=[]) if may_be_applied and claim.endings else claimed
 
     def _report(self, error: ClientError) -> None:
         """Log an outage once, and a refusal once."""

@@ -123,7 +123,7 @@ class Handler:
             if not isinstance(error, ClientError) or error in raised:
                 return None, error
             job.may_have_committed |= not error.certainly_not_applied
-            if error.certainly_not_applied and not is_transient(error):
+            if not is_transient(error):
                 return None, error
             await asyncio.sleep(_REPEAT_S)
 

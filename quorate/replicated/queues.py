@@ -57,8 +57,9 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
         """Add an item at the end, without reading the queue.
 
         delay_s: the item joins the queue so long after the commit, in real time.  Until then nothing shows it.
+        A time that has passed, and so is negative, counts as 0.
         """
-        if type(delay_s) is int and not delay_s:
+        if type(delay_s) in (int, float) and delay_s <= 0:
             delay_ms = 0
         else:
             delay_ms = delay_ms_of(delay_s, f"the delay_s of {self._codec.label}.append")

@@ -47,6 +47,7 @@ class Claim(Struct, tag="claim", array_like=True, frozen=True, forbid_unknown_fi
     """A random text for each item to take."""
     endings: list[Ending] = []
     renewals: list[str] = []
+    """Names of claims, or tokens alone."""
 
     @property
     def named_keys(self) -> list[str]:

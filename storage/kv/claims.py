@@ -158,11 +158,7 @@ def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
     """Returns the claims that did not hold."""
     prefix, revision, lost = state_prefix(claim.queue, "claimed"), keys.revision + 1, []
     for ending in claim.endings:
-        if ending.how == "give_back" and "/" not in ending.claim:
-            held = _first(keys, f"{prefix}{ending.claim}/")
-        else:
-            key = key_bytes(prefix + ending.claim)
-            held = (key, record) if (record := keys.record(key)) else None
+        held = _held(keys, prefix, ending.claim, may_be_token=ending.how == "give_back")
         if held is None:
             lost.append(ending.claim)
             continue
@@ -170,13 +166,18 @@ def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
         if ending.how != "done":
             token, _, name = held[0][len(prefix.encode()) :].partition(b"/")
             _keep(keys, revision, claim.queue, ending, (token, _name_in(name), value_of(held[1])))
-    for renewal in dict.fromkeys(claim.renewals):
-        key = key_bytes(prefix + renewal)
-        if record := keys.record(key):
-            keys.put(revision, key, value_of(record), deadline=keys.wall_ms + claim.ttl_ms)
-        else:
-            lost.append(renewal)
-    return lost
+    renewed = {one: _held(keys, prefix, one, may_be_token=True) for one in claim.renewals}
+    for key, record in dict(filter(None, renewed.values())).items():
+        keys.put(revision, key, value_of(record), deadline=keys.wall_ms + claim.ttl_ms)
+    return lost + [one for one, held in renewed.items() if held is None]
+
+
+def _held(keys: Keyspace, prefix: str, claim: str, *, may_be_token: bool) -> tuple[bytes, bytes] | None:
+    """The key and the record of a claim that holds."""
+    if may_be_token and "/" not in claim:
+        return _first(keys, f"{prefix}{claim}/")
+    key = key_bytes(prefix + claim)
+    return (key, record) if (record := keys.record(key)) else None
 
 
 def _keep(keys: Keyspace, revision: int, queue: str, ending: Ending, item: tuple[bytes, Name, bytes]) -> None:

@@ -204,7 +204,7 @@ async def test_a_command_takes_effect_once_when_answers_are_lost(
 def test_a_delayed_item_is_unseen_until_its_time_and_keeps_its_order(memory: MemoryClient) -> None:
     work = Work.on(memory)
     work.add(*range(20), delay_s=60)
-    work.add(99)
+    work.add(99, delay_s=-1.5)
     memory.advance(59.999)
     assert work.state() == ([99], 0)
     memory.advance(0.001)
@@ -291,6 +291,29 @@ def test_a_consumer_below_level_4_waits_and_says_so_once(
     assert caplog.text.count("needs a cluster of level 4") == 1
 
 
+async def test_an_item_whose_claim_ran_out_on_its_way_is_not_handled(
+    quorate_servers: Servers, client: SyncClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    seen, skipped_s = list[int](), 0.0
+    monkeypatch.setattr(consumers, "monotonic", lambda: time.monotonic() + skipped_s)
+    Work.on(client, "late").add(1)
+    async with Client(*quorate_servers.addresses, timeout_s=30) as own:
+        propose = own.propose
+
+        async def hold_up(command: bytes, **options: Any) -> bytes:
+            nonlocal skipped_s
+            answer = await propose(command, **options)
+            for key in keys(client, "late", "claimed"):
+                skipped_s += 600
+                client.kv.delete(key)
+            return answer
+
+        monkeypatch.setattr(own, "propose", hold_up)
+        async with consume(Work.on(own, "late").jobs, seen.append, ttl_s=600):
+            await until(lambda: seen or "has lost an item" in caplog.text)
+    assert seen == []
+
+
 @pytest.mark.slow
 async def test_a_handler_that_blocks_the_loop_keeps_its_item(quorate_servers: Servers, client: SyncClient) -> None:
     work, runs = Work.on(client, "blocked"), list[int]()
@@ -311,6 +334,8 @@ async def test_a_handler_that_blocks_the_loop_keeps_its_item(quorate_servers: Se
 def test_mistakes_are_refused_at_once(memory: MemoryClient) -> None:
     work, stranger = Work.on(memory), Work.in_memory()
     untyped: Any = consume
+    consume(work.jobs, str.upper)  # type: ignore[arg-type]  # mypy fails here unless it finds the wrong type
+    consume(work.jobs, work.count)
     for queue, handler, why in [
         (Work.jobs, print, "takes a queue of a replicated object"),
         (work.jobs, None, "takes a function"),

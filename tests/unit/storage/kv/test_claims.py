@@ -41,7 +41,7 @@ def test_a_claim_that_runs_out_returns_to_its_place_and_cannot_be_ended() -> Non
     claim, _ = apply(store, Claim(QUEUE, 100, ["a"])).items["a"]
     assert apply(store, Claim(QUEUE, 100, ["a"])).items == {"a": (claim, b"1")}
     store.advance_wall(1_099)
-    assert apply(store, Claim(QUEUE, 100, renewals=[claim])).lost == []
+    assert apply(store, Claim(QUEUE, 100, renewals=[claim, "a", "b"])).lost == ["b"]
     store.advance_wall(1_198)
     assert values(store) == [b"2"]
     store.advance_wall(1_199)

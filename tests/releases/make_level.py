@@ -242,7 +242,8 @@ def with_claims(run: Callable[[int, Plain], Plain]) -> None:
     a, b, c, d, e, _ = (claim for claim, _ in items.values())
     endings = [[a, "retry", 200], [b, "done"], [c, "set_aside", 0, "why"], ["d", "give_back"], [d, "done"]]
     run(600, ["claim", queue, 1_000, [], endings, [e, b]])
-    run(600, ["commit_timed", 0, [], [], [], [], {"replicated/c/i/n": 1}, [], None, {}, [[queue, 1_000, [*"ghijkl"]]]])
+    take = ["claim", queue, 1_000, [*"ghijkl"]]
+    run(600, ["commit_timed", 0, [], [], [], [], {"replicated/c/i/n": 1}, [], None, {}, [take]])
     run(0, ["claim", "q/", 1_000])
 
 

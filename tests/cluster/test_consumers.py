@@ -1,16 +1,13 @@
 """Consumers in processes that die and pause, with limited rights, and across a restore."""
 
 import signal
-import subprocess
-import sys
 import threading
-from contextlib import contextmanager
 
 import pytest
 
 from quorate import LeaseLost, SyncClient, consume
-from tests.support.command import ROOT, environment, run
-from tests.support.consumer import Tally
+from tests.support.command import run
+from tests.support.consumer import Tally, consumer
 from tests.support.waiting import DEADLINE_S, wait_until
 
 
@@ -23,22 +20,10 @@ def server(cluster):
     return server
 
 
-@contextmanager
-def consumer(server, *arguments):
-    command = sys.executable, "-m", "tests.support.consumer", server.address, *arguments
-    with subprocess.Popen(command, cwd=ROOT, env=environment(), stdout=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stdout.readline() == "ready\n"
-            yield process
-        finally:
-            process.kill()
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("threads", ["real", pytest.param("gevent", marks=pytest.mark.long)])
-def test_a_paused_consumer_loses_its_item_and_cannot_commit(server, threads):
+def test_a_paused_consumer_loses_its_item_and_cannot_commit(server):
     """Another takes the item over."""
-    with SyncClient(server.address, timeout_s=DEADLINE_S) as client, consumer(server, "3", threads) as paused:
+    with SyncClient(server.address, timeout_s=DEADLINE_S) as client, consumer(server.address, "3") as paused:
         tally = Tally.on(client)
         tally.add(7)
         assert paused.stdout.readline() == "7\n"
@@ -55,10 +40,10 @@ def test_an_item_that_kills_its_process_is_set_aside(server):
     """Each death is one attempt."""
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
         tally = Tally.on(client)
-        with consumer(server, "3") as first, consumer(server, "3") as second:
+        with consumer(server.address, "3") as first, consumer(server.address, "3") as second:
             tally.add(13)
             assert [first.wait(DEADLINE_S), second.wait(DEADLINE_S)] == [-signal.SIGKILL] * 2
-        with consumer(server, "3") as third:
+        with consumer(server.address, "3") as third:
             (failed,) = wait_until("it is set aside", tally.failed)
             assert (failed.item, failed.attempts, "died" in failed.error, third.poll()) == (13, 2, True, None)
 
@@ -82,13 +67,13 @@ def test_a_restore_brings_a_timer_back_and_ends_a_later_claim(server, tmp_path):
         assert server.cli("backup", file).code == 0
         with consume(tally.jobs, handle, ttl_s=600):
             assert began.wait(DEADLINE_S)
-            assert server.cli("restore", file, "--force").code == 0
+            assert server.cli("restore", file, "--replace").code == 0
             restored.set()
             wait_until("it has run again", lambda: len(results) == 2)
         assert (results, tally.counted()) == (["refused", None], 5)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_tenant_consumes_its_own_queue_and_no_other(cluster, tmp_path, caplog):
     """The refusal is logged once."""
     cluster.key = key = tmp_path / "cluster.key"

@@ -12,9 +12,14 @@ if "gevent" in sys.argv:
 
 import os
 import signal
+import subprocess
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
 
 from quorate import Counter, FailedItem, LeaseLost, Queue, Replicated, SyncClient, command, consume, query
+from tests.support.command import ROOT, environment
 
 
 class Tally(Replicated, name="tally"):
@@ -39,10 +44,23 @@ class Tally(Replicated, name="tally"):
         return list(self.jobs.failed())
 
 
+@contextmanager
+def consumer(address: str, *arguments: str) -> Iterator[Any]:
+    """This program, once it is ready."""
+    command = sys.executable, "-m", "tests.support.consumer", address, *arguments
+    with subprocess.Popen(command, cwd=ROOT, env=environment(), stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout
+            assert process.stdout.readline() == "ready\n"
+            yield process
+        finally:
+            process.kill()
+
+
 def handle(job: int) -> None:
     print(job, flush=True)
     if job in (7, 13):
-        os.kill(os.getpid(), signal.SIGSTOP if job == 7 else signal.SIGKILL)
+        signal.raise_signal(signal.SIGSTOP if job == 7 else signal.SIGKILL)
     try:
         tally.count(job)
     except LeaseLost:

@@ -44,12 +44,16 @@ def test_an_outage_counts_towards_a_deadline(cluster: Cluster) -> None:
 @pytest.mark.long
 def test_deadlines_wait_for_the_last_server_of_0_3_0(cluster: Cluster, previous: tuple[str, str]) -> None:
     """Until then it can apply every entry of a newer leader."""
-    new, _, old = cluster.add(), cluster.add(), cluster.add()
+    old, new, _ = cluster.add(), cluster.add(), cluster.add()
     current, old.program = old.program, previous
     for server in cluster.servers:
         server.start()
     cluster.agree()
-    assert cluster.leader() is not old
+    if cluster.leader() is old:
+        old.stop()
+        cluster.leader([server for server in cluster.servers if server is not old])
+        old.start()
+        cluster.agree()
     expire(new, {"refused": 3_600_000})
     new.put("kept", "1")
     assert (old.get("kept"), old.get("refused")) == (b"1", None)

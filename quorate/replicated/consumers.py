@@ -282,9 +282,7 @@ class _Consumer:
     async def _attempt(self, job: Job, token: str) -> Ending | Claimed:
         """Run the handler. A command ends the claim itself, and takes the next item with this token."""
         settings = self._settings
-        if (now := monotonic()) > job.renewed_at + self._ttl_s / 2:  # the answer with the item was held up
-            _note_renewal([job], now, await self._insist(self._claim(renewed=[job.claim])))
-        if job.is_over:
+        if not await self._still_has(job):
             return Ending(job.claim, "give_back")
         if job.item_name.is_lost:
             return self._failure(job, _LOST)
@@ -299,6 +297,11 @@ class _Consumer:
         if job.is_over or (settings.handler.is_command and isinstance(raised, LeaseLost) and job.may_have_committed):
             return Ending(job.claim, "give_back")
         return self._failure(job, raised)
+
+    async def _still_has(self, job: Job) -> bool:
+        if (now := monotonic()) > job.renewed_at + self._ttl_s / 2:  # the answer with the item was held up
+            _note_renewal([job], now, await self._insist(self._claim(renewed=[job.claim])))
+        return not job.is_over
 
     def _failure(self, job: Job, why: BaseException | str) -> Ending:
         settings, failures = self._settings, job.item_name.failures + 1

@@ -179,10 +179,9 @@ class Table(Container, MutableMapping[K, V]):
 
         def setdefault(self, key: K, default: V = None) -> V:
             """The value of a key.  If the table has no such row, the default is assigned first."""
-            stored = self._checked(key)
-            if (value := self._rows.get(stored, self._codec)) is not ABSENT:
+            if (value := self._rows.get(self._checked(key), self._codec)) is not ABSENT:
                 return value
-            self._rows.put(stored, self._codec, default)
+            self[key] = default
             return default
 
     def keys(self) -> KeysView[K]:

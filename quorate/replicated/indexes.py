@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from heapq import merge
 from itertools import chain, groupby, islice
 from operator import itemgetter
-from typing import Any, Generic, TypeAlias, TypeVar
+from typing import Any, Generic, TypeAlias, TypeVar, cast
 
 from quorate.errors import Duplicate
-from quorate.replicated.containers import Container, Table
+from quorate.replicated.containers import Container, Table, open_view
 from quorate.replicated.index_layout import IndexLayout
 from quorate.replicated.index_reads import Overlay, stored_index
 from quorate.replicated.layout import KeyCodec
@@ -196,7 +196,7 @@ class Index(Container, Generic[K, V]):
         index = self._index
         span = index.stored.span(index.layout.entry(value))
         if limit is None and not reverse:
-            self._rows.note_lookup(value, self._key, index.layout)
+            self._rows.note_lookup(value, index.stored.table, index.layout)
             if index.layout.is_unique and (few := index.find_few(span)) is not None:
                 return _Found(iter(few))
         return self._items(span, reverse, limit)
@@ -249,6 +249,7 @@ class IndexedTable(Table[K, V]):
     """The view of a table that has indexes."""
 
     __slots__ = ("_indexes", "_layouts")
+    _key: str
     _layouts: dict[tuple[str, ...], IndexLayout]
     _indexes: dict[tuple[str, ...], RunIndex]
     """Those that the run has used, and in a command all unique ones."""
@@ -261,19 +262,10 @@ class IndexedTable(Table[K, V]):
             raise TypeError(f"{self._codec.label} has no index on {names!r:.80}; it has {known}")
         if names not in self._indexes:
             self._indexes[names] = RunIndex(self._rows, self._key, self._keys, self._codec, self._layouts[names])
-        view: Index[K, V] = object.__new__(Index)
-        view._rows, view._key, view._codec, view._index = self._rows, self._key, self._codec, self._indexes[names]
-        return view
+        return _open_index(self._rows, self._key, self._codec, self._indexes[names])
 
     def __setitem__(self, key: K, value: V) -> None:
         self._assign({self._key + self._keys.encode(key): value})
-
-    def setdefault(self, key: K, default: Any = None) -> Any:
-        """The value of a key.  If the table has no such row, the default is assigned first."""
-        if (value := self._rows.get(self._checked(key), self._codec)) is not ABSENT:
-            return value
-        self[key] = default
-        return default
 
     def update(self, other: Any = (), /, **more: Any) -> None:
         """Assign several rows, or none if one is a duplicate.  They may swap their values."""
@@ -288,12 +280,18 @@ class IndexedTable(Table[K, V]):
             index.assigned(claims)
 
 
+def _open_index(rows: Rows, key: str, codec: ValueCodec, index: RunIndex) -> Index[Any, Any]:
+    view = cast("Index[Any, Any]", open_view(Index, rows, key, codec, None))
+    view._index = index
+    return view
+
+
 def open_indexed(
     rows: Rows, key: str, codec: ValueCodec, keys: KeyCodec, layouts: dict[tuple[str, ...], IndexLayout]
 ) -> Container:
     """A view of the table at `key`.  All views of one command share what it knows about the indexes."""
-    view: IndexedTable[Any, Any] = object.__new__(IndexedTable)
-    view._rows, view._key, view._codec, view._keys, view._layouts = rows, key, codec, keys, layouts
+    view = cast("IndexedTable[Any, Any]", open_view(IndexedTable, rows, key, codec, keys))
+    view._layouts = layouts
     if not rows.is_command:
         view._indexes = {}
         return view

@@ -205,7 +205,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Stale answers": [REPLICATED],
         "Work for one replica": [REPLICATED],
         "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,
-        "Migrations": ["unit/quorate/replicated/test_versions.py::test_the_migration_indexes_what_old_code_has_booked"],
+        "Migrations": ["unit/quorate/replicated/test_versions.py::test_the_migration_issues_tickets_for_old_bookings"],
     },
     "docs/upgrades.md": {"Upgrade from 0.3.0": [OPERATORS]},
 }

@@ -30,7 +30,7 @@ def page() -> SimpleNamespace:
     return SimpleNamespace(**names)
 
 
-async def test_the_migration_issues_tickets_for_what_old_code_has_booked(address, page) -> None:
+async def test_the_migration_issues_tickets_for_old_bookings(address, page) -> None:
     """It takes more than one page, and leaves other instances alone."""
     seats = [f"{n:03}" for n in range(520)]
     async with Client(address, timeout_s=60) as client:

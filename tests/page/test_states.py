@@ -55,7 +55,15 @@ def test_the_tables_are_tables(browser: Browser, shared: Cluster) -> None:
     browser.wait("the servers", lambda seen: len(seen["servers"]) == 3)
 
     captions = browser.run("return [...document.querySelectorAll('table')].map((t) => t.caption?.textContent)")
-    assert captions == ["Servers", "Actors of this server", "Keys, as this server has them"]
+    assert captions == [
+        "Servers",
+        "Actors of this server",
+        "Classes or instances",
+        "Fields of the instance",
+        "Rows or items",
+        "The fullest queues",
+        "Keys, as this server has them",
+    ]
     assert browser.run("return [...document.querySelectorAll('th')].filter((th) => !th.scope).length") == 0
     assert browser.run("return [document.querySelectorAll('h1').length, document.documentElement.lang]") == [1, "en"]
     assert browser.run(UNNAMED) == []

@@ -6,29 +6,44 @@ import asyncio
 import signal
 import sys
 from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from random import Random
+from time import monotonic_ns
 
 import pytest
 
 from bench.harness.fleet import Fleet
 from quorate import SyncClient
 from quorate.testing import Servers
-from tests.serializability.callers import call_in_every_way, read_history
-from tests.serializability.checker import Call, check
-from tests.serializability.venue import Venue
+from tests.serializability.callers import call_in_every_way, consuming, read_history
+from tests.serializability.checker import Call, after_restore, check
+from tests.serializability.venue import EVERYTHING, Journal, Venue
 from tests.support.cluster import Cluster
+from tests.support.command import PROGRAM
 from tests.support.waiting import pass_time, wait_until
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
-FAULTS = ["kill caller", "pause caller", "kill leader", "pause leader"] * 2 + ["kill all servers"]
+FAULTS = ["kill caller", "pause caller", "kill leader", "pause leader"] * 2 + ["kill all servers", "restore"]
 
 
-def check_against(addresses: list[str], history: list[Call]) -> None:
-    """Compare a history with what the cluster holds."""
+async def drained(venue: Venue) -> tuple[Journal, str]:
+    """The ending, once consumers have handled the items that were left."""
+    async with consuming(venue, Random(0)):
+        with suppress(AssertionError):  # The checker names an item that is lost.
+            await asyncio.to_thread(wait_until, "the items are handled", venue.is_drained, 60)
+    return await venue.ending.aio()
+
+
+def check_against(addresses: list[str], history: list[Call], undone: Sequence[tuple[int, int]] = ()) -> None:
+    """Compare a history with what the cluster holds. undone: the times from each backup to its restore."""
     with SyncClient(*addresses, timeout_s=60) as client:
-        journal, final = Venue.on(client).ending()
+        journal, final = asyncio.run(drained(Venue.on(client)))
+        print("left over:", [row.key for row in client.kv.list("replicated/venue/default/~queue/").items])
+    for backup_began, restore_ended in undone:
+        history = after_restore(history, journal, backup_began, restore_ended)
     print(Counter({call.id: call.outcome for call in history}.values()))
     check(history, journal, final)
     assert journal
@@ -50,6 +65,7 @@ class Processes:
         program = [sys.executable, "-m", "tests.serializability.callers"]
         self.fleet = Fleet(folder, [[*program, file.name, str(file), *addresses] for file in self.files])
         self.running = [0, 1, 2]
+        self.undone: list[tuple[int, int]] = []
         for file in self.files:
             file.touch()
         for index in self.running:
@@ -67,6 +83,15 @@ class Processes:
         goals = {index: self._commits(index) + 30 for index in self.running if index != paused}
         wait_until("every caller commits", lambda: all(self._commits(at) >= goal for at, goal in goals.items()), 120)
 
+    def history(self) -> list[Call]:
+        """The records of all."""
+        return [call for file in self.files for call in read_history(file)]
+
+    def has_done_everything(self) -> bool:
+        """Whether each operation has succeeded."""
+        done = {call.name for call in self.history() if call.outcome in ("committed", "read")}
+        return len(done) == len(EVERYTHING)
+
     def _commits(self, index: int) -> int:
         self.fleet.process(index)  # raises with the log of a caller that has crashed
         return self.files[index].read_bytes().count(b'"committed"')
@@ -81,6 +106,12 @@ def inflict(fault: str, cluster: Cluster, callers: Processes, rng: Random) -> No
         callers.fleet.signal(caller, signal.SIGSTOP)
         callers.wait_for_commits(paused=caller)
         callers.fleet.signal(caller, signal.SIGCONT)
+    elif fault == "restore":
+        began, backup = monotonic_ns(), str(cluster.folder / "backup")
+        assert leader.cli("backup", backup).code == 0
+        callers.wait_for_commits()
+        assert leader.cli("restore", backup, "--replace").code == 0
+        callers.undone.append((began, monotonic_ns()))
     elif fault == "pause leader":
         leader.pause()
         callers.wait_for_commits()
@@ -94,19 +125,36 @@ def inflict(fault: str, cluster: Cluster, callers: Processes, rng: Random) -> No
             server.start()
 
 
+def upgrade(cluster: Cluster, callers: Processes, rng: Random) -> None:
+    """Replace the servers one by one. Until the last, calls that need level 4 are refused, and lookups scan."""
+    for server in rng.sample(cluster.servers, len(cluster.servers)):
+        server.stop()
+        server.program = PROGRAM
+        server.start()
+        cluster.agree()
+        callers.wait_for_commits()
+
+
 @pytest.mark.long
-def test_processes_under_kills_and_pauses(cluster: Cluster, seed: int, tmp_path: Path) -> None:
-    """Callers and servers die and freeze in the middle of calls, and every caller goes on committing."""
+@pytest.mark.parametrize("begins_old", [False, True], ids=["new", "upgraded"])
+def test_processes_under_kills_pauses_and_a_restore(
+    begins_old: bool, cluster: Cluster, previous: tuple[str, str], seed: int, tmp_path: Path
+) -> None:
+    """Callers, consumers and servers die and freeze in the middle of calls, and every caller goes on committing."""
+    cluster.program = previous if begins_old else PROGRAM
     rng, addresses = Random(seed), [server.address for server in cluster.form().servers]
     callers = Processes(tmp_path, addresses, seed)
     try:
         callers.wait_for_commits()
+        if begins_old:
+            upgrade(cluster, callers, rng)
+        wait_until("each operation has succeeded", callers.has_done_everything, 120)
         for fault in rng.sample(FAULTS, len(FAULTS)):
             print(fault)
             inflict(fault, cluster, callers, rng)
             callers.wait_for_commits()
     finally:
         callers.fleet.stop()
-    check_against(addresses, [call for file in callers.files for call in read_history(file)])
+    check_against(addresses, callers.history(), callers.undone)
     cluster.same_state()
     cluster.check_no_alarm()

@@ -7,47 +7,73 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from random import Random
 from time import monotonic_ns
+from typing import Any, Final
 
 import msgspec
 
-from quorate import Client, SyncClient
+from quorate import Client, SyncClient, consume
+from quorate.replicated import consumers
 from tests.serializability.checker import DECLINED, Call
-from tests.serializability.venue import CHOICES, OPERATIONS, READERS, DeclinedError, Venue, report_torn
+from tests.serializability.venue import (
+    CHOICES,
+    CONSUMERS,
+    EVERYTHING,
+    INSTANCES,
+    READERS,
+    Annex,
+    DeclinedError,
+    Operation,
+    Venue,
+    report_torn,
+)
 from transport.client.errors import ClientError
+
+CLAIM_TTL_S: Final = 1.0
 
 
 class Caller:
     """Makes one call at a time. seed: unique in the history. record: takes a call when it begins or changes."""
 
-    def __init__(self, venue: Venue, seed: str, record: Callable[[Call], object]) -> None:
-        self._venue, self._seed, self._record, self._rng = venue, seed, record, Random(seed)
+    def __init__(
+        self,
+        venue: Venue,
+        seed: str,
+        record: Callable[[Call], object],
+        operations: Sequence[Operation] = EVERYTHING,
+        clock_ns: Callable[[], int] = monotonic_ns,
+    ) -> None:
+        self._seed, self._record, self._rng = seed, record, Random(seed)
+        self._operations, self._clock_ns = operations, clock_ns
+        self._entrances: list[Venue | Annex] = [venue]
+        if INSTANCES[0] in operations:
+            self._entrances += [venue, Annex.on(venue)]
 
     def run(self, calls: int) -> None:
         """Call from a thread."""
         for number in range(calls):
-            with self._recorded(number) as call:
-                asked = call.name, *call.arguments
-                call.result = self._venue.look(*asked) if call.is_query else self._venue.change(call.id, *asked)
+            with self._recorded(number) as (call, method, arguments):
+                call.result = method(*arguments)
 
-    async def run_async(self, calls: int) -> None:
-        """Call from a task."""
-        look, change = self._venue.look.aio, self._venue.change.aio
+    async def run_async(self, calls: int, period_s: float = 0) -> None:
+        """Call from a task. With a period, tasks call in bursts, between which their caches get old."""
         for number in range(calls):
-            with self._recorded(number) as call:
-                asked = call.name, *call.arguments
-                call.result = await (look(*asked) if call.is_query else change(call.id, *asked))
+            if period_s:
+                await asyncio.sleep(period_s - asyncio.get_running_loop().time() % period_s)
+            with self._recorded(number) as (call, method, arguments):
+                call.result = await method.aio(*arguments)
 
     @contextmanager
-    def _recorded(self, number: int) -> Iterator[Call]:
+    def _recorded(self, number: int) -> Iterator[tuple[Call, Any, tuple[Any, ...]]]:
         rng = self._rng
-        name, arguments = rng.choice(list(OPERATIONS)), (rng.randrange(CHOICES), rng.randrange(CHOICES))
-        is_query = OPERATIONS[name] in READERS and rng.random() < 0.7
-        call = Call(f"{self._seed}/{number}", name, arguments, is_query, monotonic_ns())
+        operation, entrance = rng.choice(self._operations), rng.choice(self._entrances)
+        arguments = rng.randrange(CHOICES), rng.randrange(1 << 60 if operation in CONSUMERS else CHOICES)
+        is_query = operation in READERS and rng.random() < 0.7
+        call = Call(f"{self._seed}/{number}", operation.__name__, arguments, is_query, self._clock_ns())
 
         def torn(seen: str) -> None:
             call.torn = seen
@@ -56,20 +82,43 @@ class Caller:
         report_torn.set(torn)
         self._record(call)
         try:
-            yield call
+            if is_query:
+                yield call, entrance.look if rng.random() < 0.6 else entrance.peek, (call.name, *arguments)
+            else:
+                yield call, entrance.change, (call.id, call.name, *arguments)
             call.outcome = "read" if is_query else "committed"
         except DeclinedError:
             call.outcome, call.result = "read", DECLINED
         except ClientError as error:
             call.outcome, call.result = "failed" if error.certainly_not_applied else "unknown", repr(error)
-        call.ended = monotonic_ns()
+        call.ended = self._clock_ns()
         self._record(call)
+
+
+@asynccontextmanager
+async def consuming(venue: Venue, rng: Random) -> AsyncIterator[None]:
+    """Handle tasks with a command, and mails with a coroutine that makes two calls and fails at times."""
+
+    async def send(item: int) -> None:
+        attempt = rng.getrandbits(60)
+        for step in range(2):
+            await venue.change.aio(f"mail {item} {attempt} {step}", "work", 0, item)
+            if rng.random() < 0.05:
+                raise DeclinedError
+
+    options: dict[str, Any] = {"concurrency": 2, "attempts": 1_000, "retry_s": 0.01, "ttl_s": CLAIM_TTL_S}
+    async with consume(venue.tasks, venue.handle, **options), consume(venue.mails, send, **options):
+        yield
 
 
 async def call_in_every_way(addresses: list[str], seed: str, record: Callable[[Call], object], calls: int) -> None:
     """Call from threads and tasks that share a SyncClient, and from tasks that share a Client."""
     with SyncClient(*addresses, timeout_s=2) as blocking:
-        async with Client(*addresses, timeout_s=2) as client:
+        async with (
+            Client(*addresses, timeout_s=2) as client,
+            consuming(Venue.on(client), Random(seed)),
+            consuming(Venue.on(blocking), Random(seed + "/blocking")),
+        ):
             clients: list[Client | SyncClient] = [blocking] * 4 + [client] * 3
             callers = [Caller(Venue.on(one), f"{seed}/{number}", record) for number, one in enumerate(clients)]
             await asyncio.gather(
@@ -85,6 +134,7 @@ def read_history(path: Path) -> list[Call]:
 
 def main(seed: str, path: str, *addresses: str) -> None:
     """Write each record at once, so that a kill loses none."""
+    vars(consumers)["PAUSE_MAX_S"] = 1.0  # An item that has met many faults must not wait for minutes.
     with Path(path).open("ab", buffering=0) as file:
 
         def record(call: Call) -> None:

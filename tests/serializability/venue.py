@@ -1,20 +1,29 @@
-"""The checked program: transfers, bookings and a queue, written once for a replicated class and for plain Python.
+"""The checked program: transfers, bookings, logins and jobs, written once for a replicated class and for plain Python.
 
-Each command appends its id to a journal. An append reads nothing, so it causes no conflict that could hide a violation.
+Each command appends its id and result to a journal.
+An append reads nothing, so it causes no conflict that could hide a violation.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from contextvars import ContextVar
-from typing import Final, TypeAlias
+from dataclasses import dataclass
+from typing import Any, Final, TypeAlias
+from uuid import uuid4
 
-from quorate import Counter, Queue, Replicated, Table, command, query
+from quorate import Counter, Duplicate, Queue, Replicated, Table, command, query
 
 CHOICES: Final = 4
 """Both arguments of an operation are below this, so that calls often meet."""
 BALANCE: Final = 10
+STEP_S: Final = 0.1
+"""Delays are small multiples of this."""
+_TTLS_S: Final = None, 0.005, 0.1, 0.03
+
+Journal: TypeAlias = list[tuple[str, str]]
 
 report_torn: Final[ContextVar[Callable[[str], None]]] = ContextVar("report_torn")
 """Takes what a run has seen of an impossible state. An exception would be dropped when the run is retried."""
@@ -22,6 +31,14 @@ report_torn: Final[ContextVar[Callable[[str], None]]] = ContextVar("report_torn"
 
 class DeclinedError(Exception):
     """An operation refuses, and must write nothing."""
+
+
+@dataclass
+class User:
+    """A row with indexes."""
+
+    email: int
+    plan: int
 
 
 class Venue(Replicated, name="venue"):
@@ -34,13 +51,40 @@ class Venue(Replicated, name="venue"):
     guests: Table[str, int]
     sold: Counter
     jobs: Queue[int]
-    journal: Queue[str]
+    codes: Table[str, int]
+    logins: Table[int, User] = Table(index=["plan"])
+    users: Table[int, User] = Table(unique=["email"], index=["plan"])
+    tasks: Queue[int]
+    mails: Queue[int]
+    journal: Queue[tuple[str, str]]
+
+    @property
+    def annex(self) -> Annex:
+        """Another instance."""
+        return Annex.on(self)
 
     @command
     def change(self, call_id: str, name: str, one: int, other: int) -> str:
         """Run an operation as a command."""
-        self.journal.append(call_id)
+        result = repr(OPERATIONS[name](self, one, other))
+        self.journal.append((call_id, result))
+        return result
+
+    @command
+    def peek(self, name: str, one: int, other: int) -> str:
+        """Run an operation that only reads, in a batch with commands."""
         return repr(OPERATIONS[name](self, one, other))
+
+    @command
+    def handle(self, task: int) -> None:
+        """The handler of `tasks`."""
+        self.change(f"task {task}", "work", 0, task)
+
+    @query
+    def is_drained(self) -> bool:
+        """Whether every item that the journal knows of has been handled."""
+        handled = {call_id.split()[1] for call_id, _ in self.journal if " " in call_id}
+        return all(result.split()[1][:-1] in handled for _, result in self.journal if result.startswith("('item'"))
 
     @query
     def look(self, name: str, one: int, other: int) -> str:
@@ -48,14 +92,104 @@ class Venue(Replicated, name="venue"):
         return repr(OPERATIONS[name](self, one, other))
 
     @query
-    def ending(self) -> tuple[list[str], str]:
+    def ending(self) -> tuple[Journal, str]:
         """The journal, and everything else."""
         return list(self.journal), contents(self)
 
 
-class _PlainTable(dict[str, int]):
-    def range(self, *, prefix: str = "", reverse: bool = False) -> Iterator[tuple[str, int]]:
-        return (row for row in sorted(self.items(), reverse=reverse) if row[0].startswith(prefix))
+class _Safe:
+    """The methods of the annex, for the store and for plain Python."""
+
+    gold: Any
+
+    def pay_in(self, account: int, amount: int) -> int:
+        total = self.gold[account] = self.gold.get(account, 0) + amount
+        return int(total)
+
+    def total(self) -> int:
+        return int(sum(self.gold.values()))
+
+
+class Annex(Replicated, name="annex"):
+    """A second instance, through which calls may also enter."""
+
+    gold: Table[int, int]
+
+    pay_in = command(_Safe.pay_in)
+    total = query(_Safe.total)
+
+    @command
+    def change(self, call_id: str, name: str, one: int, other: int) -> str:
+        """Call the venue, which may call back."""
+        return Venue.on(self).change(call_id, name, one, other)
+
+    @command
+    def peek(self, name: str, one: int, other: int) -> str:
+        """The same without a write."""
+        return Venue.on(self).peek(name, one, other)
+
+    @query
+    def look(self, name: str, one: int, other: int) -> str:
+        """The same as a query."""
+        return Venue.on(self).look(name, one, other)
+
+
+class _PlainSafe(_Safe):
+    def __init__(self) -> None:
+        self.gold = {}
+
+
+class _PlainTable(dict[Any, Any]):
+    def range(self, *, prefix: str = "", reverse: bool = False) -> Iterator[tuple[Any, Any]]:
+        return ((key, self[key]) for key in sorted(self, reverse=reverse) if str(key).startswith(prefix))
+
+    def by(self, attribute: str) -> _PlainIndex:
+        return _PlainIndex(self, attribute)
+
+
+@dataclass
+class _PlainIndex:
+    table: _PlainTable
+    attribute: str
+
+    def find(self, value: int) -> Iterator[tuple[int, User]]:
+        return self.range(value, value + 1)
+
+    def range(self, start: int = 0, stop: int = CHOICES) -> Iterator[tuple[int, User]]:
+        rows = sorted((getattr(user, self.attribute), key) for key, user in self.table.items())
+        return ((key, self.table[key]) for value, key in rows if start <= value < stop)
+
+
+class _PlainUsers(_PlainTable):
+    def __setitem__(self, key: int, user: User) -> None:
+        if any(other != key and one.email == user.email for other, one in self.items()):
+            raise KeyError(key)
+        super().__setitem__(key, user)
+
+
+class _PlainLogins(_PlainTable):
+    def __init__(self) -> None:
+        self.now = 0.0, 0.0, ""
+        """The earliest and the latest time of the present command in ns, and its id."""
+        self.ends: dict[int, tuple[float, float, str]] = {}
+        """The same for the expiry of each row that has one."""
+
+    def set(self, key: int, user: User, *, ttl_s: float | None) -> None:
+        self.pop(key, None)
+        self[key] = user
+        if ttl_s:
+            self.ends[key] = self.now[0] + ttl_s * 1e9, self.now[1] + ttl_s * 1e9, self.now[2]
+
+    def pop(self, key: int, default: Any = None) -> Any:
+        self.ends.pop(key, None)
+        return super().pop(key, default)
+
+
+class _Unseen:
+    """A queue that only consumers take from. The checker follows its items in the journal."""
+
+    def append(self, item: int, *, delay_s: float) -> None:
+        pass
 
 
 class _PlainCounter:
@@ -72,15 +206,18 @@ class Model:
         self.accounts, self.off_duty, self.seats, self.benches, self.guests = (_PlainTable() for _ in range(5))
         self.sold = _PlainCounter()
         self.jobs = deque[int]()
+        self.codes, self.users, self.logins = _PlainTable(), _PlainUsers(), _PlainLogins()
+        self.tasks = self.mails = _Unseen()
+        self.annex = _PlainSafe()
 
 
 State: TypeAlias = Venue | Model
 
 
 def contents(state: State) -> str:
-    """Everything except the journal."""
-    tables = state.accounts, state.off_duty, state.seats, state.benches, state.guests
-    return repr(([list(table.range()) for table in tables], state.sold.value, list(state.jobs)))
+    """Everything except the journal, and what changes with time."""
+    tables = state.accounts, state.off_duty, state.seats, state.benches, state.guests, state.users
+    return repr(([list(table.range()) for table in tables], state.sold.value, list(state.jobs), state.annex.total()))
 
 
 def transfer(state: State, source: int, target: int) -> object:
@@ -174,6 +311,152 @@ def audit_seats(state: State, *_: int) -> object:
     return seats
 
 
-READERS: Final[list[Callable[..., object]]] = [balance, audit_money, audit_seats]
-WRITERS: Final[list[Callable[..., object]]] = [transfer, switch_duty, book, cancel, sit, admit, invite, push, pop]
-OPERATIONS: Final = {operation.__name__: operation for operation in READERS + WRITERS}
+# --- keys that are made up --------------------------------------------------------------------------------------------
+
+
+def try_code(state: State, *_: int) -> object:
+    """Test a key that is taken to be absent. The run is held until a fetch has confirmed that."""
+    return uuid4().hex in state.codes
+
+
+def issue_code(state: State, *_: int) -> object:
+    """Insert such a key, or begin anew."""
+    state.codes.setdefault(uuid4().hex, 0)
+    if (count := len(state.codes)) > 3:
+        state.codes.clear()
+    return count
+
+
+def transfer_slowly(state: State, source: int, target: int) -> object:
+    """No fetch satisfies a second run, so the call is long: it waits for a row between its reads and its writes."""
+    state.accounts.get(str(source))
+    with suppress(KeyError):
+        state.codes[uuid4().hex]
+    return transfer(state, source, target)
+
+
+# --- expiry -----------------------------------------------------------------------------------------------------------
+
+
+def log_in(state: State, token: int, steps: int) -> None:
+    """Set rows without reading them, and replace their expiry. Of two that are due together, one is left over."""
+    for key in {token, token ^ steps % 2}:
+        state.logins.set(key, User(key, steps), ttl_s=_TTLS_S[steps])
+
+
+def use_login(state: State, token: int, plan: int) -> object:
+    """Change a row in place or by assignment, which keeps its expiry."""
+    if (login := state.logins.get(token)) is None:
+        raise DeclinedError
+    before, login.plan = login.plan, plan
+    if plan % 2:
+        state.logins[token] = User(token, plan)
+    return before
+
+
+def log_in_again(state: State, token: int, plan: int) -> object:
+    """Delete a row and assign a new one, which has no expiry."""
+    before = state.logins.pop(token, None)
+    state.logins[token] = User(token, plan)
+    return before
+
+
+def audit_logins(state: State, *_: int) -> object:
+    """Read a `len`, a range and an index that must agree."""
+    count, rows, found = len(state.logins), list(state.logins.range()), dict(state.logins.by("plan").range())
+    if count != len(rows) or found != dict(rows):
+        report_torn.get()(f"a len of {count}, the logins {rows}, and {found} in their index")
+    return rows
+
+
+# --- indexes ----------------------------------------------------------------------------------------------------------
+
+
+def register(state: State, user: int, email: int) -> None:
+    """Write a row without reading it. A missed rival would have the same email."""
+    try:
+        state.users[user] = User(email, user % 2)
+    except (Duplicate, KeyError):
+        raise DeclinedError from None
+
+
+def change_plan(state: State, plan: int, other: int) -> object:
+    """Move the first user of a plan to another in place, or drop one. Only lookups tell who that is."""
+    found = list(state.users.by("plan").find(plan % 2))
+    if not found:
+        raise DeclinedError
+    if other:
+        found[0][1].plan = other % 2
+    else:
+        del state.users[found[0][0]]
+    return [key for key, _ in found], list(state.users.by("plan").range())
+
+
+def find_user(state: State, email: int, _: int) -> object:
+    """Look one row up."""
+    return list(state.users.by("email").find(email))
+
+
+def audit_users(state: State, *_: int) -> object:
+    """Read a range and two indexes that must agree."""
+    rows, by_email, by_plan = state.users.range(), state.users.by("email").range(), state.users.by("plan").range()
+    seen = dict(rows), dict(by_email), dict(by_plan)
+    if not seen[0] == seen[1] == seen[2] or len({user.email for user in seen[0].values()}) < len(seen[0]):
+        report_torn.get()(f"the users, by key, email and plan {seen}")
+    return seen
+
+
+# --- consumers --------------------------------------------------------------------------------------------------------
+
+
+def add_task(state: State, steps: int, item: int) -> object:
+    """Add an item for a command, which must take effect once."""
+    state.tasks.append(item, delay_s=steps * STEP_S)
+    return "item", item
+
+
+def add_mail(state: State, steps: int, item: int) -> object:
+    """Add an item for a coroutine, of which one at a time may commit."""
+    state.mails.append(item, delay_s=steps * STEP_S)
+    return "item", item
+
+
+def work(state: State, _: int, item: int) -> object:
+    """What handlers do. It conflicts with transfers."""
+    with suppress(DeclinedError):
+        return transfer(state, item % CHOICES, item // CHOICES % CHOICES)
+    return None
+
+
+# --- two instances ----------------------------------------------------------------------------------------------------
+
+
+def deposit(state: State, account: int, direction: int) -> object:
+    """Move gold between the venue and the annex. Half of a commit would change its sum."""
+    amount = direction % 2 * 2 - 1
+    state.off_duty[f"gold {account}"] = state.off_duty.get(f"gold {account}", 0) - amount
+    return state.annex.pay_in(direction // 2, amount)
+
+
+def audit_gold(state: State, *_: int) -> object:
+    """Read both instances."""
+    here, there = sum(gold for _, gold in state.off_duty.range(prefix="gold")), state.annex.total()
+    if here + there:
+        report_torn.get()(f"{here} of gold here, and {there} in the annex")
+    return here
+
+
+Operation: TypeAlias = Callable[[Any, int, int], object]
+
+ROWS: Final[list[Operation]] = [
+    *(balance, audit_money, audit_seats, transfer, switch_duty, book, cancel, sit, admit, invite, push, pop)
+]
+MADE_UP_KEYS: Final[list[Operation]] = [try_code, issue_code, transfer_slowly]
+EXPIRY: Final[list[Operation]] = [log_in, use_login, log_in_again, audit_logins]
+INDEXES: Final[list[Operation]] = [register, change_plan, find_user, audit_users]
+CONSUMERS: Final[list[Operation]] = [add_task, add_mail]
+"""Their second argument is unique."""
+INSTANCES: Final[list[Operation]] = [deposit, audit_gold]
+EVERYTHING: Final = ROWS + MADE_UP_KEYS + EXPIRY + INDEXES + CONSUMERS + INSTANCES
+READERS: Final = {balance, audit_money, audit_seats, try_code, audit_logins, find_user, audit_users, audit_gold}
+OPERATIONS: Final = {operation.__name__: operation for operation in [*EVERYTHING, work]}

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from quorate import Client, NoLeader, OutcomeUnknown
+from quorate import OutcomeUnknown
 from quorate.replicated import batch, lanes, links
 from quorate.replicated import call as calls
 from quorate.replicated.fetcher import Fetcher, OwnServerNotes
@@ -21,86 +21,10 @@ from storage.kv import commits
 from storage.kv.commit_protocol import Commit, Retry
 from storage.kv.keyspace import Keyspace
 from storage.kv.protocol import Changed, encode
-from storage.kv.store import KeyValueStore
 from tests.serializability.callers import Caller
 from tests.serializability.checker import AnomalyError, Call, check
-from tests.serializability.venue import DeclinedError, Venue
-from transport.client.own_server import OWN
-from transport.protocol import LINEARIZABLE
-
-LAGS = 0, 3, 12, 3, 6
-
-
-async def pause(iterations: int) -> None:
-    """Let other tasks run."""
-    for _ in range(iterations):
-        await asyncio.sleep(0)
-
-
-class LoggedStore(KeyValueStore):
-    """The leader's store, which keeps its commands for replicas."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.log: list[tuple[int, bytes]] = []
-        self.at_cluster_level(3)
-
-    def apply(self, command: bytes) -> bytes:
-        self.log.append((self.time_ms, command))
-        return super().apply(command)
-
-
-class Replica:
-    """The server on a client's host. It lags by up to `lag` commands, and is cut off or silent at times."""
-
-    def __init__(self, leader: LoggedStore, rng: Random, lag: int) -> None:
-        self.leader, self.rng, self.lag, self.store = leader, rng, lag, LoggedStore()
-        self.is_cut_off = False
-
-    async def read(self, query: bytes, consistency: str) -> bytes | None:
-        await pause(self.rng.randrange(2))
-        self.is_cut_off ^= self.rng.random() < (0.03 if self.is_cut_off else 0.01)
-        if self.rng.random() < 0.03 or (self.is_cut_off and consistency == LINEARIZABLE):
-            return None
-        if not self.is_cut_off:
-            lag = 0 if consistency == LINEARIZABLE else self.rng.randint(0, self.lag)
-            for time_ms, command in self.leader.log[len(self.store.log) : max(0, len(self.leader.log) - lag)]:
-                self.store.advance(time_ms)
-                self.store.apply(command)
-        answer = self.store.read(query)
-        await pause(self.rng.randrange(2))
-        return answer
-
-
-class FlakyClient(Client):
-    """Delays and loses requests and answers. lag: that of its own server; None if it has none."""
-
-    def __init__(self, store: LoggedStore, rng: Random, loss: float, lag: int | None = None) -> None:
-        super().__init__()
-        self.store, self.rng, self.loss = store, rng, loss
-        self.replica = Replica(store, rng, lag or 0)
-        self._own_reads.address = "" if lag is None else "this host"
-
-    def _ask(self, op: str, body: Any, timeout_s: float | None) -> Any:
-        assert op == OWN
-        return None, self.replica.read(*body)
-
-    async def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
-        return await self._exchange(self.store.read, query)
-
-    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
-        return await self._exchange(self.store.apply, command)
-
-    async def _exchange(self, serve: Callable[[bytes], bytes], request: bytes) -> bytes:
-        await pause(self.rng.choice([0, 1, 1, 2, 20]))
-        if self.rng.random() < self.loss:
-            raise self.rng.choice([NoLeader, OutcomeUnknown])("the request was lost")
-        self.store.advance(self.store.time_ms + 10)
-        answer = serve(request)
-        await pause(self.rng.randrange(3))
-        if self.rng.random() < self.loss:
-            raise OutcomeUnknown("the answer was lost")
-        return answer
+from tests.serializability.simulated import LAGS, FlakyClient, LoggedStore, Replica, pause
+from tests.serializability.venue import ROWS, DeclinedError, Operation, Venue, book, cancel, invite
 
 
 @pytest.fixture(autouse=True)
@@ -111,7 +35,9 @@ def without_real_time(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, "monotonic", lambda: 1e12)
 
 
-async def run_and_check(*seeds: int, lags: Sequence[int | None] = (None,) * 5) -> None:
+async def run_and_check(
+    *seeds: int, lags: Sequence[int | None] = (None,) * 5, operations: Sequence[Operation] = ROWS
+) -> None:
     """Five clients call, alone and in batches, and some of their tasks are cancelled."""
     for seed in seeds:
         print("seed", seed)
@@ -121,7 +47,9 @@ async def run_and_check(*seeds: int, lags: Sequence[int | None] = (None,) * 5) -
             venue for one, tasks in zip(clients, (1, 1, 1, 3, 6), strict=True) for venue in [Venue.on(one)] * tasks
         ]
         async with asyncio.TaskGroup() as group:
-            callers = [Caller(venue, f"{seed}/{number}", history.append) for number, venue in enumerate(venues)]
+            callers = [
+                Caller(venue, f"{seed}/{number}", history.append, operations) for number, venue in enumerate(venues)
+            ]
             for task in rng.sample([group.create_task(caller.run_async(15)) for caller in callers], 3):
                 await pause(rng.randrange(100))
                 task.cancel()
@@ -183,7 +111,7 @@ async def test_weakened_validation_is_found(kind: str, monkeypatch: pytest.Monke
     outdated = commits._outdated
     monkeypatch.setattr(commits, "_outdated", lambda keys, commit: outdated(keys, UNVALIDATED[kind](keys, commit)))
     with pytest.raises(AnomalyError):
-        await run_and_check(*range(100))
+        await run_and_check(*range(100), operations=[book, cancel, invite] if kind == "deleted keys" else ROWS)
 
 
 async def test_a_commit_that_trusts_a_replica_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,245 @@
+"""The real store and the real client in one event loop, with seeded faults between them."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
+from contextvars import copy_context
+from queue import SimpleQueue
+from random import Random
+from typing import Any, Final
+
+import pytest
+
+from quorate import Client, NoLeader, OutcomeUnknown
+from quorate.replicated import call as calls
+from quorate.replicated import consumers, runner
+from quorate.replicated.batch import Batch
+from quorate.replicated.fetcher import Cache, OwnServerNotes
+from quorate.replicated.links import LoopLink
+from storage.kv import keyspace
+from storage.kv.protocol import Changes, decode_result
+from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
+from tests.serializability.callers import CLAIM_TTL_S, Caller, consuming
+from tests.serializability.checker import Call, check
+from tests.serializability.venue import CONSUMERS, Operation, Venue
+from tests.unit.actors.runtime.virtual_time import VirtualLoop
+from transport.client.own_server import OWN
+from transport.client.requests import WATCH
+from transport.protocol import LINEARIZABLE
+
+LAGS: Final = 0, 3, 12, 3, 6
+IN_BURSTS: Final = range(1, sys.maxsize, 4)
+"""The seeds with which each client's tasks call together, and then rest."""
+_EPOCH_MS: Final = 1_800_000_000_000
+
+
+async def pause(iterations: int) -> None:
+    """Let other tasks run."""
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+
+
+class LoggedStore(KeyValueStore):
+    """The leader's store, which keeps its commands for replicas."""
+
+    def __init__(self, level: int = 3) -> None:
+        super().__init__()
+        self.log: list[tuple[int, bytes]] = []
+        self.level = level
+        self.at_cluster_level(level)
+
+    def pass_time(self, time_ms: int) -> None:
+        """Begin an entry of the log."""
+        self.advance(time_ms)
+        if self.level >= 4:
+            self.advance_wall(_EPOCH_MS + time_ms)
+
+    def apply(self, command: bytes) -> bytes:
+        self.log.append((self.time_ms, command))
+        return super().apply(command)
+
+
+class Replica:
+    """The server on a client's host. It lags by up to `lag` commands, and is cut off or silent at times."""
+
+    def __init__(self, leader: LoggedStore, rng: Random, lag: int) -> None:
+        self.leader, self.rng, self.lag, self.store = leader, rng, lag, LoggedStore(leader.level)
+        self.is_cut_off = False
+
+    async def read(self, query: bytes, consistency: str) -> bytes | None:
+        await pause(self.rng.randrange(2))
+        self.is_cut_off ^= self.rng.random() < (0.03 if self.is_cut_off else 0.01)
+        if self.rng.random() < 0.03 or (self.is_cut_off and consistency == LINEARIZABLE):
+            return None
+        if not self.is_cut_off:
+            lag = 0 if consistency == LINEARIZABLE else self.rng.randint(0, self.lag)
+            for time_ms, command in self.leader.log[len(self.store.log) : max(0, len(self.leader.log) - lag)]:
+                self.store.pass_time(time_ms)
+                self.store.apply(command)
+        answer = self.store.read(query)
+        await pause(self.rng.randrange(2))
+        return answer
+
+
+class FlakyClient(Client):
+    """Delays and loses requests and answers. lag: that of its own server; None if it has none."""
+
+    def __init__(self, store: LoggedStore, rng: Random, loss: float, lag: int | None = None) -> None:
+        super().__init__()
+        self.store, self.rng, self.loss = store, rng, loss
+        self.replica = Replica(store, rng, lag or 0)
+        self._own_reads.address = "" if lag is None else "this host"
+
+    def _ask(self, op: str, body: Any, timeout_s: float | None) -> Any:
+        assert op == OWN
+        return None, self.replica.read(*body)
+
+    async def read(self, query: bytes, *, timeout_s: float | None = None) -> bytes:
+        return await self._exchange(self.store.read, query)
+
+    async def propose(self, command: bytes, *, timeout_s: float | None = None) -> bytes:
+        return await self._exchange(self.store.apply, command)
+
+    async def _exchange(self, serve: Callable[[bytes], bytes], request: bytes) -> bytes:
+        await pause(self.rng.choice([0, 1, 1, 2, 20]))
+        if self.rng.random() < self.loss:
+            raise self.rng.choice([NoLeader, OutcomeUnknown])("the request was lost")
+        self.store.advance(self.store.time_ms + 10)
+        answer = serve(request)
+        await pause(self.rng.randrange(3))
+        if self.rng.random() < self.loss:
+            raise OutcomeUnknown("the answer was lost")
+        return answer
+
+
+# --- in virtual time --------------------------------------------------------------------------------------------------
+
+
+class TimedClient(FlakyClient):
+    """Its requests take time, and now and then its process stands still for longer than a claim lasts."""
+
+    def __init__(self, store: LoggedStore, rng: Random, loss: float, lag: int | None = None) -> None:
+        super().__init__(store, rng, loss, lag)
+        self._loop, self.is_open = asyncio.get_running_loop(), True
+        self._paused_until = 0.0
+
+    async def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
+        assert op == WATCH
+        while isinstance(result := decode_result(answer := self.store.read(arguments)), Changes) and not result.changes:
+            await asyncio.sleep(0.03)
+            self._tick()
+        return answer
+
+    async def _exchange(self, serve: Callable[[bytes], bytes], request: bytes) -> bytes:
+        if self.rng.random() < self.loss / 4:
+            self._paused_until = _now() + 1.5 * CLAIM_TTL_S
+        await asyncio.sleep(max(0, self._paused_until - _now()) + self.rng.expovariate(300))
+        if self.rng.random() < self.loss:
+            raise self.rng.choice([NoLeader, OutcomeUnknown])("the request was lost")
+        if serve == self.store.apply:
+            self.store.pass_time(int(1_000 * _now()))
+        else:
+            self._tick()
+        answer = serve(request)
+        await asyncio.sleep(self.rng.expovariate(500))
+        if self.rng.random() < self.loss:
+            raise OutcomeUnknown("the answer was lost")
+        return answer
+
+    def _tick(self) -> None:
+        """As a leader does before a read, make an entry if a deadline has passed."""
+        time_ms, due_ms = int(1_000 * _now()), self.store.next_deadline_ms
+        if due_ms is not None and due_ms <= _EPOCH_MS + time_ms:
+            self.store.pass_time(time_ms)
+            self.store.apply(b"")
+
+
+class _LockstepLink(LoopLink):
+    """The link of a long call. Its thread and the loop never run at once, so their order follows from the seed."""
+
+    def __init__(self, client: Any, call: calls.Call) -> None:
+        super().__init__(client, [call])
+        self.asked = SimpleQueue[Awaitable[Any] | None]()
+        self.answered = SimpleQueue[tuple[Any, BaseException | None]]()
+
+    async def _send(self, request: Any, body: bytes, timeout_s: float, /) -> Any:
+        return self._wait(request(body, timeout_s=timeout_s))
+
+    async def _sleep(self, seconds: float) -> None:
+        self._wait(asyncio.sleep(seconds))
+
+    def _wait(self, work: Awaitable[Any]) -> Any:
+        self.asked.put(work)
+        result, error = self.answered.get()
+        if error:
+            raise error
+        return result
+
+
+async def _settle_long(owner: runner.Runner, call: calls.Call, cache: Cache, _: object) -> None:
+    link = _LockstepLink(owner._client, call)
+    with ThreadPoolExecutor(1) as pool:
+        settled = pool.submit(copy_context().run, Batch(link, cache, [call]).settle_long)
+        settled.add_done_callback(lambda _: link.asked.put(None))
+        while work := link.asked.get():
+            try:
+                link.answered.put((await work, None))
+            except BaseException as error:
+                link.answered.put((None, error))
+    settled.result()
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def play(operations: Sequence[Operation], seeds: range) -> None:
+    """Check a history of these operations for each seed."""
+    for seed in seeds:
+        print("seed", seed)
+        with pytest.MonkeyPatch.context() as patch, asyncio.Runner(loop_factory=VirtualLoop) as loop:
+            for name, module in [*sys.modules.items()]:
+                if name.startswith("quorate.replicated.") and getattr(module, "monotonic", None) is time.monotonic:
+                    patch.setattr(module, "monotonic", loop.get_loop().time)
+            patch.setattr(runner.Runner, "_settle_long", _settle_long)
+            patch.setattr(consumers._Consumer, "_renew_while_blocked", lambda *_: None)
+            patch.setattr(consumers, "random", Random(seed))
+            patch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)  # Overdue rows are left over, as in a mass expiry.
+            if seed % 2:  # Commands keep reading at their own servers, although they lose by it.
+                patch.setattr(OwnServerNotes, "is_worth_trying", lambda _: True)
+            loop.run(_play(operations, seed))
+
+
+async def _play(operations: Sequence[Operation], seed: int) -> None:
+    """Five clients call, alone and in batches, and two of them consume. Some tasks are cancelled."""
+    rng, store, history = Random(seed), LoggedStore(LEVEL), list[Call]()
+    venues = [Venue.on(TimedClient(store, rng, 0.02, lag if seed % 2 else rng.choice([None, lag]))) for lag in LAGS]
+    steady = Venue.on(TimedClient(store, rng, 0))
+    async with AsyncExitStack() as stack:
+        for venue in venues[:2] if CONSUMERS[0] in operations else ():
+            await stack.enter_async_context(consuming(venue, rng))
+        callers = [
+            Caller(venue, f"{seed}/{number}/{task}", history.append, operations, lambda: int(1e9 * _now()))
+            for number, (venue, tasks) in enumerate(zip(venues, (1, 1, 1, 3, 6), strict=True))
+            for task in range(tasks)
+        ]
+        async with asyncio.TaskGroup() as group:
+            periods_s = [0.11, 0.13, 0.17, *[0.19] * 3, *[0.23] * 6] if seed in IN_BURSTS else [0] * len(callers)
+            works = [caller.run_async(15, period_s) for caller, period_s in zip(callers, periods_s, strict=True)]
+            for task in rng.sample([*map(group.create_task, works)], 3):
+                await asyncio.sleep(rng.random() / 3)
+                task.cancel()
+        await asyncio.sleep(2 * CLAIM_TTL_S)  # for the commits of cancelled calls
+        for _ in range(60):
+            if await steady.is_drained.aio():
+                break
+            await asyncio.sleep(5)
+        journal, final = await steady.ending.aio()
+    check(history, journal, final)
+    assert len(journal) > 10

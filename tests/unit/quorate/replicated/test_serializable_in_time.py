@@ -1,0 +1,102 @@
+"""Expiry, indexes, consumers and instances are strictly serializable, and the checker misses no weakened safeguard."""
+
+from __future__ import annotations
+
+import inspect
+import textwrap
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import pytest
+
+from quorate.replicated.batch import Batch
+from quorate.replicated.call import Call
+from quorate.replicated.queues import Queue
+from quorate.replicated.transaction import Transaction
+from storage.kv import claims, commits, timers
+from tests.serializability import venue
+from tests.serializability.checker import AnomalyError
+from tests.serializability.simulated import IN_BURSTS, play
+from tests.serializability.venue import CONSUMERS, EVERYTHING, EXPIRY, INDEXES, INSTANCES, MADE_UP_KEYS, Operation
+
+MONEY = [venue.transfer, venue.audit_money]
+KINDS = {
+    "made-up keys": MADE_UP_KEYS + MONEY,
+    "long calls": [venue.transfer_slowly, venue.transfer],
+    "held runs": [venue.try_code, venue.transfer],
+    "expiry": EXPIRY,
+    "indexes": INDEXES,
+    "consumers": CONSUMERS + MONEY,
+    "instances": INSTANCES,
+}
+
+
+def test_all_kinds_of_calls_are_strictly_serializable(seed: int) -> None:
+    """Together, and beside lagging replicas, lost messages and paused consumers."""
+    play(EVERYTHING, range(seed, seed + 2))
+
+
+@pytest.mark.long
+@pytest.mark.chaos
+@pytest.mark.parametrize("operations", [*KINDS.values(), EVERYTHING], ids=[*KINDS, "everything"])
+@pytest.mark.timeout(900)
+def test_each_kind_is_strictly_serializable(operations: list[Operation], seed: int) -> None:
+    """Calls of one kind meet more often."""
+    play(operations, range(seed, seed + 100))
+
+
+class Mutant(NamedTuple):
+    """A function with a piece of its source replaced, and what the checker says about a kind of calls then."""
+
+    kind: str
+    function: Callable[..., Any]
+    old: str
+    new: str
+    anomaly: str = "."
+    seeds: range = range(40)
+
+
+MUTANTS = {
+    "overdue rows are shown": Mutant("expiry", timers.view_of, "if cut_ms else", "if False else"),
+    "rows expire early": Mutant("expiry", commits._write, "wall_ms + in_ms", "wall_ms + in_ms // 2"),
+    "rows expire late": Mutant("expiry", commits._write, "wall_ms + in_ms", "wall_ms + 2 * in_ms"),
+    "a deleted row's expiry stays": Mutant("expiry", Transaction.delete, "self.expire(key, 0)", "pass"),
+    "lookups are not validated": Mutant("indexes", commits._changed, "in _lookups(commit)", "in ()"),
+    "a free value is not validated": Mutant("indexes", commits._changed, "if not holds(", "if one[2] and not holds("),
+    "a lost claim commits": Mutant("consumers", Call._check_guard, "held = guard.key", "held = ''", "twice|two claims"),
+    "a lapsed claim is dropped": Mutant(
+        "consumers", claims.make_ready, "if keys.sweeps and", "if found[3] == b'claimed' or", "never handled"
+    ),
+    "a delay is cut short": Mutant("consumers", Queue.append, "expire(key, delay_ms)", "expire(key, 1)", "of its time"),
+    "another instance is not validated": Mutant(
+        "instances",
+        commits._changed,
+        "in commit.present if",
+        "in commit.present if key.startswith(commit.ticket.key[:-6]) and",
+    ),
+    "another instance is not written": Mutant(
+        "instances",
+        commits.apply_commit,
+        "= commit.writes |",
+        "= {k: v for k, v in commit.writes.items() if 'annex' not in k} |",
+    ),
+    "a long call begins on the rows of its wait": Mutant(
+        "long calls", Batch._attempt, " and not self._snapshot.on_miss", ""
+    ),
+    "a held run keeps dropped writes": Mutant(
+        "held runs", Call.run, "self.transaction.pending = pending", "pass", seeds=IN_BURSTS[:60]
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_missing_safeguard_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each is taken out of the product's own source."""
+    kind, function, old, new, anomaly, seeds = MUTANTS[name]
+    source, made = textwrap.dedent(inspect.getsource(function)), dict[str, Any]()
+    assert source.count(old) == 1
+    exec("from __future__ import annotations\n" + source.replace(old, new), function.__globals__, made)
+    monkeypatch.setattr(function, "__code__", made[function.__name__].__code__)
+    with pytest.raises(AnomalyError, match=anomaly):
+        play(KINDS[kind], seeds)

@@ -21,7 +21,7 @@ from quorate.client import Client
 from quorate.replicated.call import Invocation
 from quorate.replicated.client_loop import call_soon
 from quorate.replicated.fence import FENCE, ClaimFence
-from quorate.replicated.methods import BoundMethod, BoundQuery
+from quorate.replicated.methods import BoundMethod, BoundQuery, call_of, parts_of
 from quorate.replicated.transaction import Transaction
 from quorate.sync_client import SyncClient
 from quorate.watch import is_transient
@@ -75,12 +75,12 @@ class Handler:
         self._is_async = inspect.iscoroutinefunction(function)
         if isinstance(inner, BoundQuery):
             raise TypeError(f"consume takes a function or a @command, and {inner!r} is a query")
-        if self._command is None:
-            _check_function(function)
-        elif self._command._backend.client is not client:
-            raise TypeError(f"{inner!r} cannot commit with its queue: bind both objects to the same client")
-        else:
-            _check_function(partial(self._command._method.function, None, *self._args, **self._kwargs))
+        if self._command is not None:
+            backend, method = parts_of(self._command)
+            if backend.client is not client:
+                raise TypeError(f"{inner!r} cannot commit with its queue: bind both objects to the same client")
+            function = partial(method, None, *self._args, **self._kwargs)
+        _check_function(function)
 
     async def run(self, workers: Workers, job: Job, item: Any, take_next: Claim) -> Result:
         """Handle an item. A command also commits `take_next`, and its result is the answer to that."""
@@ -98,7 +98,7 @@ class Handler:
         self, workers: Workers, job: Job, command: BoundMethod[..., Any], item: Any, take_next: Claim
     ) -> Result:
         """Call the command until its outcome is known. Only one call can take effect, since it ends the claim."""
-        invocation, backend = command._call((*self._args, item), self._kwargs), command._backend
+        invocation, backend = call_of(command, (*self._args, item), self._kwargs), parts_of(command)[0]
         assert isinstance(invocation, Invocation)
         raised: list[BaseException] = []
 

@@ -253,6 +253,16 @@ class BoundQuery(BoundMethod[P, R]):
         return self._backend.stale_async(self._call(args, kwargs))
 
 
+def parts_of(method: BoundMethod[..., Any]) -> tuple[Backend, Callable[..., Any]]:
+    """Where a method's calls go, and its plain function.  For `consume`: a bound method gains no public name."""
+    return method._backend, method._method.function
+
+
+def call_of(method: BoundMethod[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Callable[[Transaction], R]:
+    """A call of a method, for its backend to run."""
+    return method._call(args, kwargs)
+
+
 class Command(Method[P, R]):
     """What `@command` returns."""
 

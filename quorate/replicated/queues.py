@@ -13,6 +13,7 @@ from math import ceil
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 from quorate.replicated.containers import Container
+from quorate.replicated.rows import Rows
 from quorate.replicated.transaction import prefix_end
 from quorate.replicated.values import ValueCodec
 from storage.kv.claims import Failure, state_prefix
@@ -52,6 +53,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     """
 
     __slots__ = ()
+    _rows: Rows
 
     def append(self, item: V, *, delay_s: float = 0) -> None:
         """Add an item at the end, without reading the queue.

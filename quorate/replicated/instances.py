@@ -98,7 +98,7 @@ def _refuse_in_method(function: str) -> None:
         raise TypeError(f"{function} cannot be a part of a transaction; call it outside of commands and queries")
 
 
-def _listing(cls: type[Replicated], client: Client | SyncClient | Replicated) -> tuple[Backend, Invocation[list[str]]]:
+def _listing(cls: object, client: Client | SyncClient | Replicated) -> tuple[Backend, Invocation[list[str]]]:
     _refuse_in_method("list_instances")
     if not (isinstance(cls, type) and issubclass(cls, Replicated)):
         raise TypeError(f"list_instances takes a class that derives from Replicated, not {cls!r:.80}")

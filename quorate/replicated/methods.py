@@ -121,10 +121,11 @@ def _join(running: Any, handle: Any, label: str) -> Any:
         )
     rows.classes = rows.classes or {own.prefix: {type(running)}}
     known = rows.classes.setdefault(other.prefix, set())
-    if type(handle) not in known:
+    kind: Any = type(handle)
+    if kind not in known:
         for cls in known:
-            _check_same_types(cls, type(handle))
-        known.add(type(handle))
+            _check_same_types(cls, kind)
+        known.add(kind)
         if other.prefix != own.prefix:
             run = rows.reader()
             run.other_scopes = run.other_scopes or set()

@@ -304,6 +304,29 @@ def client() -> Iterator[SyncClient]:
         yield client
 
 
+class Club(Replicated, name="club"):
+    """An instance with all kinds of keys."""
+
+    members: Table[int, Message] = Table(unique=["text"])
+    reminders: Queue[int]
+
+    @command
+    def join(self, number: int, name: str) -> list[int]:
+        """Returns the members by name."""
+        self.members.set(number, Message(name), ttl_s=3_600)
+        self.reminders.append(number, delay_s=3_600)
+        return [key for key, _ in self.members.by("text").range()]
+
+
+def test_a_deletion_takes_indexes_and_delayed_items_along(client: SyncClient) -> None:
+    """The same object begins anew, and its unique values are free."""
+    club = Club.on(client, "chess")
+    assert [club.join(1, "bob"), club.join(2, "ann")] == [[1], [2, 1]]
+    delete_instance(club)
+    assert client.kv.list("replicated/club/").items == []
+    assert club.join(3, "ann") == [3]
+
+
 def test_a_watch_and_a_stale_answer_follow_both_instances(client: SyncClient) -> None:
     """The second instance changes, and is then deleted."""
     a, b = Room.on(client, uuid4().hex), Room.on(client, other := uuid4().hex)

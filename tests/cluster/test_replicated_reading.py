@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate import Refused, SyncClient, singleton
+from quorate import Refused, SyncClient, command, delete_instance, list_instances, singleton
 from tests.cluster.harness import generate
 from tests.support.bank import Bank
 from tests.support.cluster import Cluster
@@ -107,6 +107,29 @@ def test_work_moves_on_when_its_process_stands_still_or_dies(cluster: Cluster) -
         for worker in workers:
             with worker:
                 worker.kill()
+
+
+def test_a_call_needs_the_prefix_of_each_instance(cluster: Cluster, tmp_path: Path) -> None:
+    """So does a deletion, and a list needs that of the class."""
+    cluster.key = generate(tmp_path / "cluster.key")
+    rights = "--role", "write", "--prefix", "replicated/bank/a/", "--prefix", "replicated/bank/b/"
+    key = generate(tmp_path / "two.key", "--client-of", str(cluster.key), *rights)
+
+    class Branch(Bank, name="bank"):
+        @command
+        def open_with(self, other: str, account: int) -> None:
+            self.set({account: 1})
+            Bank.on(self, other).set({account: 1})
+
+    with SyncClient(cluster.form(1).leader().address, key=key, timeout_s=30) as client:
+        a, b, c = (Branch.on(client, name) for name in "abc")
+        a.open_with("b", 1)
+        for call in (lambda: a.open_with("c", 2), lambda: delete_instance(c), lambda: list_instances(Bank, client)):
+            with pytest.raises(Refused):
+                call()
+        assert (a.count(), b.count()) == (1, 1)
+        delete_instance(b)
+        assert (a.count(), b.count()) == (1, 0)
 
 
 def test_a_key_for_one_instance_and_one_lock_is_enough(cluster: Cluster, tmp_path: Path) -> None:

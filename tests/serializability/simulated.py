@@ -129,6 +129,11 @@ class TimedClient(FlakyClient):
         self._loop, self.is_open = asyncio.get_running_loop(), True
         self._paused_until = 0.0
 
+    def _ask(self, op: str, body: Any, timeout_s: float | None) -> Any:
+        if body[1] == LINEARIZABLE:  # The own server asks the leader how far it has to catch up.
+            self._tick()
+        return super()._ask(op, body, timeout_s)
+
     async def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
         assert op == WATCH
         while isinstance(result := decode_result(answer := self.store.read(arguments)), Changes) and not result.changes:

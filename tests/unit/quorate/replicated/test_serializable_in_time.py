@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 import textwrap
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -97,6 +98,16 @@ def test_a_missing_safeguard_is_found(name: str, monkeypatch: pytest.MonkeyPatch
     source, made = textwrap.dedent(inspect.getsource(function)), dict[str, Any]()
     assert source.count(old) == 1
     exec("from __future__ import annotations\n" + source.replace(old, new), function.__globals__, made)
-    monkeypatch.setattr(function, "__code__", made[function.__name__].__code__)
-    with pytest.raises(AnomalyError, match=anomaly):
-        play(KINDS[kind], seeds)
+    for seed in seeds:
+        with monkeypatch.context() as patch:
+            patch.setattr(function, "__code__", made[function.__name__].__code__)
+            try:
+                play(KINDS[kind], range(seed, seed + 1))
+            except AnomalyError as error:
+                found = str(error)
+            else:
+                continue
+        assert re.search(anomaly, found)
+        play(KINDS[kind], range(seed, seed + 1))  # With the safeguard, the same seed has no anomaly.
+        return
+    pytest.fail("the checker has noticed nothing")

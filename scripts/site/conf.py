@@ -7,7 +7,15 @@ release = __version__
 
 extensions = ["myst_parser", "scripts.site.navigation", "scripts.site.source_links"]
 root_doc = "README"
-include_patterns = ["README.md", "CONTRIBUTING.md", "docs/*.md", "bench/README.md", "tests/*.md", "tests/*/*.md"]
+include_patterns = [
+    "README.md",
+    "CHANGELOG.md",
+    "CONTRIBUTING.md",
+    "docs/*.md",
+    "bench/README.md",
+    "tests/*.md",
+    "tests/*/*.md",
+]
 exclude_patterns = [".*", "build", "**/__pycache__"]
 highlight_language = "text"
 smartquotes = False  # it would turn --peer into a dash

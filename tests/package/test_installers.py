@@ -63,7 +63,8 @@ def test_it_replaces_the_distribution_called_quorate(removes_first, wheel, tmp_p
 
 
 @pytest.mark.parametrize(
-    ("page", "modules"), [("docs/guide.md", "fastapi, uvicorn, pytest"), ("docs/deploying.md", "hpack")]
+    ("page", "modules"),
+    [("docs/install.md", "zmq"), ("docs/guide.md", "fastapi, uvicorn, pytest"), ("docs/deploying.md", "hpack")],
 )
 def test_the_install_line_of_a_page_brings_the_modules_it_needs(page, modules, source, tmp_path):
     """It runs in a checkout, without sudo, and with an environment of the test's in place of /opt/quorate."""
@@ -76,3 +77,8 @@ def test_the_install_line_of_a_page_brings_the_modules_it_needs(page, modules, s
     run("sh", "-c", line, cwd=source, PATH=path, PIP_COMPILE="0")
 
     run(home / "bin/python", "-c", f"import quorate, {modules}", cwd=tmp_path)
+
+
+def test_the_source_archive_has_the_changelog(source):
+    """The README and the manual link to it."""
+    assert "## 0.1.0" in (source / "CHANGELOG.md").read_text("utf-8")

@@ -12,7 +12,8 @@ from tests.support.command import ROOT
 _HEADING_OR_BLOCK = re.compile(r"^#+ ([^\n]+)$|^( *)```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 
 README = ROOT / "README.md"
-PAGES = {path: path.read_text("utf-8") for path in (README, *sorted((ROOT / "docs").glob("*.md")))}
+CHANGELOG = ROOT / "CHANGELOG.md"
+PAGES = {path: path.read_text("utf-8") for path in (README, CHANGELOG, *sorted((ROOT / "docs").glob("*.md")))}
 
 
 @frozen

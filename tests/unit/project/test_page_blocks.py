@@ -117,6 +117,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Run it on a platform": [NotRun("It needs a container engine, a name for the replicas, and a bucket.")],
         "The whole example": [GUIDE + "test_the_example_shows_a_booking_on_open_pages"],
     },
+    "docs/install.md": {"Installing": [INSTALL]},
     "docs/hosted.md": {
         "FastAPI": [HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c"],
         "Flask": [GUNICORN],

@@ -212,6 +212,12 @@ SECTIONS: Final = {
             "storage.kv.etcd_commands SWEEPS_MAX",
             "a further one stops if the server that was asked dies",
         ),
+        Limit(
+            "keys in each later step of such a delete, from level 4 on",
+            _count,
+            "storage.kv.etcd_commands SWEPT_KEYS_MAX",
+            "the others follow in further steps",
+        ),
         Limit("keys that `timetolive` lists", _count, "storage.kv.etcd_commands LISTED_LEASE_KEYS_MAX", "refused"),
     ),
     "Replicated classes": (

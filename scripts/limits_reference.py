@@ -235,6 +235,8 @@ SECTIONS: Final = {
         Limit("digits of an indexed int", _count, "storage.kv.index_entries INT_DIGITS_MAX", "the row has no entry"),
         Limit("nesting of an indexed row", _count, "storage.kv.index_entries ROW_DEPTH_MAX", "the row has no entry"),
         Limit("a consumer's concurrency", _count, "quorate.replicated.consumers CONCURRENCY_MAX", "refused"),
+        Limit("quick items taken in one request", _count, "quorate.replicated.consumers TAKEN_MAX", "the others wait"),
+        Limit("pause before an item's retry", _time, "quorate.replicated.consumers PAUSE_MAX_S", "it grows no more"),
         Limit("characters of a failed item's error", _count, "storage.kv.claim_protocol ERROR_CHARS_MAX", "cut off"),
         Limit("calls in one commit", _count, "quorate.replicated.lanes BATCH_CALLS_MAX", "the others wait"),
         Limit("a batch's hold on the next one", _time, "quorate.replicated.lanes LEASE_MAX_S", "both run at once"),

@@ -13,6 +13,7 @@ import os
 import random
 import secrets
 import threading
+from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -46,6 +47,10 @@ from transport.util.forks import is_uwsgi_master
 V = TypeVar("V")
 
 CONCURRENCY_MAX: Final = CLAIMS_MAX // 2
+TAKEN_MAX: Final = 16
+"""A slot takes up to so many items in one request, as long as its handler gets through them in `_AHEAD_S`."""
+_AHEAD_S: Final = 0.01
+_HELD_S: Final = 0.05
 PAUSE_MAX_S: Final = 3_600.0
 """Pauses between retries grow up to this, or `retry_s` if that is more."""
 STOP_S: Final = 1.0
@@ -80,7 +85,7 @@ class consume:  # noqa: N801 - it is used like a function, as contextlib's class
 
     handler: a function or a coroutine function, which gets each item at least once.  Or a `@command` of an object on
     the same client, which commits together with the item's removal, and so takes effect exactly once.
-    concurrency: how many items this consumer has at a time.
+    concurrency: how many items this consumer handles at a time.
     attempts: an item that has failed so often is set aside, where the queue's `failed` shows it.
     retry_s: the pause after an item's first failure.  Each further one is twice as long, up to an hour.
     ttl_s: if this process dies or stands still, its items count as failed after this time.
@@ -178,6 +183,10 @@ class _Consumer:
         self._tokens: dict[str, Job | None] = {}
         """The tokens that have an item, or may have one because a request with them is under way."""
         self._slots: set[asyncio.Task[None]] = set()
+        self._letting_go: set[asyncio.Task[Claimed]] = set()
+        # A command ends its claim in its own commit, a test must not depend on time, and a crash costs an attempt.
+        takes_one = settings.handler.is_command or isinstance(client, AsyncMemoryClient) or settings.attempts < 3
+        self._taken_max = 1 if takes_one else min(TAKEN_MAX, CONCURRENCY_MAX // settings.concurrency)
         self._has_room = asyncio.Event()
         self._empty_at: int | None = None
         """A revision at which the queue was empty; None if it had items at the last look."""
@@ -210,7 +219,7 @@ class _Consumer:
     def _cancel(self, *tasks: asyncio.Task[None]) -> None:
         for job in self._jobs():
             job.cancel()
-        for task in (*tasks, *self._slots):
+        for task in (*tasks, *self._slots, *self._letting_go):
             task.cancel()
 
     async def _give_back(self) -> None:
@@ -266,18 +275,66 @@ class _Consumer:
 
     async def _work(self, first: Job) -> None:
         """Handle one item after another, until none is ready."""
-        jobs = [first]
-        while jobs and not self._is_stopping:
-            job, token, sent = jobs[0], self._new_token(), monotonic()
-            result = await self._attempt(job, token)
-            job.end()
-            if isinstance(result, Ending):
-                job.ending, sent = result, monotonic()
-                result = await self._insist(self._claim(self._unless_stopping(token), [result]))
-                if job.claim in result.lost and not job.may_have_committed:
-                    _log.warning("a consumer of %s has lost an item that it was handling", self._queue)
+        waiting = deque([first])
+        while waiting and not self._is_stopping:
+            tokens, count, sent = [self._new_token()], len(waiting), monotonic()
+            done, claimed = await self._handle(waiting, tokens[0])
+            if claimed is None:
+                if all(job.ending and job.ending.how == "done" for job in done):
+                    tokens += [self._new_token() for _ in range(self._ahead(count, monotonic() - sent))]
+                sent = monotonic()
+                claimed = await self._finish(done, tokens)
+            waiting += self._accept(claimed, tokens, sent)
+
+    def _ahead(self, count: int, took_s: float) -> int:
+        """How many items to take beside the next one, after so many have taken so long."""
+        return max(0, min(2 * count, self._taken_max, int(count * _AHEAD_S / max(took_s, 1e-6))) - 1)
+
+    async def _handle(self, waiting: deque[Job], token: str) -> tuple[list[Job], Claimed | None]:
+        """Handle these items in order. Returns those whose claims have yet to be ended, or a command's answer."""
+        done: list[Job] = []
+
+        def others() -> list[Job]:
+            jobs = [*done, *waiting]
+            done.clear()
+            waiting.clear()
+            return jobs
+
+        def let_go() -> None:
+            self._letting_go.add(task := spawn(self._client, self._finish(others(), [])))
+            task.add_done_callback(self._letting_go.discard)
+
+        # A slow item must not hold up those that were taken with it.
+        timer = loop_of(self._client).call_later(_HELD_S, let_go) if len(waiting) > 1 else None
+        try:
+            while waiting and not self._is_stopping:
+                job = waiting.popleft()
+                if job.item_name.failures and (done or waiting):
+                    await self._finish(others(), [])  # it may be the one that kills its process
+                result = await self._attempt(job, token)
+                job.end()
+                if not isinstance(result, Ending):
+                    del self._tokens[job.token]
+                    return [], result
+                job.ending = result
+                done.append(job)
+        finally:
+            if timer:
+                timer.cancel()
+        return others(), None
+
+    async def _finish(self, jobs: list[Job], tokens: list[str]) -> Claimed:
+        """End these claims, and take an item for each token. An item that was not handled is given back."""
+        endings = []
+        for job in jobs:
+            job.ending = job.ending or Ending(job.claim, "give_back")
+            endings.append(job.ending)
+        claimed = await self._insist(self._claim([] if self._is_stopping else tokens, endings))
+        if any(job.claim in claimed.lost and not job.may_have_committed for job in jobs):
+            _log.warning("a consumer of %s has lost an item that it was handling", self._queue)
+        for job in jobs:
             del self._tokens[job.token]
-            jobs = self._accept(result, [token], sent)
+        return claimed
 
     async def _attempt(self, job: Job, token: str) -> Ending | Claimed:
         """Run the handler. A command ends the claim itself, and takes the next item with this token."""
@@ -317,9 +374,6 @@ class _Consumer:
         pause_s *= 1 + random.random() / 2
         _log.warning("%s, and comes again in %.3g s%s", what, pause_s, cause, exc_info=error)
         return Ending(job.claim, "retry", ceil(pause_s * 1_000))
-
-    def _unless_stopping(self, token: str) -> list[str]:
-        return [] if self._is_stopping else [token]
 
     def _new_token(self) -> str:
         token = secrets.token_hex(10)

@@ -112,6 +112,51 @@ async def test_six_consumers_need_one_request_for_a_job_and_none_while_idle(
         assert len(requests) - idle <= 6
 
 
+def test_a_quick_handler_takes_items_ahead_and_lets_them_go_when_one_is_slow(
+    client: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consumers, "_AHEAD_S", 1_000)
+    work, seen, held, release = Work.on(client, "ahead"), list[int](), list[int](), threading.Event()
+    taken: list[int] = []
+    accept = consumers._Consumer._accept
+
+    def count(*arguments: Any) -> Any:
+        taken.append(len(jobs := accept(*arguments)))
+        return jobs
+
+    def handle(job: int) -> None:
+        seen.append(job)
+        if job == 40:
+            held.append(job)
+            release.wait(30)
+
+    monkeypatch.setattr(consumers._Consumer, "_accept", count)
+    work.add(*range(60))
+    with consume(work.jobs, handle):
+        wait_until("it holds only the slow item", lambda: held and len(keys(client, "ahead", "claimed")) == 1)
+        assert work.state()[0] == [*range(41, 60)]
+        release.set()
+        wait_until("all are done", lambda: len(seen) == 60)
+    assert seen == [*range(60)]
+    assert max(taken) == consumers.TAKEN_MAX
+    assert (work.state()[0], keys(client, "ahead", "claimed")) == ([], [])
+
+
+def test_an_item_that_has_failed_before_is_the_only_one_that_its_consumer_holds(
+    client: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If it kills its process, it costs no other item a second attempt."""
+    monkeypatch.setattr(consumers, "_AHEAD_S", 1_000)
+    monkeypatch.setattr(consumers, "_HELD_S", 1_000)
+    work, held = Work.on(client, "suspect"), dict[int, int]()
+    for job in range(12):
+        client.kv.put(f"replicated/work/suspect/jobs/{job:024}" + "~failures=1" * (job == 5), str(job))
+    with consume(work.jobs, lambda job: held.setdefault(job, len(keys(client, "suspect", "claimed")))):
+        wait_until("all are done", lambda: len(held) == 12)
+    assert [*held] == [*range(12)]
+    assert (held[4], held[5]) == (4, 1)
+
+
 def test_a_consumer_holds_no_more_than_its_concurrency_and_a_stop_gives_items_back(
     client: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 
 from transport.errors import QuorateError
+from transport.system.descriptors import ZMQ_DESCRIPTORS_FACTOR, open_spare
 
 
 class DescriptorsError(QuorateError):
@@ -16,11 +17,12 @@ class DescriptorsError(QuorateError):
 
 
 def check_descriptors(count: int, purpose: str) -> None:
-    """Raise DescriptorsError unless the process can open `count` descriptors at this moment."""
+    """Raise DescriptorsError unless the process can open `count` descriptors at this moment.  count: as on Linux."""
+    count *= ZMQ_DESCRIPTORS_FACTOR
     opened: list[int] = []
     try:
         for _ in range(count):
-            opened.append(os.eventfd(0))
+            opened.append(open_spare())
     except OSError as error:
         raise DescriptorsError(
             f"{purpose} takes {count} file descriptors, and there is room for {len(opened)} ({error.strerror}): "

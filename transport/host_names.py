@@ -7,8 +7,6 @@ A command needs no event loop.
 from __future__ import annotations
 
 import errno
-import os
-import select
 import socket as net
 import time
 from collections.abc import Collection, Iterator
@@ -19,6 +17,8 @@ from msgspec import Struct
 
 from transport.address import Address
 from transport.frozen_texts import CONNECTION_REFUSED
+from transport.system.selecting import wait_for_sockets
+from transport.system.tcp import CONNECTING, socket_error_text
 from transport.util.greenlets import original
 
 Targets = dict[Address, tuple[int, Any]]
@@ -89,7 +89,7 @@ def probe(address: Address, timeout_s: float, tried: Collection[Address] = ()) -
             elif error == errno.ECONNREFUSED:  # the kernel says so at once for a port without a listener
                 refused += 1
             else:
-                why = os.strerror(error)
+                why = socket_error_text(error)
     except OSError as trouble:
         return NoAnswer(trouble.strerror or str(trouble))
     if refused == len(targets):
@@ -99,25 +99,22 @@ def probe(address: Address, timeout_s: float, tried: Collection[Address] = ()) -
 
 def _connect_all(targets: Targets, deadline: float) -> Iterator[tuple[Address, int]]:
     """Yield the result of each connect, 0 or an errno, as it completes.  The slowest are left out."""
-    poll = original("select", "poll")()
     under_way: dict[int, tuple[Address, net.socket]] = {}
     with ExitStack() as stack:
         for one, (family, target) in targets.items():
             sock = stack.enter_context(original("socket", "socket")(family, net.SOCK_STREAM))
             sock.setblocking(False)
             error = sock.connect_ex(target)
-            if error == errno.EINPROGRESS:
-                poll.register(sock, select.POLLOUT)
+            if error == CONNECTING:
                 under_way[sock.fileno()] = one, sock
             else:
                 yield one, error
         while under_way:
-            ended = poll.poll(1000 * max(0.0, deadline - time.monotonic()))
+            ended = wait_for_sockets((), under_way, max(0.0, deadline - time.monotonic()))
             if not ended:
                 return
-            for descriptor, _ in ended:
+            for descriptor in ended:
                 one, sock = under_way.pop(descriptor)
-                poll.unregister(descriptor)
                 error = sock.getsockopt(net.SOL_SOCKET, net.SO_ERROR)
                 yield one, error
                 if not error:

@@ -29,6 +29,7 @@ from zmq.utils import z85
 
 from transport.errors import KeyFileError, KeySaveError
 from transport.key_text import KEY_TEXT, NOT_A_NAME, decoded, file_content, is_key_text, variable_of
+from transport.system.users import is_open_to_others
 from transport.telemetry.logs import logger
 from transport.util.paths import expand_home
 from transport.util.public import public
@@ -188,7 +189,7 @@ def load(path: str | Path) -> ClusterKey:
         raise KeyFileError(f"{path} is not a key file: {error}") from None
     key = parse(decoded(data), str(path))
     # Only now: to close a file that is no key, such as /etc/passwd, would be bad advice.
-    if mode & (stat.S_IRWXO | stat.S_IWGRP):
+    if is_open_to_others(mode):
         _log.warning("key file %s is open to other users; chmod 600 %s", path, path)
     return key
 

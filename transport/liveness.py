@@ -9,13 +9,13 @@ over processes, by bytes.
 from __future__ import annotations
 
 import socket as net
-import struct
 from typing import Final
 
 import zmq
 from attrs import define
 
 from transport.address import is_loopback
+from transport.system.tcp import bytes_moved, keep_alive
 from transport.util.forks import MARK_PROBES
 
 CALLER_SILENCE_MS: Final = 60_000
@@ -28,9 +28,6 @@ CROWDED_STALL_S: Final = 10.0
 STALL_CHECK_S: Final = 1.0
 
 _PROBES: Final = 3
-_COUNTS: Final = struct.Struct("=QQ")
-_COUNTS_AT: Final = 120
-"""Where Linux says, in `struct tcp_info`, how many bytes the other end has acknowledged, and how many came from it."""
 
 _PAUSE_S: Final = 1.0
 
@@ -53,11 +50,7 @@ def notice_silence(socket: zmq.SyncSocket, silence_ms: int) -> None:
 
 def notice_silent_callers(listening: net.socket) -> None:
     """Apply the silence timeout to every connection that a listening socket accepts from now on."""
-    probe_s = _between_probes_s(CALLER_SILENCE_MS)
-    listening.setsockopt(net.SOL_SOCKET, net.SO_KEEPALIVE, 1)
-    listening.setsockopt(net.IPPROTO_TCP, net.TCP_KEEPIDLE, probe_s)
-    listening.setsockopt(net.IPPROTO_TCP, net.TCP_KEEPINTVL, probe_s)
-    listening.setsockopt(net.IPPROTO_TCP, net.TCP_USER_TIMEOUT, CALLER_SILENCE_MS)
+    keep_alive(listening, _between_probes_s(CALLER_SILENCE_MS), CALLER_SILENCE_MS)
 
 
 def _between_probes_s(silence_ms: int) -> int:
@@ -101,26 +94,6 @@ class Stall:
         return now - self.since >= (CROWDED_STALL_S if is_crowded else STALL_S)
 
 
-def bytes_queued(fd: int) -> int:
-    """How many bytes the kernel holds that the other end has not acknowledged; 0 if unknown."""
-    return _length_of(fd, "TIOCOUTQ")
-
-
-def bytes_read(fd: int) -> int:
-    """How many bytes this process has read from a connection; 0 if unknown."""
-    return max(0, bytes_moved(fd)[1] - _length_of(fd, "FIONREAD"))
-
-
-def _length_of(fd: int, queue: str) -> int:
-    import fcntl  # Not at the top: the client in memory also works on Windows, which has neither.
-    import termios
-
-    try:
-        return int(struct.unpack("i", fcntl.ioctl(fd, getattr(termios, queue), bytes(4)))[0])
-    except (OSError, ValueError):
-        return 0
-
-
 def stays_on_host(fd: int) -> bool:
     """Whether both ends of a connection are on this host, by their addresses."""
     try:
@@ -134,21 +107,3 @@ def stays_on_host(fd: int) -> bool:
     finally:
         connection.detach()
     return bool(here == there) or is_loopback(str(there).removeprefix("::ffff:"))
-
-
-def bytes_moved(fd: int) -> tuple[int, int]:
-    """How many bytes the other end of a connection has acknowledged, and how many came from it; zeros if unknown."""
-    # The descriptor may be closed by now, or another connection's. That does no harm: the end of this one is known
-    # soon.
-    try:
-        connection = net.socket(net.AF_INET, net.SOCK_STREAM, 0, fileno=fd)
-    except OSError:
-        return 0, 0
-    try:
-        info = connection.getsockopt(net.IPPROTO_TCP, net.TCP_INFO, _COUNTS_AT + _COUNTS.size)
-        acknowledged, received = _COUNTS.unpack_from(info, _COUNTS_AT)
-    except (OSError, struct.error):
-        return 0, 0
-    finally:
-        connection.detach()
-    return acknowledged, received

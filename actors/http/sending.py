@@ -14,8 +14,8 @@ from actors.gateway.admission.budget import FREE_BYTES
 from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
-from transport.liveness import bytes_moved
 from transport.protocol import Code
+from transport.system.tcp import bytes_moved
 
 if TYPE_CHECKING:
     from actors.gateway.admission.admission import Caller

@@ -20,7 +20,7 @@ from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from storage.errors import StorageError
 from transport.address import parse_address
 from transport.errors import KeyFileError, LinkError, QuorateError
-from transport.util.paths import user_name
+from transport.system.users import user_name
 
 _OPTION: Final = re.compile(r"`[^`]*`|(?<![^\s('])(--[a-z][a-z-]*[a-z])(?![\w/-])( (?=off\b|\d|[A-Z]{4}))?")
 """An option, with the blank before a value.  A command in backticks is matched whole, and so keeps its options."""

@@ -17,7 +17,8 @@ from click.types import StringParamType
 from storage.backup.location import LocationError, parse_location
 from transport.address import parse_address
 from transport.key_text import NOT_A_NAME, is_key_text
-from transport.util.paths import expand_home, is_quoted, user_name
+from transport.system.users import user_name
+from transport.util.paths import expand_home, is_quoted
 from transport.util.text import is_utf8, shortened
 
 if TYPE_CHECKING:

@@ -25,7 +25,7 @@ from storage.kv.protocol import encode
 from tests.support.certificates import append, crl, travel
 from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Http, Json, JsonHttp2, Native, Refusal, Secured
 from tests.support.waiting import DEADLINE_S, PERIOD_S
-from transport.liveness import bytes_moved
+from transport.system.tcp import bytes_moved
 from transport.telemetry import audit
 
 pytestmark = pytest.mark.cluster

@@ -31,7 +31,7 @@ CLOSED: Final = "the client was closed"
 END_S: Final = 2.0
 """How long an exiting program waits for its clients to release their locks."""
 _LOOP_DESCRIPTORS: Final = 3
-"""An epoll, and two sockets that wake it."""
+"""A selector, and two sockets that wake it."""
 
 
 class Answer(Generic[T]):

@@ -25,6 +25,7 @@ from transport.client.dealer import (
 from transport.client.frames import decode_answer
 from transport.liveness import Progress, stays_on_host
 from transport.protocol import OF_OTHER_CLUSTER, Code, Response
+from transport.system.loops import add_reader, remove_reader
 from transport.wire import WireError
 
 if TYPE_CHECKING:
@@ -116,8 +117,8 @@ class ClientLink:
         self._fds = (self._socket.fileno(), self._monitor.fileno())
         self._route = Route(self._socket, address, loop, on_trouble=self._note_trouble)
         self._route.connect()
-        loop.add_reader(self._fds[0], self._read)
-        loop.add_reader(self._fds[1], self.look)
+        add_reader(loop, self._fds[0], self._read)
+        add_reader(loop, self._fds[1], self.look)
         # Connecting may have consumed the first report of either.
         loop.call_soon(self.look)
 
@@ -145,7 +146,7 @@ class ClientLink:
         self._closed = True
         self._route.stop()
         for fd in self._fds:
-            self._loop.remove_reader(fd)
+            remove_reader(self._loop, fd)
         self._socket.disable_monitor()
         self._monitor.close(0)
         self._socket.close(0)

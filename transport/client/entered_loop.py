@@ -5,13 +5,12 @@ it begins the call itself, while the loop waits for I/O.  So there is one switch
 
 Only one thread at a time may run what belongs to a loop.  So the loop holds a lock, and gives it back while it waits.
 
-Under gevent the threads of a program are greenlets, and `select` has no epoll.  The loop uses the originals.
+Under gevent the threads of a program are greenlets, and `select` is gevent's.  The loop uses the originals.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
@@ -21,6 +20,8 @@ from types import SimpleNamespace
 from typing import Any, Final, TypeVar, TypeVarTuple
 from weakref import WeakSet
 
+from transport.system.loops import epoll_selector, portable_selector
+from transport.system.threads import watch_this_thread
 from transport.util.forks import in_uwsgi_workers, is_uwsgi_master, tell_forks
 from transport.util.greenlets import hub_of_caller, make_signal, original
 from transport.util.interrupts import has_interrupted
@@ -29,7 +30,6 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 _THREAD_END_S: Final = 2.0
-_THREAD_POLL_S: Final = 0.0002
 
 
 class EnteredLoop(asyncio.SelectorEventLoop):
@@ -53,7 +53,7 @@ class EnteredLoop(asyncio.SelectorEventLoop):
         self.set_debug(False)
 
     def _make_selector(self) -> Any:
-        return _epoll_selector(self)
+        return _selector_for(self)
 
     def start(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run the loop on a thread of its own until `end`.  last: the cleanup to run then."""
@@ -146,9 +146,13 @@ class EnteredLoop(asyncio.SelectorEventLoop):
     ) -> asyncio.TimerHandle:
         """Schedule a timer, and wake the loop if it is idle, so that it recomputes its timeout."""
         handle = super().call_at(when, callback, *args, context=context)
+        self.end_wait()
+        return handle
+
+    def end_wait(self) -> None:
+        """End the loop's wait for I/O, if it is idle."""
         if self._is_waiting:
             self.call_soon_threadsafe(_nothing)
-        return handle
 
 
 class SocketlessLoop(EnteredLoop):
@@ -187,7 +191,7 @@ class RestingLoop(EnteredLoop):
         self._futures: list[Future[Any]] = []
         self._thread_end: Any = None
         """A lock that the thread releases at its end; None while the loop rests."""
-        self._thread_path = ""
+        self._await_last_steps: Callable[[], None] = _nothing
 
     def start(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Get ready to run.  last: the cleanup to run at the end."""
@@ -253,7 +257,7 @@ class RestingLoop(EnteredLoop):
 
     def _run_until_rest(self, end: Any) -> None:
         try:
-            self._thread_path = os.path.realpath("/proc/thread-self")
+            self._await_last_steps = watch_this_thread(original("time", "sleep"))
             with self._entrance:
                 self._runner = get_ident()
                 self.run_forever()
@@ -269,8 +273,7 @@ class RestingLoop(EnteredLoop):
         if self._thread_end is not None and self._thread_end.acquire(timeout=timeout_s):
             self._thread_end = None
             # A thread needs the GIL beyond its last line of Python.
-            while os.path.exists(self._thread_path):
-                original("time", "sleep")(_THREAD_POLL_S)
+            self._await_last_steps()
 
 
 _resting: WeakSet[RestingLoop] = WeakSet()
@@ -289,15 +292,41 @@ def _resume_loops() -> None:
             loop._resume()
 
 
-def _epoll_selector(loop: EnteredLoop) -> Any:
-    epoll: type[Any] = original("selectors", "EpollSelector")
+def _selector_for(loop: EnteredLoop) -> Any:
+    epoll = epoll_selector()
+    base: type[Any] = epoll or portable_selector()
 
-    class Selector(epoll):  # type: ignore[misc]
+    class Selector(base):  # type: ignore[misc]
         def select(self, timeout: float | None = None) -> Any:
             return loop.wait(super().select, timeout)
 
-    return Selector()
+    class WakingSelector(Selector):
+        """Only epoll notices during a wait that a thread which has entered adds or removes a socket."""
+
+        changes = 0
+
+        def select(self, timeout: float | None = None) -> Any:
+            changes = self.changes
+            try:
+                return super().select(timeout)
+            except OSError:
+                if self.changes == changes:
+                    raise
+                return []  # select() has met a socket that was closed meanwhile
+
+        def register(self, *arguments: Any) -> Any:
+            return self._change(super().register(*arguments))
+
+        def unregister(self, socket: Any) -> Any:
+            return self._change(super().unregister(socket))
+
+        def _change(self, key: T) -> T:
+            self.changes += 1
+            loop.end_wait()
+            return key
+
+    return Selector() if epoll else WakingSelector()
 
 
 def _nothing() -> None:
-    """Only wakes the loop."""
+    """A callback that does nothing, as one that only wakes the loop."""

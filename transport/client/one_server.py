@@ -41,6 +41,7 @@ from transport.frozen_texts import IN_DOUBT
 from transport.host_names import Answer, probe
 from transport.operations import operation
 from transport.protocol import Code, Request, Stale, age_s, decode_payload, encode_payload
+from transport.system.users import own_user
 from transport.util.text import escaped
 from transport.wire import WireError
 
@@ -56,7 +57,7 @@ ANSWER_MARGIN_S: Final = 0.5
 
 def login_name() -> str:
     """The user of this process, as its environment has it."""
-    return escaped(os.getenv("SUDO_USER") or os.getenv("LOGNAME") or os.getenv("USER") or f"uid:{os.getuid()}")
+    return escaped(os.getenv("SUDO_USER") or os.getenv("LOGNAME") or os.getenv("USER") or own_user())
 
 
 class OneServerClient:

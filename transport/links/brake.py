@@ -24,7 +24,7 @@ from attrs import define
 from transport.address import Address
 from transport.limits import LinkLimits
 from transport.links.unread import Connection, borrowed, inode_of
-from transport.liveness import bytes_read
+from transport.system.tcp import bytes_read
 from transport.util.forks import MARK_PROBES
 from transport.util.greenlets import original
 from transport.util.memory import resident_bytes

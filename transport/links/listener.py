@@ -32,8 +32,9 @@ from transport.links.link import ACK_KIND, WHO_KIND
 from transport.links.port import bound_address
 from transport.links.sockets import CLIENT_USER, LIMITED_USER, SERVER_USER, make_router
 from transport.links.unread import Connection, UnreadAnswers, UnreadRequests, peer_of, port_of
-from transport.liveness import STALL_CHECK_S, bytes_queued
+from transport.liveness import STALL_CHECK_S
 from transport.protocol import GATEWAY, LIMITED_REQUEST, REQUEST, Code, Response
+from transport.system.tcp import bytes_queued
 from transport.telemetry.logs import logger
 from transport.util.text import shortened
 from transport.wire import (

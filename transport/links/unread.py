@@ -20,7 +20,8 @@ from typing import Any, Final
 from attrs import define, field
 
 from transport.limits import LinkLimits
-from transport.liveness import Stall, bytes_moved, bytes_read
+from transport.liveness import Stall
+from transport.system.tcp import bytes_moved, bytes_read
 from transport.telemetry.logs import Rate, logger
 from transport.util.memory import resident_bytes
 

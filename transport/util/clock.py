@@ -14,20 +14,9 @@ The timers of an event loop stand still in sleep. So the next callback that runs
 
 from __future__ import annotations
 
-import time
-from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from collections.abc import Callable
+from transport.system.threads import boot_clock
 
-
-def _boot_clock() -> Callable[[], float]:
-    # Python's own monotonic clock counts the sleep on Windows; on macOS the system's CLOCK_MONOTONIC does.
-    if not hasattr(time, "clock_gettime"):
-        return time.monotonic
-    return partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-
-
-boot_time: Final = _boot_clock()
+boot_time: Final = boot_clock()
 """Seconds since the machine was started."""

@@ -1,8 +1,8 @@
 """Separating a forked child's copy of an event loop from its parent's.
 
-After a fork both copies share one epoll, and one socket pair that wakes the loop. A child that leaves a coroutine by an
-exception runs its copy once more, since asyncio.run cancels the remaining tasks. That run would take events that are
-meant for the parent, and unregister the parent's sockets. So the child gets an epoll and a socket pair of its own.
+After a fork both copies share one selector, and one socket pair that wakes the loop. A child that leaves a coroutine by
+an exception runs its copy once more, since asyncio.run cancels the remaining tasks. That run would take events that are
+meant for the parent, and unregister the parent's sockets. So the child gets a selector and a socket pair of its own.
 asyncio has no public way to do that, hence the private attributes.
 
 The new ones take over the old numbers: the signal module writes to the wake-up socket by its number.
@@ -12,31 +12,44 @@ from __future__ import annotations
 
 import asyncio
 import os
+import selectors
 from contextlib import suppress
 from socket import socketpair
 from typing import Any
 
+from transport.system.descriptors import is_null, may_be_zmq_signal
+from transport.system.loops import portable_selector, renew_epoll
 from transport.util.forks import keep_for_ever
-from transport.util.greenlets import original
 
 
 def part(loop: Any) -> None:
     """Detach the child's loop from its parent's.  A closed loop, or another library's, is left alone."""
     selector = getattr(loop, "_selector", None)
-    if loop.is_closed() or not isinstance(selector, original("selectors", "EpollSelector")):
+    if loop.is_closed() or not isinstance(selector, selectors.BaseSelector) or _is_gevents(selector):
         return
-    with original("select", "epoll")() as own:
-        os.dup2(own.fileno(), selector.fileno(), inheritable=False)
+    keys = list(selector.get_map().values())
+    if renew_epoll(selector):
+        for key in keys:
+            selector.unregister(key.fileobj)
+    else:
+        # A kqueue is not inherited.  Python 3.11 would close its number, which may be another file's by then, and later
+        # ones would disable a new kqueue in a hook that runs after this one.
+        keep_for_ever(selector)
+        selector = loop._selector = portable_selector()()
     for end, shared in zip(socketpair(), (loop._ssock, loop._csock), strict=True):
         with end:
             end.setblocking(False)
             os.dup2(end.fileno(), shared.fileno(), inheritable=False)
-    for key in list(selector.get_map().values()):
-        selector.unregister(key.fileobj)
-        # ZeroMQ's threads signal by an eventfd, and they run in the parent only.
-        if os.readlink(f"/proc/self/fd/{key.fd}") != "anon_inode:[eventfd]":
-            with suppress(OSError):  # covered
+    for key in keys:
+        with suppress(OSError):  # closed
+            is_loops_own = key.fd == loop._ssock.fileno() or key.fd in loop._transports
+            # A covered descriptor would be ready for ever, and ZeroMQ's threads run in the parent only.
+            if not is_null(key.fd) and (is_loops_own or not may_be_zmq_signal(key.fd)):
                 selector.register(key.fileobj, key.events, key.data)
+
+
+def _is_gevents(selector: object) -> bool:
+    return type(selector).__module__.startswith("gevent.")
 
 
 def drop_tasks(loop: Any) -> None:

@@ -22,15 +22,15 @@ import weakref
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from socket import AF_INET, AF_INET6, IPPROTO_TCP, SO_ACCEPTCONN, SOCK_STREAM, SOL_SOCKET, TCP_KEEPCNT, socket
+from socket import AF_INET, AF_INET6, IPPROTO_TCP, SOCK_STREAM, TCP_KEEPCNT, socket
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
+from transport.system.descriptors import descriptors_of, is_socket, open_descriptors
 from transport.util.greenlets import original
 
 if TYPE_CHECKING:
     from asyncio.trsock import TransportSocket
 
-_DESCRIPTORS: Final = "/proc/self/fd"
 MARK_PROBES: Final = 113
 """The mark: this TCP_KEEPCNT, which is 9 where nobody sets it. Linux ignores it where TCP_USER_TIMEOUT is set.
 
@@ -100,7 +100,7 @@ def keep_for_ever(thing: object) -> None:
 
 def cover(descriptors: Iterable[int]) -> None:
     """Redirect these descriptors to /dev/null."""
-    null = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+    null = os.open(os.devnull, os.O_RDWR)
     for descriptor in descriptors:
         os.dup2(null, descriptor, inheritable=False)
     os.close(null)
@@ -108,8 +108,7 @@ def cover(descriptors: Iterable[int]) -> None:
 
 def cover_files(path: Path) -> None:
     """Redirect the descriptors of a file to /dev/null, and those of files whose paths start with its path."""
-    beginning = str(path.resolve())
-    cover([descriptor for descriptor, name in _opened() if name.startswith(beginning)])
+    cover(descriptors_of(path))
 
 
 def mark(listening: socket | TransportSocket) -> None:
@@ -118,10 +117,10 @@ def mark(listening: socket | TransportSocket) -> None:
 
 
 def mark_ports(host: str, ports: Container[int]) -> None:
-    """Mark the sockets of this process that listen on these ports, for a library that does not hand them out."""
-    for descriptor, name in _opened():
-        with _tcp(descriptor, name) as found:
-            if found and found.getsockopt(SOL_SOCKET, SO_ACCEPTCONN):
+    """Mark the sockets of this process on these ports, for a library that does not hand them out."""
+    for descriptor in open_descriptors():
+        with suppress(OSError), _tcp(descriptor) as found:
+            if found:
                 at, port = found.getsockname()[:2]
                 if at == host and port in ports:
                     mark(found)
@@ -130,17 +129,18 @@ def mark_ports(host: str, ports: Container[int]) -> None:
 def _cover_marked() -> None:
     """Cover every marked socket: ports and connections."""
     marked = []
-    for descriptor, name in _opened():
-        with _tcp(descriptor, name) as found:
+    for descriptor in open_descriptors():
+        # macOS refuses to tell the options of a connection that was reset.
+        with suppress(OSError), _tcp(descriptor) as found:
             if found and found.getsockopt(IPPROTO_TCP, TCP_KEEPCNT) == MARK_PROBES:
                 marked.append(descriptor)
     cover(marked)
 
 
 @contextmanager
-def _tcp(descriptor: int, name: str) -> Iterator[socket | None]:
+def _tcp(descriptor: int) -> Iterator[socket | None]:
     """The TCP socket behind a descriptor, or None if it is something else."""
-    if not name.startswith("socket:"):
+    if not is_socket(descriptor):
         yield None
         return
     found = socket(fileno=descriptor)
@@ -148,15 +148,6 @@ def _tcp(descriptor: int, name: str) -> Iterator[socket | None]:
         yield found if found.family in (AF_INET, AF_INET6) and found.type == SOCK_STREAM else None
     finally:
         found.detach()
-
-
-def _opened() -> list[tuple[int, str]]:
-    """The open descriptors of this process, each with the name of its file or socket."""
-    found = []
-    for number in os.listdir(_DESCRIPTORS):
-        with suppress(OSError):  # the descriptor that listed them is closed
-            found.append((int(number), os.readlink(f"{_DESCRIPTORS}/{number}")))
-    return found
 
 
 def _in_child() -> None:

@@ -6,8 +6,10 @@ import sys
 from collections.abc import Callable
 from functools import partial
 from importlib import import_module
-from threading import Lock, Thread
+from threading import Thread
 from typing import Any, TypeVar
+
+from transport.system.threads import interruptible_lock
 
 T = TypeVar("T")
 
@@ -22,7 +24,7 @@ def make_signal() -> Any:
     """A signal that one thread waits for with `acquire`, and another sets with `release`."""
     if _are_threads_green():
         return _GreenSignal()
-    signal = Lock()
+    signal = interruptible_lock()
     signal.acquire()
     return signal
 

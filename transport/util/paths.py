@@ -31,13 +31,3 @@ def state_of(path: os.PathLike[str] | None) -> tuple[int, int, int] | None:
     except OSError:
         return None
     return None if found is None else (found.st_ino, found.st_size, found.st_ctime_ns)
-
-
-def user_name(uid: int) -> str:
-    """The name of a user, such as a file's owner; its number if it has none."""
-    import pwd
-
-    try:
-        return pwd.getpwuid(uid).pw_name
-    except KeyError:
-        return str(uid)

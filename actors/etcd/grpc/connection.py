@@ -22,7 +22,7 @@ from actors.http.checks import request_log
 from actors.http.limits import IDLE_S
 from storage.kv.etcd_protocol import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, EtcdError
 from transport.links.port import peer_host
-from transport.liveness import bytes_moved, bytes_queued
+from transport.system.tcp import bytes_moved, bytes_queued
 from transport.telemetry.logs import logger
 
 PREFIX_BYTES: Final = 5

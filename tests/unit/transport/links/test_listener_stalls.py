@@ -20,7 +20,7 @@ from transport.client.dealer import MONITORED, make_client_socket
 from transport.keys import generate, parse
 from transport.limits import LinkLimits
 from transport.links.sockets import make_dealer, make_router
-from transport.liveness import bytes_moved, bytes_queued
+from transport.system.tcp import bytes_moved, bytes_queued
 
 MIB = 1 << 20
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)

@@ -1,0 +1,30 @@
+"""All that differs between Linux, macOS and Windows.
+
+No other module names `sys.platform`, /proc or a call that only Linux has.  These modules ask for a feature rather than
+for a system's name where they can, and fall back on what the standard library has everywhere.
+
+- descriptors.py: which descriptors are open, and what is behind them
+- tcp.py: options and counts of TCP connections
+- loops.py: what event loops can wait for; selecting.py: waiting for sockets without one
+- threads.py: waiting for locks and for the end of a thread, and the clock that counts sleep
+- users.py: users, and who may read a file
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Final
+
+from transport.errors import QuorateError
+
+IS_LINUX: Final[bool] = sys.platform == "linux"
+IS_MACOS: Final[bool] = sys.platform == "darwin"
+IS_WINDOWS: Final[bool] = not hasattr(os, "fork")
+"""Windows is told by what it lacks.  Clients work there, and servers do not."""
+
+
+def require_posix(what: str) -> None:
+    """Raise QuorateError on Windows.  Call it before importing a server's modules, which fail to load there."""
+    if IS_WINDOWS:
+        raise QuorateError(f"{what} needs Linux or macOS: on Windows, run it in WSL (`wsl --install`)")

@@ -1,0 +1,82 @@
+"""Which descriptors are open, and what is behind them.  Linux names each in /proc; macOS only lists them."""
+
+from __future__ import annotations
+
+import os
+import socket as net
+import stat
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from transport.system import IS_LINUX
+
+_LISTED: Final = "/proc/self/fd" if IS_LINUX else "/dev/fd"
+
+ZMQ_DESCRIPTORS_FACTOR: Final = 1 if hasattr(os, "eventfd") else 2
+"""How many descriptors libzmq needs for each that it needs on Linux: a pair of sockets stands in for an eventfd."""
+
+
+def open_spare() -> int:
+    """A descriptor of no use, which only takes a place."""
+    if hasattr(os, "eventfd"):  # It works where /dev is missing.
+        return int(os.eventfd(0))
+    return os.open(os.devnull, os.O_RDONLY)
+
+
+def open_descriptors() -> list[int]:
+    """The open descriptors of this process, and the one that listed them, which is closed."""
+    return [int(number) for number in os.listdir(_LISTED)]
+
+
+def is_socket(descriptor: int) -> bool:
+    """Whether the descriptor is open, and a socket's."""
+    try:
+        return stat.S_ISSOCK(os.fstat(descriptor).st_mode)
+    except OSError:
+        return False
+
+
+def descriptors_of(path: Path) -> list[int]:
+    """The descriptors of a file, and of the files whose paths start with its path.  Only Linux finds deleted ones."""
+    path = path.resolve()
+    files = []
+    if not IS_LINUX:
+        with suppress(OSError):
+            files = [_identity(one) for one in path.parent.iterdir() if one.name.startswith(path.name)]
+    found = []
+    for descriptor in open_descriptors():
+        with suppress(OSError):
+            if _name(descriptor).startswith(str(path)) if IS_LINUX else (_identity(descriptor) or ()) in files:
+                found.append(descriptor)
+    return found
+
+
+def may_be_zmq_signal(descriptor: int) -> bool:
+    """Whether this is of the kind by which libzmq's threads signal: an eventfd, or a socket of a nameless pair."""
+    if IS_LINUX:
+        return _name(descriptor) == "anon_inode:[eventfd]"
+    if not is_socket(descriptor):
+        return not stat.S_IFMT(os.fstat(descriptor).st_mode)  # an eventfd has no type
+    found = net.socket(fileno=descriptor)
+    try:
+        return not found.getsockname()
+    finally:
+        found.detach()
+
+
+def is_null(descriptor: int) -> bool:
+    """Whether the descriptor stands for /dev/null."""
+    return _identity(descriptor) == _identity(Path(os.devnull))
+
+
+def _name(descriptor: int) -> str:
+    return os.readlink(f"{_LISTED}/{descriptor}")
+
+
+def _identity(file: Path | int) -> tuple[int, int] | None:
+    try:
+        found = os.stat(file)
+    except OSError:
+        return None
+    return found.st_dev, found.st_ino

@@ -1,0 +1,84 @@
+"""Options and counts of TCP connections.
+
+Only Linux tells how many bytes a connection has moved, and ends one whose data stays unacknowledged for a given time.
+Elsewhere the counts are 0, and heartbeats and time-outs have to do.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket as net
+import struct
+from importlib import import_module
+from typing import Final
+
+from transport.system import IS_LINUX
+
+HAS_BYTE_COUNTS: Final = IS_LINUX and hasattr(net, "TCP_INFO")
+"""Whether the functions below that count bytes know anything."""
+
+CONNECTING: Final[int] = getattr(errno, "WSAEWOULDBLOCK", errno.EINPROGRESS)
+"""What `connect_ex` of a socket that does not block returns while the connection is being made."""
+
+_TCP_INFO: Final[int] = getattr(net, "TCP_INFO", 0)
+_COUNTS: Final = struct.Struct("=QQ")
+_COUNTS_AT: Final = 120
+"""Where Linux says, in `struct tcp_info`, how many bytes the other end has acknowledged, and how many came from it."""
+
+
+def keep_alive(socket: net.socket, probe_s: int, silence_ms: int) -> None:
+    """Probe an idle connection every `probe_s`, and end it after `silence_ms` where the system can."""
+    socket.setsockopt(net.SOL_SOCKET, net.SO_KEEPALIVE, 1)
+    idle = "TCP_KEEPIDLE" if hasattr(net, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # the second is macOS's name
+    for name, value in ((idle, probe_s), ("TCP_KEEPINTVL", probe_s), ("TCP_USER_TIMEOUT", silence_ms)):
+        if hasattr(net, name):
+            socket.setsockopt(net.IPPROTO_TCP, getattr(net, name), value)
+
+
+def socket_error_text(number: int) -> str:
+    """A socket's error in words.  Windows has numbers of its own, which `os.strerror` does not know."""
+    return str(getattr(net, "errorTab", {}).get(number) or os.strerror(number))
+
+
+def bytes_moved(fd: int) -> tuple[int, int]:
+    """How many bytes the other end of a connection has acknowledged, and how many came from it; zeros if unknown."""
+    if not HAS_BYTE_COUNTS:
+        return 0, 0
+    # The descriptor may be closed by now, or another connection's. That does no harm: the end of this one is known
+    # soon.
+    try:
+        connection = net.socket(net.AF_INET, net.SOCK_STREAM, 0, fileno=fd)
+    except OSError:
+        return 0, 0
+    try:
+        info = connection.getsockopt(net.IPPROTO_TCP, _TCP_INFO, _COUNTS_AT + _COUNTS.size)
+        acknowledged, received = _COUNTS.unpack_from(info, _COUNTS_AT)
+    except (OSError, struct.error):
+        return 0, 0
+    finally:
+        connection.detach()
+    return acknowledged, received
+
+
+def bytes_queued(fd: int) -> int:
+    """How many bytes the kernel holds that the other end has not acknowledged; 0 if unknown."""
+    return _length_of(fd, "TIOCOUTQ")
+
+
+def bytes_read(fd: int) -> int:
+    """How many bytes this process has read from a connection; 0 if unknown."""
+    return max(0, bytes_moved(fd)[1] - _length_of(fd, "FIONREAD"))
+
+
+def _length_of(fd: int, queue: str) -> int:
+    if not HAS_BYTE_COUNTS:
+        return 0
+    try:
+        return int(struct.unpack("i", _fcntl.ioctl(fd, getattr(_termios, queue), bytes(4)))[0])
+    except (OSError, ValueError):
+        return 0
+
+
+if HAS_BYTE_COUNTS:  # Windows has neither module.
+    _fcntl, _termios = import_module("fcntl"), import_module("termios")

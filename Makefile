@@ -179,14 +179,14 @@ bench-before: $(READY) ## Compare with the release before and etcd, side by side
 bench-etcd: $(ETCD_READY) ## Compare etcd's API, by gRPC and JSON, with etcd's own (3 minutes), into docs/performance.md
 	@$(RUN) -m bench.etcd_api --out docs/results
 
-bench-watchers: $(ETCD_READY) ## Compare the cost of 5,000 watchers with etcd's (half a minute), into docs/performance.md
-	@$(RUN) -m bench.etcd_watchers --out docs/results
+bench-watchers: $(ETCD_READY) ## Compare the cost of 5,000 watchers with etcd's (half a minute)
+	@$(RUN) -m bench.etcd_watchers
 
 bench-disks: $(ETCD_READY) ## Compare with etcd on slow and stalling disks (2 minutes; Debian: gcc), into docs/performance.md
 	@$(RUN) -m bench.disks --out docs/results
 
-bench-replicated: $(READY) ## Compare replicated classes with keys and PySyncObj (2 minutes), into docs/performance.md; ROWS="lone 64" only prints some
-	@$(RUN) -m bench.replicated $(or $(ROWS),--out docs/results)
+bench-replicated: $(READY) ## Compare replicated classes with keys and PySyncObj (2 minutes); ROWS="lone 64" measures only some
+	@$(RUN) -m bench.replicated $(ROWS)
 
 bench-calls: $(BENCH_READY) ## Compare an application's calls with PostgreSQL's (5 minutes; Debian: postgresql, gcc), into docs/performance.md; ROWS="booking hot-2ms" only prints some
 	@$(RUN) -m bench.calls $(or $(ROWS),--out docs/results)
@@ -194,8 +194,8 @@ bench-calls: $(BENCH_READY) ## Compare an application's calls with PostgreSQL's 
 bench-work: $(BENCH_READY) ## Consumers, indexes and expiry beside PostgreSQL and plain calls (3 minutes; Debian: postgresql), into docs/performance.md; ROWS="jobs idle" only prints some
 	@$(RUN) -m bench.work $(or $(ROWS),--out docs/results)
 
-bench-million: $(READY) ## A lookup, an expiry and a claim among a million rows and among a thousand (3 minutes), into docs/performance.md
-	@$(RUN) -m bench.million --out docs/results
+bench-million: $(READY) ## A lookup, an expiry and a claim among a million rows and among a thousand (3 minutes)
+	@$(RUN) -m bench.million
 
 bench-serf: $(BENCH_READY) ## Compare the membership with Debian's serf (25 minutes), into docs/performance.md
 	@$(RUN) -m bench.serf --out docs/results

@@ -1,6 +1,6 @@
 """The blocking client's threads beside as many tasks of the asyncio client, and etcd.
 
-    python -m bench.blocking [--out docs/results]
+    python -m bench.blocking
 
 Each has three servers of its own, and they alternate as in side_by_side.py.
 """
@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Final
 
 from bench.harness.ports import Ports
-from bench.pages import BLOCKING, keep, write
 from bench.reports.side_by_side import table
 from bench.side_by_side import ROOT, CheckoutSide, EtcdSide, Side, arguments, compare
 from bench.workloads.loads import Kind, Load
@@ -29,7 +28,6 @@ class ThreadsSide(CheckoutSide):
 def main() -> None:
     """Measure, print, and keep the table."""
     parser = arguments(__doc__)
-    parser.add_argument("--out", type=Path, help="the folder that keeps the result, and has its page")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="quorate-blocking-") as name:
         folder, ports = Path(name), Ports()
@@ -41,9 +39,6 @@ def main() -> None:
         loads = [Load(kind, callers) for kind in (Kind.PUT, Kind.GET) for callers in CALLERS]
         result = compare(sides, loads, options.rounds, options.seconds)
     print(table(result))
-    if options.out:
-        keep(result, options.out / BLOCKING)
-        write(options.out)
 
 
 if __name__ == "__main__":

@@ -227,27 +227,34 @@ def run_command(
     description: str,
     rows: Mapping[str, T],
     measure: Callable[[list[T], int, float], CallsResult],
-    file: str,
+    file: str = "",
     rounds: int = 7,
+    on_request: tuple[str, ...] = (),
 ) -> None:
-    """Measure, print, and keep a table. file: its name among the results."""
+    """Measure, print, and keep a table.
+
+    file: its name among the results, if it is published. on_request: rows that run only if they are named.
+    """
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(rows)}; all by default")
+    default = f"all but {' and '.join(on_request)}" if on_request else "all"
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(rows)}; {default} by default")
     parser.add_argument("--rounds", type=int, default=rounds)
     parser.add_argument("--seconds", type=float, default=0.5, help="of each run")
-    parser.add_argument("--out", type=Path, help="keep the result in this folder, and update the page beside it")
+    if file:
+        parser.add_argument("--out", type=Path, help="keep the result in this folder, and update the page beside it")
     options = parser.parse_args()
     if unknown := set(options.rows) - rows.keys():
         parser.error(f"there is no row {min(unknown)!r}: choose from {', '.join(rows)}")
     if options.rounds < 1 or options.seconds <= 0:
         parser.error("--rounds and --seconds must be above 0")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
-    result = measure([rows[name] for name in options.rows or rows], options.rounds, options.seconds)
+    names = options.rows or [name for name in rows if name not in on_request]
+    result = measure([rows[name] for name in names], options.rounds, options.seconds)
     print(table(result))
-    if options.out:
+    if file and options.out:
         pages.keep(result, options.out / file)
         pages.write(options.out)
 
 
 if __name__ == "__main__":
-    run_command(__doc__, ROWS, compare, pages.CALLS)
+    run_command(__doc__, ROWS, compare, pages.CALLS, on_request=("put", "put-512"))

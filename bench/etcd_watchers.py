@@ -1,4 +1,4 @@
-"""What watchers cost the leader, on Quorate and on etcd: python -m bench.etcd_watchers [--out docs/results]
+"""What watchers cost the leader, on Quorate and on etcd: python -m bench.etcd_watchers
 
 All watchers follow one key by gRPC, and each stream has a connection of its own.  A put of 100 bytes is made when all
 have the one before, and each watcher must get each version once.  The figure is the leader's processor time for a put
@@ -28,7 +28,6 @@ from bench.harness.ports import Ports
 from bench.harness.sample import SampleError
 from bench.harness.usage import cpu_s
 from bench.needs import require
-from bench.pages import ETCD_WATCHERS, keep, write
 from bench.reports.etcd_watchers import EtcdWatchersResult, table
 
 WATCHERS: Final = 5_000
@@ -105,9 +104,8 @@ def compare(result: EtcdWatchersResult, folder: Path) -> None:
 
 
 def main() -> None:
-    """Measure, print, and keep the table."""
+    """Measure, and print the table."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition(":")[0])
-    parser.add_argument("--out", type=Path, help="the folder of the result and its page")
     parser.add_argument("--repeats", type=int, default=3)
     options = parser.parse_args()
     require(["etcd"])
@@ -119,9 +117,6 @@ def main() -> None:
         except (FleetError, SampleError, TimeoutError) as error:
             sys.exit(f"the figures would mean nothing: {str(error) or 'a watcher has missed an event'}")
     print(table(result))
-    if options.out:
-        keep(result, options.out / ETCD_WATCHERS)
-        write(options.out)
 
 
 if __name__ == "__main__":

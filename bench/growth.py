@@ -3,9 +3,9 @@
     python bench/growth.py [--puts 5000000] [--keys 1000000] [--servers 3] [--in-flight 2048] [--points 50] [--out NAME]
 
 Prints a row for each part of the way: puts a second and their latency, and of every server the worst memory, raft.db,
-its write-ahead log, log entries in memory, and the worst lag of an event loop.  With --out it writes NAME.csv, draws
-NAME.svg (bench/reports/growth_plot.py) and puts a table into docs/performance.md beside them.  What is stored grows
-until every key was written once; nothing may grow after that.
+its write-ahead log, log entries in memory, and the worst lag of an event loop.  With --out it writes NAME.csv and the
+conditions to NAME.txt, draws NAME.svg (bench/reports/growth_plot.py) and puts a table into docs/performance.md.  What
+is stored grows until every key was written once; nothing may grow after that.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from bench.harness.machine import look
 from bench.harness.ports import Ports
 from bench.harness.sample import quantile
 from bench.harness.usage import rss_mb
@@ -133,7 +134,7 @@ def main() -> None:
     options = parser.parse_args()
     offsets = [PORT_STEP * index + extra for index in range(options.servers) for extra in (0, 1)]
     with tempfile.TemporaryDirectory(prefix="quorate-growth-") as folder:
-        cluster = LocalCluster(Path(folder))
+        machine, cluster = look(Path(folder)), LocalCluster(Path(folder))
         with cluster.locked(create=True):
             try:
                 cluster.up(options.servers, Settings(base_port=Ports().base(offsets)))
@@ -143,6 +144,11 @@ def main() -> None:
                 cluster.down()
     if options.out:
         save(points, options.out.with_suffix(".csv"))
+        options.out.with_suffix(".txt").write_text(
+            f"Quorate {machine.quorate} ({machine.commit}), Python {machine.python}. {machine}. {options.keys:,} keys "
+            f"with values of {len(VALUE)} bytes, {options.in_flight:,} puts in flight, {options.servers} servers.\n",
+            "utf-8",
+        )
         # Only the extra "bench" has what it needs.
         from bench.reports.growth_plot import draw
 

@@ -1,6 +1,6 @@
 """Whether a lookup, an expiry and a claim cost the same with a million rows as with a thousand.
 
-    [ROWS_MAX=1000000] python -m bench.million [--out docs/results] [ROW ...]
+    [ROWS_MAX=1000000] python -m bench.million [ROW ...]
 
 Each size has a cluster of its own, as in work.py. Its table has so many rows with an index and an expiry, and its queue
 so many items.
@@ -14,7 +14,6 @@ from functools import partial
 from time import monotonic, sleep
 from typing import Final
 
-from bench import pages
 from bench.calls import alternate, new_result, run_command
 from bench.harness.ports import Ports
 from bench.reports.calls import CallsResult, Comparison, Run
@@ -75,4 +74,4 @@ def compare(rows: list[tuple[str, Load]], rounds: int, seconds: float) -> CallsR
 
 
 if __name__ == "__main__":
-    run_command(__doc__, ROWS, compare, pages.MILLION)
+    run_command(__doc__, ROWS, compare)

@@ -10,34 +10,28 @@ from __future__ import annotations
 
 import statistics
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 
+from bench.harness.machine import Machine
 from bench.harness.sample import Measured
 from bench.reports.calls import CallsResult
 from bench.reports.calls import table as calls_table
-from bench.reports.compare import ETCD, QUORATE, Result, median_row, tables
+from bench.reports.compare import ETCD, QUORATE, Result, median_row, speed_tables
 from bench.reports.disks import DisksResult
 from bench.reports.disks import table as disks_table
 from bench.reports.etcd_api import EtcdApiResult
 from bench.reports.etcd_api import tables as etcd_api_tables
-from bench.reports.etcd_watchers import EtcdWatchersResult
-from bench.reports.etcd_watchers import table as etcd_watchers_table
 from bench.reports.failover import FailoverResult
 from bench.reports.failover import table as failover_table
 from bench.reports.growth import load
 from bench.reports.growth import table as growth_table
-from bench.reports.replicated import ReplicatedResult
-from bench.reports.replicated import table as replicated_table
-from bench.reports.scale import ScaleResult
-from bench.reports.scale import table as scale_table
+from bench.reports.scale import ScaleResult, largest_sizes
 from bench.reports.serf import SERF, SerfResult
 from bench.reports.serf import tables as serf_tables
-from bench.reports.side_by_side import SidesResult
-from bench.reports.side_by_side import table as sides_table
 
 T = TypeVar("T")
 
@@ -45,18 +39,15 @@ PAGE = "performance.md"
 HEADLINES = "python -m bench.pages"
 COMPARED = "benchmarks.json"
 ETCD_API = "etcd-api.json"
-ETCD_WATCHERS = "etcd-watchers.json"
 DISKS = "disks.json"
 FAILOVERS = "failover.json"
 MEMBERSHIP = "membership.json"
 GROWTH = "growth.csv"
 SCALE = "scale.json"
-BLOCKING = "blocking.json"
-REPLICATED = "replicated.json"
 CALLS = "calls.json"
 WORK = "work.json"
-MILLION = "million.json"
 BACKUPS = "backups.json"
+HEADLINE_CALLS = ("a booking", "an order of 10 rows", "a query of one row", "64 bookings in flight")
 
 
 class Timings(msgspec.Struct, frozen=True):
@@ -109,7 +100,26 @@ def read(path: Path, kind: type[T]) -> T:
 
 
 def headlines(folder: Path) -> str:
-    """The README's figures, each beside that of the system it is measured with."""
+    """The README's figures: an application's calls, if they were measured, and then the store's."""
+    calls = [_beside_postgres(read(folder / CALLS, CallsResult))] if (folder / CALLS).exists() else []
+    return "\n\n".join([*calls, _beside_etcd(folder)])
+
+
+def _beside_postgres(result: CallsResult) -> str:
+    rows = [
+        (
+            row.load,
+            f"{row.delay_ms:g} ms",
+            *(f"{statistics.median(run.rate for run in runs):,.0f}/s" for runs in (row.runs, row.baseline_runs)),
+        )
+        for row in result.comparisons
+        if row.load in HEADLINE_CALLS
+    ]
+    heads = "an application's calls, median", "between hosts", "Quorate", f"PostgreSQL {result.postgres}"
+    return f"{_table(heads, rows)}\n\nMeasured with {_build(result.machine)}."
+
+
+def _beside_etcd(folder: Path) -> str:
     native, api = read(folder / COMPARED, Result), read(folder / ETCD_API, EtcdApiResult)
     failovers, membership = read(folder / FAILOVERS, FailoverResult), read(folder / MEMBERSHIP, SerfResult)
 
@@ -131,8 +141,25 @@ def headlines(folder: Path) -> str:
         ("no writes after the leader is killed", "`Client`", *silent),
         ("10 servers know that one was killed", "", known[0], f"Serf: {known[1]}"),
     ]
-    lines = [f"| median | Quorate asked by | Quorate | etcd {native.etcd} |", "|---|---|---|---|"]
-    return "\n".join(lines + [f"| {' | '.join(row)} |" for row in rows])
+    others = {"The rows by gRPC are": api, "The failover is": failovers, "The row beside Serf is": membership}
+    notes = [f"Measured with {_build(native.machine)}."] + [
+        f"{what} of {_build(result.machine)}."
+        for what, result in others.items()
+        if _build(result.machine) != _build(native.machine)
+    ]
+    heads = "the store, median", "Quorate asked by", "Quorate", f"etcd {native.etcd}"
+    return "\n".join([_table(heads, rows), "", *notes])
+
+
+def _build(machine: Machine) -> str:
+    """The release and the Python.  A machine names the build only if it is not optimised."""
+    python = machine.python if " " in machine.python else f"{machine.python} with profile-guided optimisation"
+    return f"Quorate {machine.quorate} on Python {python}"
+
+
+def _table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    head, *lines = (f"| {' | '.join(cells)} |" for cells in (heads, *rows))
+    return "\n".join([head, "|---" * len(heads) + "|", *lines])
 
 
 def of_loads(result: Result) -> str:
@@ -145,7 +172,7 @@ def of_loads(result: Result) -> str:
         f"ratios are of one repeat each: median (least to most).{again}"
     )
     return "\n\n".join(
-        [conditions, "![Throughput and latency under each load](results/benchmarks.svg)", tables(result)]
+        [conditions, "![Throughput and latency under each load](results/benchmarks.svg)", speed_tables(result)]
     )
 
 
@@ -178,21 +205,22 @@ def of_membership(result: SerfResult) -> str:
     )
 
 
+def of_growth(path: Path) -> str:
+    """Memory and disk over millions of puts.  The conditions are in a text file beside the points."""
+    return f"{path.with_suffix('.txt').read_text('utf-8')}\n{growth_table(load(path))}"
+
+
 RESULTS: Mapping[str, tuple[str, Callable[[Path], str]]] = {
     "make bench": (COMPARED, lambda path: of_loads(read(path, Result))),
     "make bench-etcd": (ETCD_API, lambda path: etcd_api_tables(read(path, EtcdApiResult))),
-    "make bench-watchers": (ETCD_WATCHERS, lambda path: etcd_watchers_table(read(path, EtcdWatchersResult))),
     "make bench-disks": (DISKS, lambda path: disks_table(read(path, DisksResult))),
-    "make bench-replicated": (REPLICATED, lambda path: replicated_table(read(path, ReplicatedResult))),
     "make bench-calls": (CALLS, lambda path: calls_table(read(path, CallsResult))),
     "make bench-work": (WORK, lambda path: calls_table(read(path, CallsResult))),
-    "make bench-million": (MILLION, lambda path: calls_table(read(path, CallsResult))),
     "make failover": (FAILOVERS, lambda path: of_failovers(read(path, FailoverResult))),
     "make bench-serf": (MEMBERSHIP, lambda path: of_membership(read(path, SerfResult))),
-    "make growth": (GROWTH, lambda path: growth_table(load(path))),
-    "make scale": (SCALE, lambda path: scale_table(read(path, ScaleResult))),
+    "make growth": (GROWTH, of_growth),
+    "make scale": (SCALE, lambda path: largest_sizes(read(path, ScaleResult))),
     "python -m bench.backups": (BACKUPS, lambda path: read(path, Timings).table()),
-    "python -m bench.blocking": (BLOCKING, lambda path: sides_table(read(path, SidesResult))),
 }
 """By the command that measures: the file that keeps its result, and how that is shown."""
 

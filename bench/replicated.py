@@ -1,6 +1,6 @@
 """Replicated classes beside plain keys, a state machine of bytes and PySyncObj's `@replicated`.
 
-    python -m bench.replicated [--out docs/results] [ROW ...]
+    python -m bench.replicated [ROW ...]
 
 Every cluster has three server processes. Each round runs all loads, and every other round runs them backwards.
 PySyncObj is started anew for each run, because it uses the processors while it is idle. Its best configuration counts.
@@ -20,7 +20,6 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bench import pages
 from bench.adapters.pysyncobj_desk import serve
 from bench.adapters.pysyncobj_protocol import CONFIGURATIONS
 from bench.adapters.quorate_cluster import SERVERS, QuorateCluster
@@ -137,12 +136,11 @@ def compare(rows: list[Row], rounds: int, seconds: float) -> ReplicatedResult:
 
 
 def main() -> None:
-    """Measure, print, and keep the table."""
+    """Measure, and print the table."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(ROWS)}; all by default")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=0.8, help="of each run")
-    parser.add_argument("--out", type=Path, help="keep the result in this folder, and update the page beside it")
     options = parser.parse_args()
     if unknown := set(options.rows) - ROWS.keys():
         parser.error(f"there is no row {min(unknown)!r}: choose from {', '.join(ROWS)}")
@@ -150,9 +148,6 @@ def main() -> None:
         parser.error("--rounds and --seconds must be above 0")
     result = compare([ROWS[name] for name in options.rows or ROWS], options.rounds, options.seconds)
     print(table(result))
-    if options.out:
-        pages.keep(result, options.out / pages.REPLICATED)
-        pages.write(options.out)
 
 
 if __name__ == "__main__":

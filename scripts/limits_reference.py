@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from importlib import import_module
 from typing import Final, NamedTuple
 
-from actors.config import HISTORY_SIZE_DEFAULT
 from actors.etcd.feed import HELD_BYTES_MAX
 from actors.etcd.grpc.limits import CALLS_MAX
 from actors.gateway.admission.budget import FREE_BYTES, SMALL_BYTES, Budget, Pool, with_spare
@@ -21,6 +20,7 @@ HEAD: Final = """\
 
 <!-- made by make reference -->
 
+Most programs meet only the limits of the first table, and the memory of their servers ([sizing](sizing.md)).
 The third column says what happens beyond a limit:
 
 - *refused*: nothing was done, and one line names the limit. A program gets `TooLarge`, `BadRequest` or `Refused`, a
@@ -61,19 +61,45 @@ class Limit(NamedTuple):
 _GRPC: Final = "actors.etcd.grpc.limits"
 
 SECTIONS: Final = {
-    "Keys and values": (
+    "The limits that programs meet": (
         Limit("a key, or a prefix of keys", _size, "storage.kv.protocol KEY_BYTES_MAX", "refused"),
         Limit("a value, or the body of an HTTP request", _size, "storage.kv.protocol VALUE_BYTES_MAX", "refused"),
         Limit(
-            "a value below [level 3](upgrades.md#levels-and-formats)",
-            _size,
-            "storage.kv.protocol OLD_VALUE_BYTES_MAX",
-            "refused",
+            "the keys and new rows of one `@command`, together", _size, "transport.limits COMMAND_BYTES_MAX", "refused"
+        ),
+        Limit("rows that one `@command` reads", _count, "storage.kv.commit_protocol ROWS_READ_MAX", "refused"),
+        Limit("rows that one `@command` writes", _count, "storage.kv.commit_protocol ROWS_WRITTEN_MAX", "refused"),
+        Limit(
+            "ranges and lengths that one `@command` reads", _count, "storage.kv.commit_protocol RANGES_MAX", "refused"
+        ),
+        Limit(
+            "indexes of a table", _count, "storage.kv.indexes INDEXES_MAX", "lookups in a further one scan the table"
         ),
         Limit(
             "keys of a `put_many`; comparisons of a transaction; operations in its `then`, and in its `otherwise`",
             _count,
             "storage.kv.protocol TXN_OPS_MAX",
+            "refused",
+        ),
+        Limit(
+            "the [history](storage.md#how-much-history-is-kept) for watches and reads at a revision: `--history-size`; "
+            "less under a memory limit",
+            _size,
+            "actors.config HISTORY_SIZE_DEFAULT",
+            "the oldest changes are dropped: `Compacted`, HTTP 410",
+        ),
+        Limit(
+            "leases; each holder of a lock has one, and each program that waits for it",
+            _count,
+            "storage.kv.leases LEASES_MAX",
+            "refused until one ends",
+        ),
+    ),
+    "Keys and values": (
+        Limit(
+            "a value below [level 3](upgrades.md#levels-and-formats)",
+            _size,
+            "storage.kv.protocol OLD_VALUE_BYTES_MAX",
             "refused",
         ),
         Limit("one command or query, with its framing", _size, "transport.limits COMMAND_BYTES_MAX", "refused"),
@@ -96,25 +122,25 @@ SECTIONS: Final = {
             "one of them starts over",
         ),
         Limit(
-            "long calls of replicated classes with a frozen view at one server",
+            "long calls of replicated classes for which one server keeps the state in which they began",
             _count,
             "storage.kv.read_views CALL_VIEWS_MAX",
             "further ones read the history, and start over if that is compacted",
         ),
         Limit(
-            "changes that a server undoes to open such a view at a past revision",
+            "changes that a server undoes to get back to that state",
             _count,
             "storage.kv.read_views UNDONE_CHANGES_MAX",
             "the call reads the history",
         ),
         Limit(
-            "revisions that a server keeps frozen for ranges and lists",
+            "past states that a server keeps for ranges and lists in progress",
             _count,
             "storage.kv.read_views VIEWS_MAX",
             "the one that was read least recently is dropped",
         ),
         Limit(
-            "frozen revisions beside which a list gets a view",
+            "kept states above which a new list gets none",
             _count,
             "storage.kv.read_views LIST_VIEWS_MAX",
             "its later pages read the history",
@@ -139,17 +165,10 @@ SECTIONS: Final = {
             "the page ends after the pair that exceeds it; `next` says where to go on",
         ),
         Limit(
-            "newer keys that one page of `list_down` skips to reach `until`",
+            "keys that one page of `list_down` skips because they are newer than `until`",
             _count,
             "storage.kv.protocol LIST_PASSED_MAX",
             "the page ends, perhaps empty; `next` says where to go on",
-        ),
-        Limit(
-            "the [history](storage.md#how-much-history-is-kept) for watches and reads at a revision: `--history-size`; "
-            "less under a memory limit",
-            _size,
-            "actors.config HISTORY_SIZE_DEFAULT",
-            "the oldest changes are dropped: `Compacted`, HTTP 410",
         ),
         Limit(
             "changes in a history that goes back beyond `--history-age`",
@@ -221,10 +240,6 @@ SECTIONS: Final = {
         Limit("keys that `timetolive` lists", _count, "storage.kv.etcd_commands LISTED_LEASE_KEYS_MAX", "refused"),
     ),
     "Replicated classes": (
-        Limit("rows that a command reads", _count, "storage.kv.commit_protocol ROWS_READ_MAX", "refused"),
-        Limit("rows that a command writes", _count, "storage.kv.commit_protocol ROWS_WRITTEN_MAX", "refused"),
-        Limit("ranges and lengths that a command reads", _count, "storage.kv.commit_protocol RANGES_MAX", "refused"),
-        Limit("indexes of a table", _count, "storage.kv.indexes INDEXES_MAX", "lookups of a further one scan"),
         Limit("attributes of an index", _count, "storage.kv.index_entries PARTS_MAX", "refused"),
         Limit(
             "characters by which an index orders a string",
@@ -232,14 +247,34 @@ SECTIONS: Final = {
             "storage.kv.index_entries TEXT_CHARS_MAX",
             "the rest counts only for equality",
         ),
-        Limit("digits of an indexed int", _count, "storage.kv.index_entries INT_DIGITS_MAX", "the row has no entry"),
-        Limit("nesting of an indexed row", _count, "storage.kv.index_entries ROW_DEPTH_MAX", "the row has no entry"),
+        Limit(
+            "digits of an indexed int",
+            _count,
+            "storage.kv.index_entries INT_DIGITS_MAX",
+            "the index leaves the row out",
+        ),
+        Limit(
+            "levels of nesting in an indexed row",
+            _count,
+            "storage.kv.index_entries ROW_DEPTH_MAX",
+            "the index leaves the row out",
+        ),
         Limit("a consumer's concurrency", _count, "quorate.replicated.consumers CONCURRENCY_MAX", "refused"),
         Limit("quick items taken in one request", _count, "quorate.replicated.consumers TAKEN_MAX", "the others wait"),
         Limit("pause before an item's retry", _time, "quorate.replicated.consumers PAUSE_MAX_S", "it grows no more"),
         Limit("characters of a failed item's error", _count, "storage.kv.claim_protocol ERROR_CHARS_MAX", "cut off"),
-        Limit("calls in one commit", _count, "quorate.replicated.lanes BATCH_CALLS_MAX", "the others wait"),
-        Limit("a batch's hold on the next one", _time, "quorate.replicated.lanes LEASE_MAX_S", "both run at once"),
+        Limit(
+            "calls in one commit",
+            _count,
+            "quorate.replicated.lanes BATCH_CALLS_MAX",
+            "the others go into the next commit",
+        ),
+        Limit(
+            "time for which a slow batch of calls holds up the next one",
+            _time,
+            "quorate.replicated.lanes LEASE_MAX_S",
+            "both run at once",
+        ),
         Limit(
             "long calls of an instance that an event loop begins at once",
             _count,
@@ -252,11 +287,33 @@ SECTIONS: Final = {
             "quorate.replicated.runner CACHED_INSTANCES_MAX",
             "the one that was unused for longest is dropped",
         ),
-        Limit("cached rows of an instance", _count, "quorate.replicated.snapshot CACHED_ROWS_MAX", "fetched again"),
-        Limit("the size of those rows", _size, "quorate.replicated.snapshot CACHED_BYTES_MAX", "fetched again"),
-        Limit("a client's local copies", _count, "quorate.replicated.local_copy COPIES_MAX", "`stale` asks a server"),
-        Limit("the size of all local copies", _size, "quorate.replicated.local_copy COPIES_BYTES_MAX", "fetched again"),
-        Limit("reservations at one instance", _count, "storage.kv.reservations RESERVATIONS_MAX", "they try again"),
+        Limit(
+            "cached rows of an instance",
+            _count,
+            "quorate.replicated.snapshot CACHED_ROWS_MAX",
+            "rows are fetched again",
+        ),
+        Limit(
+            "the size of those rows", _size, "quorate.replicated.snapshot CACHED_BYTES_MAX", "rows are fetched again"
+        ),
+        Limit(
+            "instances of which a client keeps a copy for `stale`",
+            _count,
+            "quorate.replicated.local_copy COPIES_MAX",
+            "`stale` asks a server",
+        ),
+        Limit(
+            "the size of all those copies",
+            _size,
+            "quorate.replicated.local_copy COPIES_BYTES_MAX",
+            "rows are fetched again",
+        ),
+        Limit(
+            "calls that have reserved rows of one instance after a conflict",
+            _count,
+            "storage.kv.reservations RESERVATIONS_MAX",
+            "further ones wait and try again",
+        ),
         Limit(
             "rows and ranges in one reservation",
             _count,
@@ -264,19 +321,13 @@ SECTIONS: Final = {
             "the closest are joined, with the rows between them",
         ),
         Limit(
-            "a reservation after a conflict, in ms",
-            _count,
+            "the time that such a reservation lasts",
+            lambda ms: _time(ms / 1000),
             "storage.kv.reservations HOLD_MAX_MS",
             "others may write again",
         ),
     ),
     "Locks, leases and sessions": (
-        Limit(
-            "leases; each holder of a lock has one, and each program that waits for it",
-            _count,
-            "storage.kv.leases LEASES_MAX",
-            "refused until one ends",
-        ),
         Limit(
             "shortest time to live of a lease", lambda ms: _time(ms / 1000), "storage.kv.leases TTL_MIN_MS", "refused"
         ),
@@ -311,7 +362,7 @@ SECTIONS: Final = {
             "refused; after four such requests to a server, more than one in 5 s ends the sender's connection",
         ),
         Limit(
-            "a `Client`'s unanswered commands; and its unanswered queries",
+            "the writes of a `Client` that wait for an answer, together; the same for its reads",
             _size,
             "transport.limits BYTES_UNDER_WAY_MAX",
             "further ones wait in the client",
@@ -336,7 +387,7 @@ SECTIONS: Final = {
             "turned away",
         ),
         Limit(
-            "a small write, which queues only behind an earlier write of its own connection",
+            "a write that counts as small, and so does not wait behind other clients' large writes",
             _size,
             "actors.gateway.data.write_window SMALL_WRITE_BYTES",
             "the write counts as large",
@@ -411,7 +462,7 @@ SECTIONS: Final = {
             "refused",
         ),
         Limit(
-            "percent of a server's time spent on one client's nested transactions and on decoding its large requests",
+            "percent of a server's time that one client may take with nested transactions and large requests",
             _count,
             "actors.gateway.admission.pacing SHARE_PERCENT",
             "its next large request waits",
@@ -436,7 +487,7 @@ SECTIONS: Final = {
         Limit("calls of gRPC on one connection", _count, f"{_GRPC} CALLS_PER_CONNECTION_MAX", "the client waits"),
         Limit("calls of gRPC at one server", _count, f"{_GRPC} CALLS_MAX", "turned away"),
         Limit(
-            "open gRPC calls at which new watches, locks and elections are refused",
+            "open gRPC calls above which new watches, locks and elections are refused",
             _count,
             f"{_GRPC} WAITING_CALLS_MAX",
             "turned away",
@@ -523,12 +574,11 @@ def _lines() -> Iterator[str]:
             yield f"| {limit.what} | {limit.shown(value_of(limit))} | {limit.beyond} |"
 
 
-_SERVER_BYTES: Final = 782 << 20
 _CALL_BYTES: Final = 24 << 10
 
 
 def memory_rows() -> list[tuple[str, int, str]]:
-    """What takes memory, how much, and one client's share.  The manifest for Kubernetes requests the sum."""
+    """What clients can make a server hold, how much, and one client's share."""
     budget: Budget[int] = Budget()
     links, pending = LinkLimits(), GatewayLimits().pending_bytes_max
 
@@ -563,16 +613,6 @@ def memory_rows() -> list[tuple[str, int, str]]:
             "",
         ),
         ("all open calls and watches (estimate)", with_spare(CALLS_MAX) * _CALL_BYTES, ""),
-        (
-            "a million small keys, [while a snapshot arrives](storage.md#memory-and-disk-use) (estimate)",
-            _SERVER_BYTES,
-            "",
-        ),
-        (
-            "a full [history](storage.md#what-does-history-cost) at that moment, and its log",
-            HISTORY_SIZE_DEFAULT * 5 // 2,
-            "",
-        ),
     ]
 
 
@@ -592,12 +632,8 @@ all its connections, or else one connection. Key files with the same role and pr
 {table}
 | **sum** | **{_size(sum(size for _, size, _ in rows))}** | |
 
-The manifest for Kubernetes requests this sum, rounded up. Add to it for a larger store or `--history-size`.
-
-A server reaches this sum only if clients exhaust all these limits at once. A server with 1 GiB and a small store
-withstands any one misbehaving client of [`make neighbours`](testing.md). Give it a `--quota` that bounds its store. The
-default [history](storage.md#how-much-history-is-kept) is smaller under a memory limit of the process or container. On a
-machine with 1 GiB and no such limit, give it `--history-size 64MiB`.
+A server reaches this sum only if clients exhaust all these limits at once. The store [comes on top](sizing.md#memory).
+The manifest for Kubernetes requests this sum and the memory for a million small keys.
 
 - Over HTTP and etcd's API, a body or an answer above {_size(FREE_BYTES)} waits for room in its client's share. HTTP
   turns it away after {_time(TIMEOUT_MAX_S)}, and gRPC when the room for unread calls is full.

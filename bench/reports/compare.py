@@ -106,9 +106,14 @@ def ratios_of(runs: dict[str, list[Measured]]) -> dict[str, Ratio]:
 
 
 def tables(result: Result) -> str:
-    """The result as Markdown."""
-    speed = [_speed_table(result), *_left_out(result), _batches_beside_single_puts(result)]
+    """The whole result as Markdown."""
+    speed = [speed_tables(result), _batches_beside_single_puts(result)]
     return "\n\n".join(filter(None, [*speed, _cost_table(result), _idle_table(result.idle_s, result.idle)]))
+
+
+def speed_tables(result: Result) -> str:
+    """The part that is published: the speeds, and the loads that a system has failed."""
+    return "\n\n".join([_speed_table(result), *_left_out(result)])
 
 
 def spread(values: Sequence[float]) -> str:
@@ -118,15 +123,17 @@ def spread(values: Sequence[float]) -> str:
 
 def _speed_table(result: Result) -> str:
     """Throughput, latency and ratios under each load."""
-    lines = [
-        "| load | Quorate: /s, p50, p99 in ms | etcd | ratio | raw PySyncObj, which syncs nothing | ratio |",
-        "|---|---|---|---|---|---|",
-    ]
+    others = {ETCD: "etcd"}
+    if result.left_out or any(PYSYNCOBJ in rows_of(runs) for runs in result.runs.values()):
+        others[PYSYNCOBJ] = "raw PySyncObj, which syncs nothing"
+    heads = ["load", "Quorate: /s, p50, p99 in ms", *(f"{title} | ratio" for title in others.values())]
+    lines = [f"| {' | '.join(heads)} |", "|---|---" * (1 + len(others)) + "|"]
     for load, runs in result.runs.items():
         rows, ratios = rows_of(runs), ratios_of(runs)
         failed = "failed" if load in result.left_out else "-"
         cells = [_speed(rows.get(QUORATE))]
-        for column, missing in ((ETCD, "-"), (PYSYNCOBJ, failed)):
+        for column in others:
+            missing = failed if column == PYSYNCOBJ else "-"
             cells += [_speed(rows.get(column), missing), str(ratios.get(column, "-"))]
         lines.append(f"| {result.labels[load]} | {' | '.join(cells)} |")
     return "\n".join(lines)

@@ -57,7 +57,7 @@ def row(name: str, size: int, cost: Cost) -> str:
         name,
         f"{size:,}",
         f"refused after {cost.took_s:.2f} s: {cost.refused}" if cost.refused else f"{cost.took_s:.2f} s",
-        "not answered" if cost.put_s < 0 else f"{cost.put_s:.2f} s",
+        _put(cost),
         _stall(cost.stall_ms),
         _stall(cost.queued_ms),
         f"{cost.cpu_s:.1f} s",
@@ -73,12 +73,29 @@ def _stall(longest_ms: float) -> str:
 
 def table(result: ScaleResult) -> str:
     """The result as Markdown."""
-    machine = result.machine
-    lines = [
-        f"Quorate {machine.quorate} ({machine.commit}), Python {machine.python}; {result.began}. {machine}.",
-        "",
-        f"| {' | '.join(_HEAD)} |",
-        "|---" * len(_HEAD) + "|",
-    ]
+    lines = [_conditions(result), "", f"| {' | '.join(_HEAD)} |", "|---" * len(_HEAD) + "|"]
     lines += [row(name, size, cost) for name, costs in result.costs.items() for size, cost in costs.items()]
     return "\n".join(lines)
+
+
+def largest_sizes(result: ScaleResult) -> str:
+    """The part that is published: of each story, the largest size that was not refused."""
+    heads = "what", "how many", "took", "slowest put of another client", "memory", "elections"
+    lines = [_conditions(result), "", f"| {' | '.join(heads)} |", "|---" * len(heads) + "|"]
+    for name, costs in result.costs.items():
+        if sizes := [size for size, cost in costs.items() if not cost.refused]:
+            cost = costs[max(sizes)]
+            lines.append(
+                f"| {name} | {max(sizes):,} | {cost.took_s:.2f} s | {_put(cost)} | {cost.memory_mb:.0f} MB "
+                f"| {cost.elections} |"
+            )
+    return "\n".join(lines)
+
+
+def _put(cost: Cost) -> str:
+    return "not answered" if cost.put_s < 0 else f"{cost.put_s:.2f} s"
+
+
+def _conditions(result: ScaleResult) -> str:
+    machine = result.machine
+    return f"Quorate {machine.quorate} ({machine.commit}), Python {machine.python}; {result.began}. {machine}."

@@ -37,6 +37,7 @@ def main(only: tuple[str, ...], jobs: int, out: Path) -> None:
         figures[name] = MEASUREMENTS[name](jobs)
         kept.write_text(json.dumps(figures, indent=1) + "\n")
     page.write(figures, out)
+    print(page.all_tables(figures))
     for goal in (found := missed(figures)):
         click.echo(f"missed: {goal}", err=True)
     sys.exit(EXIT_MISSED if found else 0)

@@ -3,8 +3,7 @@
 Why the figures are as they are:
 
 - Detection: a failed probe takes 1 s, then a suspicion of 6 s runs at 100 members. memberlist's formula has 8 s; with
-  it the same code took 9.8 s (median). memberlist's row was measured by others on real processes with the same loss and
-  delay. A killed process refuses connections, and is found within a second.
+  it the same code took 9.8 s (median). A killed process refuses connections, and is found within a second.
 - Starved members are overloaded: they pause, or receive messages late. They may be declared dead. They must not take a
   healthy member with them, which Lifeguard's health score, longer suspicions and buddy word prevent.
 - Dissemination: an idle member passes news on at once. Real members also need a handshake for a new connection.

@@ -11,8 +11,7 @@ from tests.membership.measure import percentile
 
 COMMAND: Final = "make gossip-scale"
 _BLUE, _ORANGE, _GREY = "#2a6fbb", "#e08e2b", "#9a9a9a"
-# Measured by kinship's authors: 100 processes, 2 ± 1 ms, 1 % loss, kill -9, 30 runs, LAN settings.
-MEMBERLIST_P50_S, MEMBERLIST_P99_S = 9.86, 11.98
+_PUBLISHED: Final = ("detection", "spread", "load")
 
 
 def write(figures: dict[str, Any], folder: Path) -> None:
@@ -23,7 +22,12 @@ def write(figures: dict[str, Any], folder: Path) -> None:
 
 
 def tables(figures: dict[str, Any]) -> str:
-    """The figures as Markdown."""
+    """The figures that the page shows, as Markdown."""
+    return all_tables({name: figures[name] for name in _PUBLISHED if name in figures})
+
+
+def all_tables(figures: dict[str, Any]) -> str:
+    """All figures as Markdown."""
     return "\n\n".join(make(figures[name]) for name, make in _TABLES.items() if name in figures)
 
 
@@ -38,7 +42,6 @@ def _detection(rows: list[dict[str, Any]]) -> str:
             f"| {row['members']} members | {len(first)} | {percentile(first, 50):.2f} s, {percentile(first, 99):.2f} s "
             f"| {percentile(last, 50):.2f} s, {percentile(last, 99):.2f} s | {row['false_deaths']} |"
         )
-    lines.append(f"| memberlist, 100 processes | 30 | {MEMBERLIST_P50_S} s, {MEMBERLIST_P99_S} s | 10.02 s, | 0 |")
     return "\n".join(lines)
 
 
@@ -160,8 +163,6 @@ def _draw_detection(axes: Any, rows: list[dict[str, Any]]) -> None:
         times = sorted(row["all_s"])
         shares = [(number + 1) / len(times) for number in range(len(times))]
         axes.step(times, shares, where="post", color=colour, label=f"{row['members']} members")
-    axes.axvline(MEMBERLIST_P50_S, color=_GREY, linestyle=":")
-    axes.annotate("memberlist p50 ", (MEMBERLIST_P50_S, 0.04), ha="right")
     axes.set(xlabel="s after the death of a silent host", ylabel="share of runs in which all know", xlim=(0, None))
     if rows:
         axes.legend(frameon=False, loc="upper left")

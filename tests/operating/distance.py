@@ -74,8 +74,9 @@ def main():
     """Measure several clusters side by side: they mostly wait."""
     machine = look(Path(tempfile.gettempdir()))
     conditions = (
-        f"`make distance`, Quorate {machine.quorate} ({machine.commit}). {machine}. The time from the leader's host "
-        f"falling silent to the end of a `kv put` on another: median of {FAILOVERS} (least to most).\n"
+        f"`make distance`, Quorate {machine.quorate} ({machine.commit}), Python {machine.python}. {machine}. The time "
+        f"from the leader's host falling silent to the end of a `kv put` on another: median of {FAILOVERS} (least to "
+        "most).\n"
     )
     lines = [conditions, "| round trip | `--profile lan` | `--profile wan` |\n|---|---|---|"]
     with ThreadPoolExecutor(max_workers=6) as pool:

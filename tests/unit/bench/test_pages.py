@@ -7,8 +7,22 @@ import shutil
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from bench.pages import FAILOVERS, HEADLINES, PAGE, RESULTS, figures_of, headlines, keep, read, with_figures, write
+from bench.pages import (
+    CALLS,
+    FAILOVERS,
+    HEADLINES,
+    PAGE,
+    RESULTS,
+    figures_of,
+    headlines,
+    keep,
+    read,
+    with_figures,
+    write,
+)
+from bench.reports.calls import CallsResult, Comparison, Run
 from bench.reports.failover import FailoverResult
 from tests.membership import page as gossip
 from tests.unit.project.sources import ROOT
@@ -52,6 +66,22 @@ def test_a_new_result_changes_the_page_and_the_readme(tmp_path: Path) -> None:
     assert "| SIGKILL of the leader | 7.25 (7.25-7.25) |" in after
     assert "| `Client` | 7.25 s |" in (tmp_path / "README.md").read_text("utf-8")
     assert with_figures(after, "make failover", FIGURES["make failover"]) == before
+
+
+def test_the_headlines_begin_with_calls_and_name_the_build_of_python(tmp_path: Path) -> None:
+    """A loss is shown too, and a row of another release says so."""
+    shutil.copytree(KEPT, tmp_path, dirs_exist_ok=True)
+    failovers = read(KEPT / FAILOVERS, FailoverResult)
+    machine = replace(failovers.machine, quorate="9.0.0", python="3.13.0 without profile-guided optimisation")
+    booking = Comparison("a booking", 2, "PostgreSQL", [Run(100)], [Run(200)], [])
+    keep(CallsResult(machine, "15", "today", 1, [booking]), tmp_path / CALLS)
+    keep(replace(failovers, machine=machine), tmp_path / FAILOVERS)
+
+    lines = headlines(tmp_path).splitlines()
+
+    assert lines[2] == "| a booking | 2 ms | 100/s | 200/s |"
+    assert lines[4] == f"Measured with Quorate 9.0.0 on Python {machine.python}."
+    assert f"The failover is of Quorate 9.0.0 on Python {machine.python}." in lines
 
 
 def test_a_result_elsewhere_changes_no_page(tmp_path: Path) -> None:

@@ -165,7 +165,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             "patroni/test_patroni.py::test_kills_leave_one_primary_and_every_row",
         ]
     },
-    "docs/performance.md": {"Performance": [TOOLS + "test_a_change_is_compared_with_the_last_commit"]},
+    "docs/performance.md": {"Measure a change": [TOOLS + "test_a_change_is_compared_with_the_last_commit"]},
     "docs/programs.md": {
         "FastAPI": [
             *[RECIPES + "test_a_price_survives_the_program_that_took_it"] * 2,

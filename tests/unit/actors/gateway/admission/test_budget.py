@@ -104,7 +104,9 @@ def test_a_reader_is_dropped_only_when_it_stops_reading():
 
 
 def test_the_manifest_requests_the_sum_of_the_limits():
-    """Rounded up to 256 MiB."""
+    """With what the manual plans for a million keys, rounded up by less than 256 MiB."""
+    sizing = (Path(__file__).parents[5] / "docs/sizing.md").read_text()
+    (store_gib,) = re.findall(r"Plan ([\d.]+) GiB for a million keys", sizing)
     manifest = (Path(__file__).parents[5] / "deploy/kubernetes/quorate.yaml").read_text()
     (requested,) = re.findall(r"requests: \{cpu: \w+, memory: (\d+)Mi\}", manifest)
-    assert 0 <= int(requested) * MIB - sum(size for _, size, _ in memory_rows()) < 256 * MIB
+    assert 0 <= (int(requested) - float(store_gib) * 1024) * MIB - sum(size for _, size, _ in memory_rows()) < 256 * MIB

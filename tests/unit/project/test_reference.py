@@ -43,7 +43,10 @@ def test_the_reference_is_up_to_date(file: str, made: Callable[[], str]) -> None
 MET_BY_NOBODY = {
     "ACCUSERS_MAX",
     "AGE_S_MAX",
+    "CLAIMS_MAX",
     "COUNTER_MAX",
+    "DEFAULTS_CHARS_MAX",
+    "DEFINITION_BYTES_MAX",
     "EVIDENCE_CHARS_MAX",
     "FRAME_BYTES_MAX",
     "ID_CHARS_MAX",
@@ -51,7 +54,9 @@ MET_BY_NOBODY = {
     "KEPT_MAX",
     "OPEN_MAX",
     "PAGE_BYTES_MAX",
+    "QUEUE_BYTES_MAX",
     "SHOWN_CHARS_MAX",
+    "STEP_ROWS_MAX",
     "TAIL_BYTES_MAX",
     "TAIL_CHANGES_MAX",
     "MOVES_MAX",
@@ -68,12 +73,12 @@ MET_BY_NOBODY = {
 def test_the_table_of_limits_leaves_none_out() -> None:
     """In a file with limits that people come to, each is in the table, or is named above."""
     listed = {limit.of for limit in LIMITS}
+    defined = set[str]()
     for module in {name.split()[0] for name in listed}:
         text = (ROOT / f"{module.replace('.', '/')}.py").read_text("utf-8")
         there = re.findall(r"^([A-Z][A-Z_]*_MAX(?:_M?S)?)\b.* = ", text, re.MULTILINE)
-        assert {f"{module} {name}" for name in there if name not in MET_BY_NOBODY} <= listed, (
-            "scripts/limits_reference.py"
-        )
+        defined |= {f"{module} {name}" for name in there if name not in MET_BY_NOBODY}
+    assert sorted(defined - listed) == [], "scripts/limits_reference.py"
 
 
 def test_the_reference_has_every_command_and_key() -> None:

@@ -23,7 +23,7 @@ from storage.backup.location import LocationError, parse_location
 from transport.address import PORT_MAX, Address, parse_address
 from transport.errors import QuorateError
 from transport.key_text import KEY_TEXT, NOT_A_NAME, is_key_text
-from transport.util.memory import memory_limit
+from transport.system.memory import memory_limit
 from transport.util.paths import expand_home, lacks_home
 from transport.util.public import public
 from transport.util.text import escaped, is_utf8, shortened

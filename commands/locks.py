@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Coroutine, Mapping, Sequence
@@ -17,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from commands import lock_guardian
 from commands.common.groups import Group
 from commands.common.printing import is_terminal, say
 from commands.common.remote import Remote, remote_command
@@ -29,6 +29,8 @@ from storage.kv.leases import TTL_MAX_MS, TTL_MIN_MS
 from storage.kv.protocol import Changed, Leased, grant, lease_of, renew, revoke
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
+from transport.system import require_posix
+from transport.system.loops import on_signal
 
 if TYPE_CHECKING:
     from quorate.client import Client
@@ -41,7 +43,7 @@ END_WAIT_S: Final = 5.0
 QUIET_S: Final = 1.0
 """After waiting this long for a lock, a user at a terminal is told who holds it."""
 
-ENDING: Final = (signal.SIGTERM, signal.SIGHUP)
+ENDING: Final = tuple(number for number in signal.Signals if number.name in ("SIGTERM", "SIGHUP"))
 """The signals that end `lock`, besides SIGINT, which asyncio handles."""
 
 TTL: Final = Seconds(TTL_MIN_MS / 1000, TTL_MAX_MS / 1000)
@@ -113,7 +115,7 @@ def lock(remote: Remote, name: str, command: Sequence[str], wait_s: float | None
     ends COMMAND and releases the lock.  All processes that COMMAND has started end with it, also when a signal has
     killed it.  But when COMMAND ends by itself, those that it leaves in the background go on.
     """
-    value = f"process {os.getpid()} on {os.uname().nodename}"
+    value = f"process {os.getpid()} on {socket.gethostname()}"
     _run(_hold(remote, name, command, ttl_s, value, _time_for_others(wait_s, no_wait=no_wait)))
 
 
@@ -138,7 +140,7 @@ def elect(
 
     It works as 'lock' does, but others see the --value of the winner: 'kv list lock/NAME/' shows it.
     """
-    value = value or os.uname().nodename
+    value = value or socket.gethostname()
     _run(_hold(remote, name, command, ttl_s, value, _time_for_others(wait_s, no_wait=no_wait)))
 
 
@@ -168,7 +170,7 @@ async def _cancelled_by_signals(held: Coroutine[Any, Any, int]) -> int:
     for number in ENDING:
         # nohup has SIGHUP ignored, and that stays so.
         if signal.getsignal(number) is signal.SIG_DFL:
-            asyncio.get_running_loop().add_signal_handler(number, end, number)
+            on_signal(number, end, number)
     try:
         return await holder
     except asyncio.CancelledError:
@@ -180,6 +182,8 @@ async def _cancelled_by_signals(held: Coroutine[Any, Any, int]) -> int:
 async def _hold(
     remote: Remote, name: str, command: Sequence[str], ttl_s: float, value: str, wait_s: float | None
 ) -> int:
+    if command:
+        require_posix("a command under a lock")
     outcome = f"lock {name} was not acquired"
     ended = f", and {command[0]} was ended" if command else ""
     try:
@@ -225,6 +229,8 @@ async def _held_by(client: Client, name: str) -> str:
 
 async def _run_command(name: str, held: Lock, command: Sequence[str], ttl_s: float) -> int:
     """Run the command under its guardian; returns its exit code."""
+    from commands.lock_guardian import ERRNO_BYTES_MAX  # Windows cannot import it.
+
     variables = {"QUORATE_LOCK_NAME": name, "QUORATE_LOCK_KEY": held.key, "QUORATE_LOCK_TOKEN": str(held.token)}
     errno_out, errno_in = os.pipe()
     try:
@@ -237,7 +243,7 @@ async def _run_command(name: str, held: Lock, command: Sequence[str], ttl_s: flo
         except asyncio.CancelledError:
             await _end(process)
             raise
-        if error := os.read(errno_out, lock_guardian.ERRNO_BYTES_MAX):
+        if error := os.read(errno_out, ERRNO_BYTES_MAX):
             raise CommandError(f"cannot run {command[0]}: {os.strerror(int(error))}")
     finally:
         os.close(errno_out)
@@ -247,6 +253,8 @@ async def _run_command(name: str, held: Lock, command: Sequence[str], ttl_s: flo
 def _start_guardian(
     command: Sequence[str], variables: Mapping[str, str], ttl_s: float, errno_fd: int
 ) -> subprocess.Popen[bytes]:
+    from commands import lock_guardian
+
     # If this process is killed, the lease lasts at least two thirds of its time: it is renewed after each third.
     orphan_s = min(END_WAIT_S, ttl_s / 2)
     settings = (os.getpid(), errno_fd, END_WAIT_S, orphan_s)
@@ -260,6 +268,8 @@ def _start_guardian(
 
 
 async def _end(process: subprocess.Popen[bytes]) -> None:
+    from commands.lock_guardian import AT_ONCE
+
     process.terminate()
     # Ctrl-Z may have stopped it.
     process.send_signal(signal.SIGCONT)
@@ -267,7 +277,7 @@ async def _end(process: subprocess.Popen[bytes]) -> None:
         await asyncio.to_thread(process.wait)
     except asyncio.CancelledError:
         # A second Ctrl-C.
-        process.send_signal(lock_guardian.AT_ONCE)
+        process.send_signal(AT_ONCE)
         await asyncio.to_thread(process.wait)
         raise
 

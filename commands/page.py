@@ -17,6 +17,7 @@ from commands.common.printing import say
 from commands.common.remote import Remote, remote_command
 from quorate.settings.option_types import HOST_PORT, TIMEOUT
 from transport.address import Address, parse_address
+from transport.system.loops import on_signal
 
 LASTS_S: Final = 3600.0
 
@@ -49,7 +50,7 @@ async def _serve(remote: Remote, name: str, address: Address, lasts_s: float) ->
 
     stopped = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
-        asyncio.get_running_loop().add_signal_handler(number, stopped.set)
+        on_signal(number, stopped.set)
     key = load(remote.key_file) if remote.key_file else None
     async with relayed_page(parse_address(remote.address), key, address) as link:
         if not address.is_loopback:

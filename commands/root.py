@@ -20,6 +20,7 @@ from commands.common.groups import Group
 from commands.common.printing import escape_unencodable, is_output_lost, is_terminal, output_lost, say_lines
 from quorate.settings.config_file import name_origin
 from transport.errors import QuorateError
+from transport.system import IS_WINDOWS, require_posix
 from transport.util.program_name import PROGRAM, complete_variable
 from transport.util.text import escaped_lines
 
@@ -67,6 +68,9 @@ COMMANDS: Final = {
 }
 """The module of each command, in the order of the help."""
 
+SERVER_COMMANDS: Final = frozenset({"start", "run", "cluster", "install-service", "check", "recover"})
+"""These run servers or open their data, which Windows cannot."""
+
 _ETCD_OPTIONS = {"--cert-file": "--tls-cert", "--key-file": "--tls-key", "--trusted-ca-file": "--tls-client-ca"}
 """Quorate's options by etcd's names for them."""
 
@@ -82,6 +86,8 @@ class CommandTree(Group):
         """The command of that name, imported now."""
         if cmd_name not in COMMANDS:
             return None
+        if IS_WINDOWS and cmd_name in SERVER_COMMANDS:
+            return _needs_wsl(cmd_name)
         # Relative, as an installed module is below `quorate`.
         module = import_module(f".{COMMANDS[cmd_name]}", __package__)
         command: click.Command = getattr(module, cmd_name.replace("-", "_"))
@@ -121,6 +127,16 @@ class CommandTree(Group):
             if not is_output_lost(error):
                 raise
             sys.exit(output_lost(error))
+
+
+def _needs_wsl(name: str) -> click.Command:
+    """Stands in for a server's command on Windows, where its module cannot be imported.  It takes any arguments."""
+    return click.Command(
+        name,
+        callback=lambda: require_posix(f"'{name}'"),
+        help="Needs Linux or macOS: on Windows, run it in WSL.",
+        context_settings={"ignore_unknown_options": True, "allow_extra_args": True},
+    )
 
 
 def _options_with_etcd_name(error: click.NoSuchOption) -> list[str]:

@@ -91,7 +91,7 @@ def _missing_newline(path: Path) -> str:
 def append(path: Path, text: str) -> None:
     """Append to a file, or leave it as it was: no server could read a file with half an entry."""
     was_there = path.exists()
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, mode=0o600)
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, mode=0o600)
     try:
         before = os.fstat(fd).st_size
         try:

@@ -6,15 +6,9 @@ this server's clients.
 
 from __future__ import annotations
 
-import os
 import re
-import select
-import sys
-import termios
 import time
-import tty
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -25,6 +19,7 @@ from commands.common.printing import is_terminal, plain
 from commands.common.remote import Remote, remote_command
 from commands.monitor import Follower
 from transport.errors import QuorateError
+from transport.system.terminal import read_keys, single_keys
 from transport.util.text import escaped
 
 if TYPE_CHECKING:
@@ -159,7 +154,7 @@ def _live(follower: Follower, before: Look) -> None:
     from rich.live import Live
 
     after, trouble = before, ""
-    with _single_keys(), Live(console=Console(), screen=True, auto_refresh=False) as live:
+    with single_keys(), Live(console=Console(), screen=True, auto_refresh=False) as live:
         while True:
             live.update(_screen(before, after, trouble, live.console.width), refresh=True)
             if _is_quit(PERIOD_S):
@@ -208,24 +203,6 @@ def _wrapped(text: str, width: int) -> str:
     return "\n".join(map(str.rstrip, lines))
 
 
-@contextmanager
-def _single_keys() -> Iterator[None]:
-    """Read keys from the terminal without waiting for Enter."""
-    if not sys.stdin.isatty():
-        yield
-        return
-    before = termios.tcgetattr(sys.stdin)
-    tty.setcbreak(sys.stdin)
-    try:
-        yield
-    finally:
-        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
-
-
 def _is_quit(within_s: float) -> bool:
     """Wait for `within_s`, or until a key that quits is pressed; returns whether one was."""
-    if not sys.stdin.isatty():
-        time.sleep(within_s)
-        return False
-    ready, _, _ = select.select([sys.stdin], [], [], within_s)
-    return bool(ready) and bool(set(b"qQ\x03").intersection(os.read(sys.stdin.fileno(), 64)))
+    return bool(set(b"qQ\x03").intersection(read_keys(within_s)))

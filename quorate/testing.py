@@ -36,6 +36,7 @@ from quorate.memory import MemoryClient as MemoryClient
 from quorate.replicated.costs import RequestCount as RequestCount
 from quorate.replicated.costs import count_requests as count_requests
 from storage.state_machine import StateMachine
+from transport.system import require_posix
 
 if TYPE_CHECKING:
     from actors.config import NodeConfig
@@ -65,6 +66,7 @@ class Servers:
         self._thread: threading.Thread
 
     def __enter__(self) -> Self:
+        require_posix("a server")
         ready: Future[None] = Future()
         self._end = Future()
         self._thread = threading.Thread(target=self._run, args=(ready,), name="quorate servers", daemon=True)
@@ -92,7 +94,7 @@ class Servers:
             ready.set_exception(error)
 
     async def _serve(self, folder: Path, ready: Future[None]) -> None:
-        from actors.server.node import Node  # Servers need Linux, and the rest of this module does not.
+        from actors.server.node import Node  # Windows cannot import it, and needs the rest of this module.
 
         nodes = [Node(self._config(folder, address), self._machine) for address in self.addresses]
         try:

@@ -7,23 +7,20 @@ from __future__ import annotations
 
 import asyncio
 import socket as net
-import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from ipaddress import IPv6Address, ip_address
-from pathlib import Path
+from ipaddress import ip_address
 from typing import Final
 
 from transport.address import Address, is_loopback
 from transport.address_choice import servers_of
+from transport.system.interfaces import interface_hosts
 from transport.telemetry.logs import logger
 
 PATIENCE_S: Final = 30.0
 """How long a host with several addresses waits for a name of its peers to resolve."""
 _LOOKUP_S: Final = 5.0
 _PAUSE_S: Final = 0.5
-_SIOCGIFADDR: Final = 0x8915
-_IFREQ_BYTES: Final = 40
 
 _log = logger("quorate.node")
 
@@ -101,9 +98,7 @@ def _source(target: Address) -> str:
 
 def own_hosts(bind: Address) -> list[str]:
     """The addresses of this host at which others could reach `bind`."""
-    hosts = (
-        [*_ipv4_hosts(), *(_ipv6_hosts() if bind.is_ipv6 else ())] if sys.platform == "linux" else _named_hosts(bind)
-    )
+    hosts = interface_hosts(with_ipv6=bind.is_ipv6)
     return _one_family(host for host in hosts if not is_loopback(host) and not ip_address(host).is_link_local)
 
 
@@ -111,30 +106,3 @@ def _one_family(hosts: Iterable[str]) -> list[str]:
     """IPv6 if there is any: only a server that is bound to it gets such hosts here."""
     found = sorted(set(hosts))
     return [host for host in found if ":" in host] or found
-
-
-def _ipv4_hosts() -> list[str]:
-    import fcntl  # Not at the top: the client in memory also works on Windows, which lacks it.
-
-    hosts = []
-    with suppress(OSError), net.socket(net.AF_INET, net.SOCK_DGRAM) as probe:
-        for _, name in net.if_nameindex():
-            with suppress(OSError):  # an interface without an address
-                request = fcntl.ioctl(probe, _SIOCGIFADDR, name.encode().ljust(_IFREQ_BYTES, b"\0"))
-                hosts.append(net.inet_ntoa(request[20:24]))  # ifr_addr.sin_addr
-    return hosts
-
-
-def _ipv6_hosts() -> list[str]:
-    with suppress(OSError):
-        lines = Path("/proc/net/if_inet6").read_text(encoding="ascii", errors="replace").splitlines()
-        return [str(IPv6Address(int(line.split()[0], 16))) for line in lines]
-    return []
-
-
-def _named_hosts(bind: Address) -> list[str]:
-    """Where the interfaces cannot be listed: the addresses of the host's name."""
-    with suppress(OSError):
-        family = net.AF_UNSPEC if bind.is_ipv6 else net.AF_INET
-        return [str(found[4][0]) for found in net.getaddrinfo(net.gethostname(), None, family)]
-    return []

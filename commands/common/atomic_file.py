@@ -28,7 +28,7 @@ def whole_file(name: str) -> Iterator[BinaryIO]:
     path = Path(name)
     draft = path.with_name(f".{path.name}.{os.getpid()}.part")
     try:
-        with open(os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode=0o600), "w+b") as file:
+        with open(os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode=0o600), "w+b") as file:
             yield file
             file.flush()
             os.fsync(file.fileno())

@@ -13,6 +13,7 @@ import click
 from commands.common.printing import say, say_json
 from quorate.settings.environment import environment
 from quorate.settings.option_types import FILE, NON_EMPTY, TIMEOUT, Choice, Text
+from transport.system.loops import on_signal
 from transport.util.text import counted, shortened
 
 if TYPE_CHECKING:
@@ -72,7 +73,7 @@ def move(follow: bool, replace: bool, renumber: bool, timeout: float, form: str,
     )
     mover = Mover(lambda line: say(line, err=True), follow=follow, replace=replace, renumber=renumber)
 
-    def on_signal(task: asyncio.Task[Any]) -> None:
+    def interrupt(task: asyncio.Task[Any]) -> None:
         if mover.is_following and mover.is_in_step:
             mover.is_following = False
             say("the last step begins; another Ctrl-C gives the move up", err=True)
@@ -82,7 +83,7 @@ def move(follow: bool, replace: bool, renumber: bool, timeout: float, form: str,
     async def run() -> dict[str, Any]:
         task = asyncio.create_task(mover.run(source, target, timeout))
         for number in (signal.SIGINT, signal.SIGTERM):
-            asyncio.get_running_loop().add_signal_handler(number, on_signal, task)
+            on_signal(number, interrupt, task)
         return await task
 
     try:

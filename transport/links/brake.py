@@ -24,10 +24,10 @@ from attrs import define
 from transport.address import Address
 from transport.limits import LinkLimits
 from transport.links.unread import Connection, borrowed, inode_of
+from transport.system.memory import resident_bytes
 from transport.system.tcp import bytes_read
 from transport.util.forks import MARK_PROBES
 from transport.util.greenlets import original
-from transport.util.memory import resident_bytes
 
 _CHECK_S: Final = 0.1
 _BEHIND_AFTER_CHECKS: Final = 2

@@ -21,9 +21,9 @@ from attrs import define, field
 
 from transport.limits import LinkLimits
 from transport.liveness import Stall
+from transport.system.memory import resident_bytes
 from transport.system.tcp import bytes_moved, bytes_read
 from transport.telemetry.logs import Rate, logger
-from transport.util.memory import resident_bytes
 
 _log = logger("quorate.links")
 

@@ -7,6 +7,9 @@ for a system's name where they can, and fall back on what the standard library h
 - tcp.py: options and counts of TCP connections
 - loops.py: what event loops can wait for; selecting.py: waiting for sockets without one
 - threads.py: waiting for locks and for the end of a thread, and the clock that counts sleep
+- interfaces.py: the addresses of this host
+- memory.py: how much memory this process takes, and may take
+- terminal.py: single keys from a terminal
 - users.py: users, and who may read a file
 """
 

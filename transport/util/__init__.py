@@ -2,7 +2,6 @@
 
 - text.py, paths.py, decoding.py: text, paths and MessagePack from outside
 - clock.py: a clock that runs on while the machine sleeps
-- memory.py: how much memory this process takes
 - forks.py, forked_loop.py, greenlets.py: working in programs that fork or use gevent
 - interrupts.py: tells what a signal's handler did from what the interrupted code did
 - public.py: public classes show as `quorate.NAME`

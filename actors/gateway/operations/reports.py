@@ -18,7 +18,7 @@ from actors.gossip.member import Status
 from actors.raft.restoring import NOT_RESTORED
 from actors.reconciler.zones import TAG, UNTAGGED, vital_zones, zone_of
 from storage.levels import LEVEL, NEW_AT
-from transport.util.memory import resident_bytes
+from transport.system.memory import resident_bytes
 from transport.version import __version__
 
 if TYPE_CHECKING:

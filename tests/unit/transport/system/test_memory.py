@@ -4,7 +4,7 @@ import resource
 
 import pytest
 
-from transport.util.memory import memory_limit
+from transport.system.memory import memory_limit
 
 UNIT = "system.slice/quorate.service"
 

@@ -1,23 +1,41 @@
 """How much memory this process takes, and may take."""
 
 import os
-import resource
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
+from importlib import import_module
 from pathlib import Path
+from typing import Any
+
+from transport.system import IS_LINUX, IS_WINDOWS
 
 
 def resident_bytes() -> int:
     """The resident size of this process; 0 if it cannot be read, as when no file descriptor is free."""
+    with suppress(OSError):
+        if IS_LINUX and hasattr(os, "sysconf"):
+            return int(Path("/proc/self/statm").read_bytes().split()[1]) * int(os.sysconf("SC_PAGE_SIZE"))
+        if process := _process(os.getpid()):
+            return int(process.memory_info().rss)
+    return 0
+
+
+@cache
+def _process(pid: int) -> Any:
     try:
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-    except OSError:
-        return 0
+        import psutil
+    except ImportError:
+        return None
+    return psutil.Process(pid)
 
 
 def memory_limit(root: Path = Path("/")) -> int | None:
     """The lowest limit that a container, a systemd unit or `ulimit` sets for this process; None if there is none."""
-    limits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)]
+    if IS_WINDOWS:
+        return None
+    resource = import_module("resource")
+    limits: list[int] = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)]
     for file in _cgroup_files(root):
         with suppress(OSError, ValueError):  # "max" is no limit
             limits.append(int(file.read_bytes()))

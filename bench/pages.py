@@ -47,7 +47,17 @@ SCALE = "scale.json"
 CALLS = "calls.json"
 WORK = "work.json"
 BACKUPS = "backups.json"
-HEADLINE_CALLS = ("a booking", "an order of 10 rows", "a query of one row", "64 bookings in flight")
+HEADLINE_CALLS = (
+    ("a query of one row", 2),
+    ("a booking", 2),
+    ("an order of 10 rows", 2),
+    ("8 processes change one row", 2),
+    ("a booking", 0),
+    ("64 bookings in flight", 0),
+    ("jobs of 6 consumers, whose handler does nothing", 0),
+    ("jobs of 6 consumers, whose handler writes a row, exactly once", 0),
+)
+"""The loads that the README shows beside PostgreSQL, won or lost: each one's title, and the ms between hosts."""
 
 
 class Timings(msgspec.Struct, frozen=True):
@@ -101,22 +111,27 @@ def read(path: Path, kind: type[T]) -> T:
 
 def headlines(folder: Path) -> str:
     """The README's figures: an application's calls, if they were measured, and then the store's."""
-    calls = [_beside_postgres(read(folder / CALLS, CallsResult))] if (folder / CALLS).exists() else []
+    results = [read(folder / file, CallsResult) for file in (CALLS, WORK) if (folder / file).exists()]
+    calls = [_beside_postgres(results)] if results else []
     return "\n\n".join([*calls, _beside_etcd(folder)])
 
 
-def _beside_postgres(result: CallsResult) -> str:
-    rows = [
-        (
-            row.load,
-            f"{row.delay_ms:g} ms",
-            *(f"{statistics.median(run.rate for run in runs):,.0f}/s" for runs in (row.runs, row.baseline_runs)),
-        )
-        for row in result.comparisons
-        if row.load in HEADLINE_CALLS
+def _beside_postgres(results: list[CallsResult]) -> str:
+    measured = {(row.load, row.delay_ms): row for result in results for row in result.comparisons}
+    rows = []
+    for row in (measured[call] for call in HEADLINE_CALLS if call in measured):
+        ours, theirs = ([run.rate for run in runs] for runs in (row.runs, row.baseline_runs))
+        ratio = statistics.median(one / other for one, other in zip(ours, theirs, strict=True))
+        rates = (f"{statistics.median(side):,.0f}/s" for side in (ours, theirs))
+        rows.append((row.load, f"{row.delay_ms:g} ms", *rates, f"{ratio:.2f}"))
+    heads = "an application's calls, median", "between hosts", "Quorate", f"PostgreSQL {results[0].postgres}", "ratio"
+    builds = " and ".join(dict.fromkeys(_build(result.machine) for result in results))
+    notes = [
+        "A ratio below 1 is a loss for Quorate. PostgreSQL waits for one of two standbys, and gets one prepared",
+        "statement for each call. Its calls are serializable, and it takes jobs by `SKIP LOCKED`.",
+        f"Measured with {builds}.",
     ]
-    heads = "an application's calls, median", "between hosts", "Quorate", f"PostgreSQL {result.postgres}"
-    return f"{_table(heads, rows)}\n\nMeasured with {_build(result.machine)}."
+    return "\n".join([_table(heads, rows), "", *notes])
 
 
 def _beside_etcd(folder: Path) -> str:
@@ -148,7 +163,7 @@ def _beside_etcd(folder: Path) -> str:
         if _build(result.machine) != _build(native.machine)
     ]
     heads = "the store, median", "Quorate asked by", "Quorate", f"etcd {native.etcd}"
-    return "\n".join([_table(heads, rows), "", *notes])
+    return "\n".join([_table(heads, rows), "", "etcd is always asked by gRPC, except for failovers.", *notes])
 
 
 def _build(machine: Machine) -> str:

@@ -1,4 +1,4 @@
-"""A newcomer follows the README: a replicated class, three servers by hand, a killed leader, a client and etcdctl."""
+"""A newcomer follows the README: replicated classes, three servers by hand, a killed leader and etcdctl."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Terminals(Shell):
     def __init__(self, folder: Path, first_port: int) -> None:
         own = [f"127.0.0.1:{first_port + offset}" for offset in (0, 10, 20, 5)]
         places = dict(zip(["127.0.0.1:7946", "127.0.0.1:7956", "127.0.0.1:7966", "127.0.0.1:2379"], own, strict=True))
-        super().__init__(folder, places | {f"10.0.0.{host}:7946": own[host - 1] for host in (1, 2, 3)})
+        super().__init__(folder, places)
         self.servers: list[subprocess.Popen[bytes]] = []
         (folder / "cli.py").symlink_to(ROOT / "cli.py")
 
@@ -57,10 +57,25 @@ def test_the_replicated_class(tmp_path: Path) -> None:
     assert said(program.replace('"ann"', '"eve"'), tmp_path) == "False False\n"
 
 
+def test_the_application_passes_its_test_and_refuses_a_duplicate(tmp_path: Path) -> None:
+    """The program is whole, and its comment is true."""
+    (program,) = blocks("README.md", "What an application gets")
+    more = """
+test_a_new_user_gets_a_mail_and_an_hour()
+site = Site.in_memory()
+site.sign_up("ann", "ann@example.org", "t1")
+try:
+    site.sign_up("eve", "ann@example.org", "t2")
+except Exception as error:
+    print(type(error).__name__, site.who("t2"))
+"""
+
+    assert said(program.text + more, tmp_path) == "Duplicate None\n"
+
+
 def test_three_servers_a_killed_leader_and_the_store(shell: Terminals) -> None:
     """Every line of both sections, in its order."""
-    starts, (put, peers), (kill, get, members), _ = (one.commands for one in blocks("README.md", "Three servers"))
-    program = blocks("README.md", "The store and etcd's API")[0].text
+    starts, (put, peers), (kill, get, members) = (one.commands for one in blocks("README.md", "Three servers"))
     restart, etcdctl = commands("README.md", "The store and etcd's API")
     for line in starts:
         shell.start(line)
@@ -71,23 +86,11 @@ def test_three_servers_a_killed_leader_and_the_store(shell: Terminals) -> None:
     assert shell.servers[0].wait() == -9
     shell.until(get, "^hello$")
     shell.until(members, r"\bfailed\b")
-    assert said(shell.here(program), shell.folder) == "hello again\n"
 
     shell.start(restart)
     if not shutil.which("etcdctl"):
         pytest.skip("the last line needs etcdctl (Debian: etcd-client)")
-    shell.until(etcdctl, "^greeting\nhello again$")
-
-
-@pytest.mark.slow
-def test_the_line_for_three_machines(shell: Terminals) -> None:
-    """The same line with three addresses founds one cluster."""
-    generate, start = blocks("README.md", "Three servers")[-1].commands
-    shell.until(generate)
-    for host in (1, 2, 3):
-        shell.start(start.replace("--bind 10.0.0.1", f"--name s{host} --data-dir d{host} --bind 10.0.0.{host}"))
-
-    shell.until("python cli.py raft peers --key cluster.key", THREE_VOTERS)
+    shell.until(etcdctl, "^greeting\nhello$")
 
 
 def test_the_diagram_shows_the_supervisors_of_a_real_server(shell: Terminals) -> None:

@@ -1,10 +1,9 @@
 """The programs and command lines of docs/guide.md work as the page has them, and so does its example."""
 
 import json
-import os
 import re
 import signal
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 from websockets.sync.client import connect
@@ -27,7 +26,7 @@ class Reader(Shell):
         super().__init__(folder)
         port = free_ports(3)
         self.bind, self.http = f"127.0.0.1:{port}", f"127.0.0.1:{port + 2}"
-        self.changes = {"8000": str(port + 2), "127.0.0.1:7946": self.bind, "0.0.0.0": "127.0.0.1"}
+        self.changes = {"8000": str(port + 2), "127.0.0.1:7946": self.bind}
         self.changes["--workers 4"] = "--workers 2 --timeout-worker-healthcheck 60"
         for program in programs(GUIDE):
             if program.startswith("# "):
@@ -71,31 +70,68 @@ def test_one_host_books_sends_mail_and_restarts_with_version_2(tmp_path):
         assert wait_until("an answer", lambda: reader.book("A7", "ann")) == booking | {"price": None}
 
 
-def test_two_of_three_hosts_go_on(tmp_path):
-    """They have the booking that the killed one took, and send the next mail."""
-    first, second, third = readers = [Reader(tmp_path / name) for name in "abc"]
-    with ExitStack() as stack:
-        running = []
-        for reader in readers:
-            reader.changes |= {f"10.0.0.{number}:7946": one.bind for number, one in enumerate(readers, start=1)}
-            reader.changes |= {"BIND=10.0.0.1:7946": f"BIND={reader.bind}", "cluster.key": "../cluster.key"}
-            reader.changes["--workers 4"] = ""
-            generate, *exports, serve = (line for line, _ in reader.lines("Run it on three hosts"))
-            if reader is first:
-                reader.said(generate)
-            variables = " ".join(line.removeprefix("export ") for line in exports)
-            running.append(stack.enter_context(reader.running(f"env {variables} {serve}")))
-        wait_until("all are ready", lambda: all(request(one.http, "GET", "/ready")[0] == 200 for one in readers))
-        booking = wait_until("a booking", lambda: first.book("A7", "ann"))
-        host, port = first.bind.split(":")
-        assert request(f"{host}:{int(port) + 1}", "GET", "/v1/kv")[0] == 401
+class Replicas(Reader):
+    """The guide's three replicas in one folder, each with ports of its own."""
 
-        os.killpg(running[0].pid, signal.SIGKILL)
-        running[0].wait()
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.ports = [free_ports(3) for _ in range(3)]
+        self.webs = [f"127.0.0.1:{port + 2}" for port in self.ports]
+        self.changes = {}
+        for number, port in enumerate(self.ports):
+            self.changes |= {f":{7946 + 10 * number}": f":{port}", f"--port {8001 + number}": f"--port {port + 2}"}
+        generate, mkdir, *exports, one, two, three = (line for line, _ in self.lines("Run three replicas"))
+        self.said(f"{generate} && {mkdir}")
+        variables = " ".join(line.removeprefix("export ") for line in exports)
+        self._starts = [f"env {variables} {line}" for line in (one, two, three)]
 
-        assert wait_until("the same booking", lambda: second.book("A7", "ann")) == booking
-        wait_until("another booking", lambda: third.book("A8", "bob"))
-        wait_until("its mail", lambda: "Dear bob" in second.log + third.log)
+    @contextmanager
+    def all_running(self):
+        """All three are ready within the block, and are stopped after it."""
+        with ExitStack() as stack:
+            running = [stack.enter_context(self.running(line)) for line in self._starts]
+            wait_until("all are ready", lambda: all(request(web, "GET", "/ready")[0] == 200 for web in self.webs))
+            yield running
+            for process in running:
+                interrupt(process)
+
+    def book_at(self, number, seat, who):
+        self.http = self.webs[number]
+        return wait_until(f"a booking of {seat}", lambda: self.book(seat, who))
+
+
+def interrupt(process):
+    """Stop a replica as Ctrl-C does, unless it has ended."""
+    process.send_signal(signal.SIGINT)
+    assert process.wait(DEADLINE_S) in (0, 128 + signal.SIGINT)
+
+
+def test_two_of_three_replicas_go_on(tmp_path):
+    """They have the booking that the stopped one took, and send the next mail."""
+    replicas = Replicas(tmp_path / "laptop")
+    with replicas.all_running() as (first, *_):
+        booking = replicas.book_at(0, "A7", "ann")
+        assert request(f"127.0.0.1:{replicas.ports[0] + 1}", "GET", "/v1/kv")[0] == 401
+
+        interrupt(first)
+
+        assert replicas.book_at(1, "A7", "ann") == booking
+        replicas.book_at(2, "A8", "bob")
+        wait_until("its mail", lambda: "Dear bob" in replicas.log)
+
+
+def test_the_replicas_come_back_from_zero(tmp_path):
+    """The final backup has the booking, with its id."""
+    replicas = Replicas(tmp_path / "laptop")
+    ((remove, _),) = replicas.lines("Come back from zero")
+    with replicas.all_running():
+        booking = replicas.book_at(0, "A7", "ann")
+
+    replicas.said(remove)
+
+    assert not list((tmp_path / "laptop").rglob("raft.db"))
+    with replicas.all_running():
+        assert replicas.book_at(1, "A7", "ann") == booking
 
 
 def test_the_example_shows_a_booking_on_open_pages(tmp_path):

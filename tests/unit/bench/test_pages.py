@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+from bench import calls, pages, work
 from bench.pages import (
     CALLS,
     FAILOVERS,
@@ -51,6 +52,41 @@ def test_the_readme_quotes_the_page() -> None:
     assert with_figures(text, HEADLINES, headlines(KEPT)) == text
 
 
+@pytest.mark.parametrize("file", [CALLS, pages.WORK, pages.COMPARED, pages.ETCD_API, FAILOVERS, pages.MEMBERSHIP])
+def test_the_readme_names_the_python_that_made_its_figures(file: str) -> None:
+    """A result of another build needs another sentence."""
+    for path in KEPT.glob(file):
+        python = json.loads(path.read_text("utf-8"))["machine"]["python"]
+        assert f"Debian's Python {python} made the figures" in (ROOT / "README.md").read_text("utf-8")
+
+
+def test_every_headline_call_is_measured_beside_postgresql() -> None:
+    """A renamed load would drop out of the README in silence."""
+    measured = {(row.title, row.delay_ms) for row in calls.ROWS.values() if row.baseline_title == calls.POSTGRES}
+    measured |= {(row.title, 0) for row in work.ROWS.values() if row.baseline_title == calls.POSTGRES}
+
+    assert set(pages.HEADLINE_CALLS) <= measured
+
+
+def test_the_headlines_begin_with_the_calls_that_are_measured(tmp_path: Path) -> None:
+    """A loss is shown like a win, and either result may be missing."""
+    folder = shutil.copytree(KEPT, tmp_path / "results", ignore=shutil.ignore_patterns(CALLS, pages.WORK))
+    machine, store = read(KEPT / FAILOVERS, FailoverResult).machine, headlines(folder)
+    jobs = work.ROWS["jobs"].title
+
+    def measure(file: str, load: str, delay_ms: float, ours: float, theirs: float) -> None:
+        row = Comparison(load, delay_ms, calls.POSTGRES, [Run(ours)], [Run(theirs)], [])
+        keep(CallsResult(machine, "15.1", "today", 1, [row]), folder / file)
+
+    assert "PostgreSQL" not in store
+    measure(pages.WORK, jobs, 0, 3_000, 2_000)
+    won = f"| {jobs} | 0 ms | 3,000/s | 2,000/s | 1.50 |"
+    assert f"---|\n{won}\n\n" in headlines(folder).removesuffix(store)
+    measure(CALLS, "a booking", 2, 100, 400)
+    assert f"---|\n| a booking | 2 ms | 100/s | 400/s | 0.25 |\n{won}\n\n" in headlines(folder)
+    assert headlines(folder).endswith(store)
+
+
 def test_a_new_result_changes_the_page_and_the_readme(tmp_path: Path) -> None:
     """What `make failover` measures is in its table and in the headline, and nothing else changes."""
     shutil.copytree(DOCS, tmp_path / "docs")
@@ -68,9 +104,9 @@ def test_a_new_result_changes_the_page_and_the_readme(tmp_path: Path) -> None:
     assert with_figures(after, "make failover", FIGURES["make failover"]) == before
 
 
-def test_the_headlines_begin_with_calls_and_name_the_build_of_python(tmp_path: Path) -> None:
-    """A loss is shown too, and a row of another release says so."""
-    shutil.copytree(KEPT, tmp_path, dirs_exist_ok=True)
+def test_the_headlines_name_the_release_and_the_build_of_python(tmp_path: Path) -> None:
+    """A row of another release says so."""
+    shutil.copytree(KEPT, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns(pages.WORK))
     failovers = read(KEPT / FAILOVERS, FailoverResult)
     machine = replace(failovers.machine, quorate="9.0.0", python="3.13.0 without profile-guided optimisation")
     booking = Comparison("a booking", 2, "PostgreSQL", [Run(100)], [Run(200)], [])
@@ -79,8 +115,7 @@ def test_the_headlines_begin_with_calls_and_name_the_build_of_python(tmp_path: P
 
     lines = headlines(tmp_path).splitlines()
 
-    assert lines[2] == "| a booking | 2 ms | 100/s | 200/s |"
-    assert lines[4] == f"Measured with Quorate 9.0.0 on Python {machine.python}."
+    assert f"Measured with Quorate 9.0.0 on Python {machine.python}." in lines
     assert f"The failover is of Quorate 9.0.0 on Python {machine.python}." in lines
 
 

@@ -56,9 +56,12 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
             f"{COMMANDS}test_the_demo package/test_installers.py::test_an_installer_gives_the_command",
             "cluster/test_readme.py::test_the_replicated_class",
         ],
+        "What an application gets": [
+            "cluster/test_readme.py::test_the_application_passes_its_test_and_refuses_a_duplicate"
+        ],
         "One command line for every replica": [DOCKERFILE],
-        "Three servers": [*[README] * 3, "cluster/test_readme.py::test_the_line_for_three_machines"],
-        "The store and etcd's API": [README] * 2,
+        "Three servers": [README] * 3,
+        "The store and etcd's API": [README],
     },
     "CONTRIBUTING.md": {
         "Set up and run a quick test": ["cluster/test_contributing.py::test_the_quick_test"],
@@ -108,11 +111,12 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Run a command on an event": [EVENTS],
     },
     "docs/guide.md": {
-        "From one process to three hosts": [INSTALL],
+        "From a class to a platform": [INSTALL],
         "Write the state as a class": [ONE_HOST],
         "Test it without a server": [GUIDE + "test_the_class_is_tested_in_memory"] * 2,
         "Serve it": [ONE_HOST] * 2,
-        "Run it on three hosts": [GUIDE + "test_two_of_three_hosts_go_on"] * 2,
+        "Run three replicas": [GUIDE + "test_two_of_three_replicas_go_on"] * 3,
+        "Come back from zero": [GUIDE + "test_the_replicas_come_back_from_zero"],
         "Roll out version 2": [ONE_HOST],
         "Run it on a platform": [NotRun("It needs a container engine, a name for the replicas, and a bucket.")],
         "The whole example": [GUIDE + "test_the_example_shows_a_booking_on_open_pages"],

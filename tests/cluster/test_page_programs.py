@@ -61,8 +61,13 @@ async def test_the_programs_about_replicated_classes_see_bookings_and_poll(serve
     printed: asyncio.Queue[object] = asyncio.Queue()
     page = {"__name__": __name__, "print": lambda first, *_: printed.put_nowait(first)}
     desk, watch, stale, poller = (
-        blocks("docs/replicated.md", heading)[0].text
-        for heading in ("Replicated classes", "Watching a query", "Stale answers", "Work for one replica")
+        blocks(f"docs/{name}.md", heading)[0].text
+        for name, heading in (
+            ("replicated", "Replicated classes"),
+            ("watching", "Watching a query"),
+            ("watching", "Stale answers"),
+            ("singleton", "Work for one replica"),
+        )
     )
     exec(f"{desk}\n{poller}\nasync def watch():\n{indent(watch, '    ')}", page)
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from tests.support.command import ROOT, environment
 from tests.support.waiting import DEADLINE_S, wait_until
 
-PROGRAMS = "programs.md"
+PROGRAMS = "frameworks.md"
 COMMAND_TIMEOUT_S = 120
 
 

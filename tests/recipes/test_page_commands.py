@@ -182,7 +182,7 @@ def test_the_example_of_a_transaction(terminal, cluster):
 
 def test_three_hosts_with_the_variables_for_hosted(cluster, tmp_path):
     """The page's Flask program is ready on each, and all write to one store."""
-    (program,), (variables,) = blocks("docs/hosted.md", "Flask"), blocks("docs/hosted.md", "Settings")
+    (program,), (variables,) = blocks("docs/frameworks.md", "Flask"), blocks("docs/hosted.md", "Settings")
     hosts = [Terminal(tmp_path / name, cluster) for name in "abc"]
     hosts[0].type(f"quorate keys generate {tmp_path}/key")
     sites = [f"127.0.0.1:{cluster.port(index) + 8}" for index in range(3)]
@@ -201,9 +201,10 @@ def test_three_hosts_with_the_variables_for_hosted(cluster, tmp_path):
 
 def test_the_fixture_and_the_check_of_a_state_machine(terminal):
     """The page's files, and a test of the reader's own that uses the fixture."""
-    for heading in ("A state machine", "Tests", "Check a state machine"):
-        program = blocks("docs/programs.md", heading)[0].text
+    for heading in ("State machines", "Check a state machine"):
+        program = blocks("docs/state-machines.md", heading)[0].text
         (terminal.folder / program.split()[1]).write_text(program)
+    (terminal.folder / "conftest.py").write_text(blocks("docs/application-tests.md", "Real servers")[0].text)
     own = "def test_kv(kv):\n    kv.put('a', 'b')\n    assert kv.get('a').value == b'b'\n"
     (terminal.folder / "test_own.py").write_text(own)
 

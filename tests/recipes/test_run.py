@@ -1,4 +1,4 @@
-"""The programs of docs/hosted.md under `quorate run`, with gunicorn and uvicorn."""
+"""The programs of docs/frameworks.md under `quorate run`, with gunicorn and uvicorn."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ pytestmark = pytest.mark.recipes
 def host(tmp_path: Path) -> Host:
     """A host with the programs of the page."""
     host = Host(tmp_path / "host")
-    for name, program in re.findall(r"```python\n# (\S+)\n(.*?)```", (ROOT / "docs/hosted.md").read_text(), re.DOTALL):
+    page = (ROOT / "docs/frameworks.md").read_text()
+    for name, program in re.findall(r"```python\n# (\S+)\n(.*?)```", page, re.DOTALL):
         (host.folder / name).write_text(program)
     folder = str(host.folder)
     host.variables |= {"HOME": folder, "XDG_RUNTIME_DIR": folder, "QUORATE_GRACE": "120"}

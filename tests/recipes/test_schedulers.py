@@ -119,7 +119,7 @@ def test_a_paused_scheduler_does_not_go_on(cluster: Cluster, tmp_path: Path, mac
         'print("report",': 'print(f"by {os.getsid(0)}:",',
         "scheduler.shutdown()": 'scheduler.shutdown(); print(f"{os.getsid(0)} has shut down")',
     }
-    recipe = Recipe("Work with threads of its own", tmp_path / "reports", changes, "replicated.md")
+    recipe = Recipe("Work with threads of its own", tmp_path / "reports", changes, "singleton.md")
     ((line, _),) = recipe.lines
 
     def runners() -> list[str]:

@@ -152,7 +152,7 @@ def test_the_programs_of_a_page_are_python(page: str, tmp_path: Path) -> None:
 
 def test_the_program_with_a_server_inside_finds_its_state_again(tmp_path: Path) -> None:
     """It is whole, and it finds its state again."""
-    program, large = (one_with("docs/programs.md", text) for text in ("visitors-data", "@frozen_view"))
+    program, large = (one_with("docs/state-machines.md", text) for text in ("visitors-data", "@frozen_view"))
     program = program.replace("7976", str(free_ports(1)))
 
     assert said(program, tmp_path) == "b'you are number 1'\nb'ann'\n"

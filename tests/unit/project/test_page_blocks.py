@@ -89,6 +89,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
         "Move the clock": [IN_MEMORY],
         "Wait for consumers": [IN_MEMORY],
         "Django": ["recipes/test_django_tests.py::test_each_test_starts_empty_and_no_server_starts"] * 2,
+        "Real servers": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
     },
     "docs/backups.md": {
         "Let the servers back up": ["cluster/test_backup_to.py::test_the_line_of_the_manual_backs_up"],
@@ -123,9 +124,6 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/install.md": {"Installing": [INSTALL]},
     "docs/hosted.md": {
-        "FastAPI": [HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c"],
-        "Flask": [GUNICORN],
-        "Django": [GUNICORN],
         "Settings": [COMMANDS + "test_three_hosts_with_the_variables_for_hosted"],
     },
     "docs/run.md": {
@@ -171,18 +169,38 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     },
     "docs/performance.md": {"Measure a change": [TOOLS + "test_a_change_is_compared_with_the_last_commit"]},
     "docs/programs.md": {
-        "FastAPI": [
+        "A blocking client": [PROGRAMS + "test_the_script_works_although_one_server_is_missing"],
+        "Transactions and watches": [PROGRAMS + "test_the_transaction_commits_and_the_watch_sees_its_change"],
+    },
+    "docs/frameworks.md": {
+        "FastAPI": [HOSTED + "test_four_uvicorn_workers_share_a_server_until_ctrl_c"],
+        "Flask": [GUNICORN],
+        "Django": [GUNICORN],
+        "Flask with a cluster elsewhere": [RECIPES + "test_workers_count_every_visit"] * 2,
+        "Celery": [RECIPES + "test_an_order_is_shipped_by_one_task"] * 2,
+        "FastAPI with a server in its event loop": [
             *[RECIPES + "test_a_price_survives_the_program_that_took_it"] * 2,
             RECIPES + "test_workers_share_the_prices_of_a_cluster",
         ],
-        "Flask under gunicorn": [RECIPES + "test_workers_count_every_visit"] * 2,
-        "Celery": [RECIPES + "test_an_order_is_shipped_by_one_task"] * 2,
-        "A blocking client": [PROGRAMS + "test_the_script_works_although_one_server_is_missing"],
-        "Transactions and watches": [PROGRAMS + "test_the_transaction_commits_and_the_watch_sees_its_change"],
-        "A state machine": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
+    },
+    "docs/state-machines.md": {
+        "State machines": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
         "Large states": ["unit/project/test_docs.py::test_the_program_with_a_server_inside_finds_its_state_again"],
-        "Tests": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
         "Check a state machine": [COMMANDS + "test_the_fixture_and_the_check_of_a_state_machine"],
+    },
+    "docs/instances.md": {
+        "Calls across instances": ["unit/quorate/replicated/test_instances.py::test_the_manuals_room_moves_a_message"],
+    },
+    "docs/watching.md": {
+        "Watching a query": [REPLICATED],
+        "Stale answers": [REPLICATED],
+    },
+    "docs/singleton.md": {
+        "Work for one replica": [REPLICATED],
+        "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,
+    },
+    "docs/versions.md": {
+        "Migrations": ["unit/quorate/replicated/test_versions.py::test_the_migration_issues_tickets_for_old_bookings"],
     },
     "docs/recovery.md": {
         "Choose a store": ["cluster/test_replicas.py::test_a_replacement_outvotes_nobody_and_an_operator_decides"],
@@ -201,16 +219,12 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/queues.md": {
         "A job service": ["unit/quorate/replicated/test_consumers.py::test_the_manuals_job_service_retries"],
         "A durable timer": ["unit/quorate/replicated/test_consumers.py::test_the_manuals_timer_frees_unpaid_seats"],
+        "Unreadable items": [
+            "unit/quorate/replicated/test_queues.py::test_the_manuals_command_drops_only_an_unreadable_item"
+        ],
     },
     "docs/replicated.md": {
         "Replicated classes": [REPLICATED],
-        "Queues": ["unit/quorate/replicated/test_queues.py::test_the_manuals_command_drops_only_an_unreadable_item"],
-        "Instances": ["unit/quorate/replicated/test_instances.py::test_the_manuals_room_moves_a_message"],
-        "Watching a query": [REPLICATED],
-        "Stale answers": [REPLICATED],
-        "Work for one replica": [REPLICATED],
-        "Work with threads of its own": ["recipes/test_schedulers.py::test_a_paused_scheduler_does_not_go_on"] * 2,
-        "Migrations": ["unit/quorate/replicated/test_versions.py::test_the_migration_issues_tickets_for_old_bookings"],
     },
     "docs/upgrades.md": {"Upgrade from 0.3.0": [OPERATORS]},
 }

@@ -1,4 +1,4 @@
-"""The classes of docs/replicated.md on a real server: two versions, several instances, several clients."""
+"""The classes of docs/versions.md on a real server: two versions, several instances, several clients."""
 
 import asyncio
 import re
@@ -24,7 +24,8 @@ def address():
 def page() -> SimpleNamespace:
     """What the page defines."""
     names = {"__name__": __name__}
-    for program in re.findall(r"```python\n(.*?)```", (ROOT / "docs/replicated.md").read_text(), re.DOTALL):
+    text = "".join((ROOT / "docs" / name).read_text() for name in ("replicated.md", "versions.md"))
+    for program in re.findall(r"```python\n(.*?)```", text, re.DOTALL):
         if 'name="desk"' in program:
             exec(program, names)
     return SimpleNamespace(**names)

@@ -108,6 +108,8 @@ def _meets(request: Fetch | Commit, doomed: list[Span]) -> bool:
     """Whether a request names a key of these spans."""
     named = [(key, key + b"\0") for key in all_key_bytes(request.named_keys)]
     named += [(key_bytes(start), key_bytes(end)) for start, end in request.named_spans]
+    claims = request.claims if isinstance(request, TimedCommit) else ()
+    named += [prefix_span(key_bytes(prefix)) for claim in claims for prefix in claim.named_keys]
     return any(start < last and first < end for start, end in doomed for first, last in named)
 
 

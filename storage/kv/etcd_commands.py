@@ -109,7 +109,7 @@ class EtcdKv:
             following = start  # No step sees those items, and only a sweep keeps them from returning to their queues.
         if following and keys.finishes_steps and len(keys.sweeps) < SWEEPS_MAX:
             # The caller goes on with the empty range at the end, which has a next step until the sweep is over.
-            keys.sweeps.append(Sweep(following, end, revision))
+            keys.sweeps.append(Sweep(following, end, keys.revision))
             deleted, following = deleted + keys.count((following, end)), end
         return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header(), deleted, before), following)
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
 from heapq import merge
-from itertools import islice
 from typing import Final, TypeAlias
 
 from storage.kv.index_entries import MARK, Definition, definition_in, table_of, tree_of
@@ -30,7 +29,6 @@ DEFINITION_MARK: Final = MARK.encode()
 
 _ROW_BYTES: Final = 512
 """A step counts a large row as one more for each so many bytes."""
-_DEFINITIONS_SEEN_MAX: Final = 4 * INDEXES_MAX
 _SORTED_AT_ONCE: Final = 65_536
 _ENTRY_BYTES: Final = 8
 """What an entry counts beside its text, as a record's head does."""
@@ -98,6 +96,8 @@ class Indexes:
         self.size = 0
         """The bytes of all entries."""
         self._by_key: dict[bytes, Index] = {}
+        self._waiting = SortedMap()
+        """The keys of all definitions without an index. Their tables have INDEXES_MAX."""
 
     def get(self, key: bytes) -> Index | None:
         """The index of the definition with this key, ready or not."""
@@ -133,26 +133,41 @@ class Indexes:
 
     def _define(self, records: SortedMap, key: bytes, table: bytes) -> None:
         """Begin or drop the index of a key that has changed."""
-        if index := self._by_key.get(key):
-            if _defined(key, records.get(key)):
-                return
-            self._drop(index)
-            others = records.pairs(*prefix_span(key[: key.rindex(b"/") + 1]))
-            candidates = [other for other, _ in islice(others, _DEFINITIONS_SEEN_MAX) if _table_of(other)]
+        self._waiting.delete(key)
+        if (index := self._by_key.get(key)) is None:
+            index = self._begin(records, key, table)
+        elif _defined(key, records.get(key)):
+            return
         else:
-            candidates = [key]
-        for candidate in candidates:
-            if index := self._begin(records, candidate, table):
-                self._build(records, index, AT_ONCE_ROWS)
+            self._drop(index)
+            index = self._begin_next(records, key, table)
+        if index:
+            self._build(records, index, AT_ONCE_ROWS)
 
     def _begin(self, records: SortedMap, key: bytes, table: bytes) -> Index | None:
-        if key in self._by_key or len(self.of_table.get(table, ())) >= INDEXES_MAX:
+        if key in self._by_key or (definition := _defined(key, records.get(key))) is None:
             return None
-        if (definition := _defined(key, records.get(key))) is None:
+        if len(self.of_table.get(table, ())) >= INDEXES_MAX:
+            self._waiting.put(key, b"")
             return None
         index = self._by_key[key] = self.building[key] = Index(key, table, definition)
         self.of_table.setdefault(table, []).append(index)
         return index
+
+    def _begin_next(self, records: SortedMap, dropped: bytes, table: bytes) -> Index | None:
+        """Give the place of a dropped index to the table's first waiting definition."""
+        span = prefix_span(dropped[: dropped.rindex(b"/") + 1])
+        # A transaction of etcd's may have removed one that is not noted yet.
+        while first := next(self._waiting.pairs(*span), None):
+            self._waiting.delete(first[0])
+            if index := self._begin(records, first[0], table):
+                return index
+        return None
+
+    def _begin_all(self, records: SortedMap) -> None:
+        for key in records.keys_with(DEFINITION_MARK):
+            if table := _table_of(key):
+                self._begin(records, key, table)
 
     def _drop(self, index: Index) -> None:
         del self._by_key[index.key]
@@ -196,9 +211,7 @@ class Indexes:
         """The indexes that these records define, all yet to be built: at the rise to level 4, and after a restore."""
         made = cls()
         made.is_on = True
-        for key in records.keys_with(DEFINITION_MARK):
-            if table := _table_of(key):
-                made._begin(records, key, table)
+        made._begin_all(records)
         return made
 
     def rows(self) -> list[IndexRow]:
@@ -221,6 +234,8 @@ class Indexes:
             index.entries = Entries.of_sorted((place, places[place]) for place in _sorted_gently([*places]))
             index.size = _ENTRY_BYTES * len(places) + sum(map(len, places))
             made.size += index.size
+        if any(len(its) >= INDEXES_MAX for its in made.of_table.values()):
+            made._begin_all(records)  # all that are left have to wait
         return made
 
 

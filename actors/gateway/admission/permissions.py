@@ -12,9 +12,9 @@ from typing import Final
 from actors.app import STORE
 from storage.kv import etcd_protocol as etcd
 from storage.kv.catalog_protocol import Browse
-from storage.kv.claim_protocol import Claim
+from storage.kv.claim_protocol import WAITING_KEY, Claim
 from storage.kv.commit_protocol import CloseView, Commit, Fetch
-from storage.kv.index_entries import MARK, table_of
+from storage.kv.index_entries import table_of
 from storage.kv.keys import ALL_KEYS, Span, key_bytes, key_text, shared_prefix, span_of
 from storage.kv.protocol import (
     Cas,
@@ -63,9 +63,8 @@ def missing_right(role: Role, prefixes: Collection[str], wanted: Role, keys: Ite
         return ""
     allowed = tuple(prefixes)
     for key in keys:
-        # The definition of an index gives every write of its table more to do.
-        table = table_of(key + "/") if MARK in key and wanted != "read" else ""
-        if table and (why := missing_right(role, prefixes, "read", [table])):
+        other = _reached_by(key) if "/~" in key and wanted != "read" else ""
+        if other and (why := missing_right(role, prefixes, "read", [other])):
             return why
         if key.isascii() and key.startswith(allowed):
             continue
@@ -75,6 +74,16 @@ def missing_right(role: Role, prefixes: Collection[str], wanted: Role, keys: Ite
             asked = shortened(key) if key else "all keys, as events and backups need"
             return f"is for keys that begin with {known}, not for {asked}"
     return ""
+
+
+def _reached_by(key: str) -> str:
+    """The other prefix that a write of this key acts on; "" if there is none.
+
+    The definition of an index gives every write of its table more to do. A waiting item moves into its queue.
+    """
+    if is_utf8(key) and (item := WAITING_KEY.match(key.encode())):
+        return (item[1] + item[2]).decode()
+    return table_of(key + "/")
 
 
 def why_refused(role: Role, prefixes: Collection[str], request: Request, app: str) -> str:

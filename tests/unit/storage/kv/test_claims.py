@@ -8,14 +8,18 @@ from typing import Any
 
 import pytest
 
+from actors.gateway.admission.permissions import keys_in, missing_right
+from storage.envelope import RAW
+from storage.kv import etcd_protocol as etcd
 from storage.kv.claim_protocol import CLAIMS_MAX, Claim, Ending
 from storage.kv.claims import state_prefix
-from storage.kv.commit_protocol import Commit, TimedCommit
+from storage.kv.commit_protocol import Commit, Retry, TimedCommit
 from storage.kv.keys import KEY_BYTES_MAX, key_bytes, prefix_span
-from storage.kv.protocol import Put, decode_result, encode
+from storage.kv.protocol import OVER_QUOTA, Put, decode_result, encode
 from storage.kv.records import value_of
 from storage.kv.store import KeyValueStore
 from storage.kv.timers import EXPIRED_KEYS_MAX
+from storage.quota import without_additions
 
 QUEUE = "replicated/c/i/q/"
 
@@ -107,3 +111,67 @@ def test_a_bad_claim_changes_nothing_alone_or_in_a_commit(claim: Claim) -> None:
     apply(store, Commit(appends=[(QUEUE, b"1")]))
     for command in (claim, TimedCommit(writes={"k": b""}, claims=[claim])):
         assert (apply(store, command).code, store.revision) == ("bad_request", 1)
+
+
+def delete_prefix(store: KeyValueStore, prefix: str) -> None:
+    store.apply(encode(etcd.DeleteRangeRequest(*prefix_span(prefix.encode()))))
+
+
+def finish_steps(store: KeyValueStore) -> None:
+    while store.keyspace.sweeps or store.has_overdue:
+        store.advance(store.time_ms + 1)
+        store.advance_wall(store.wall_ms)
+
+
+def test_a_commit_cannot_carry_a_claim_out_of_an_instance_that_is_being_deleted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    store = new_store()
+    apply(store, Commit(appends=[(QUEUE, b"1")] * 3))
+    claim, _ = apply(store, Claim(QUEUE, 100, ["a", "b", "c"])).items["c"]
+    monkeypatch.setattr(etcd, "VISITS_MAX", 1)
+    delete_prefix(store, "replicated/c/i/")
+    result = apply(store, TimedCommit(claims=[Claim(QUEUE, 100, endings=[Ending(claim, "give_back")])]))
+    finish_steps(store)
+    assert (type(result), len(store)) == (Retry, 0)
+
+
+def test_a_delete_that_waits_for_due_items_spares_the_next_write() -> None:
+    """It had nothing to remove, so the write has the revision that it would have had."""
+    store = new_store()
+    writes: Any = {f"{state_prefix(QUEUE, 'delayed')}{number}/": b"1" for number in range(EXPIRED_KEYS_MAX + 1)}
+    apply(store, TimedCommit(writes=writes, expiries=dict.fromkeys(writes, 1)))
+    store.advance_wall(1_001)
+    delete_prefix(store, "config/")
+    apply(store, Put("config/new", b"kept"))
+    finish_steps(store)
+    assert values(store, "config/") == [b"kept"]
+
+
+def test_an_item_that_a_large_delete_spares_becomes_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+    store, delayed = new_store(), state_prefix(QUEUE, "delayed")
+    writes: Any = {delayed + "a/": b"1", delayed + "b/": b"2", delayed + "c/": b"3"}
+    apply(store, TimedCommit(writes=writes, expiries=dict.fromkeys(writes, 1)))
+    monkeypatch.setattr(etcd, "VISITS_MAX", 1)
+    delete_prefix(store, "replicated/")
+    apply(store, Put(delayed + "c/", b"later"))
+    store.advance_wall(1_001)
+    finish_steps(store)
+    assert values(store, "replicated/") == [b"later"]
+
+
+@pytest.mark.parametrize("state", ["delayed", "claimed"])
+def test_an_item_that_will_become_ready_needs_the_right_to_its_queue(state: Any) -> None:
+    """Else a right to the waiting items alone could write any row of the instance."""
+    key, side = state_prefix(QUEUE, state) + "a/row", "replicated/c/i/~queue/"
+    commit = TimedCommit(writes={key: b"1"}, expiries={key: 1})
+    assert QUEUE in missing_right("write", [side], "write", keys_in(commit))
+    assert missing_right("write", [side, QUEUE], "write", keys_in(commit)) == ""
+    assert missing_right("read", [side], "read", [key]) == ""
+
+
+def test_a_full_store_lets_consumers_finish() -> None:
+    claim = Claim(QUEUE, 100, ["b"], [Ending("a/", "set_aside", 0, "why")], ["c"])
+    for command in (claim, TimedCommit(writes={state_prefix(QUEUE, "claimed") + "a/": None}, claims=[claim])):
+        assert without_additions(RAW + encode(command)) == RAW + encode(command)
+    assert without_additions(RAW + encode(TimedCommit(writes={"k": b""}, expiries={"k": 1}))) == RAW + OVER_QUOTA

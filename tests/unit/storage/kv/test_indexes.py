@@ -350,3 +350,17 @@ def test_entries_count_towards_the_quota_until_their_index_is_dropped() -> None:
     store.apply(kv.delete(PLAN.key(TABLE)))
 
     assert store.keyspace.charged_bytes == store.keyspace.size
+
+
+def test_a_waiting_definition_begins_on_every_server_whatever_keys_lie_before_it() -> None:
+    others = [Definition([Part(f"a{number}")]) for number in range(INDEXES_MAX)]
+    store = store_with(3, *others, PLAN)
+    for number in range(100):
+        store.apply(kv.put(f"{PLAN.key(TABLE)[:-16]}{number:016}", b"no definition"))
+    stores = [store, restarted(store)]
+
+    for one in stores:
+        for other in others:
+            one.apply(kv.delete(other.key(TABLE)))
+
+    assert [state(one) for one in (*stores, restarted(store))] == ["ready"] * 3

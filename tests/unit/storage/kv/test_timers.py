@@ -11,13 +11,16 @@ from typing import Any
 import msgspec
 import pytest
 
+from storage.backup.staging import StorePlan
+from storage.backup.store_draft import Draft, Records
 from storage.kv import etcd_protocol as etcd
 from storage.kv import keyspace, sorted_map
 from storage.kv import protocol as kv
 from storage.kv.commit_protocol import Commit, Fetch, Fetched, Retry, TimedCommit, ViewFetch
-from storage.kv.records import deadline_of
+from storage.kv.records import deadline_of, first_head, with_deadline
 from storage.kv.store import KeyValueStore
 from storage.kv.timers import EXPIRY_MAX_MS
+from storage.quota import Quota
 from tests.unit.storage.kv.harness import apply, code, read
 
 START_MS = 1_800_000_000_000
@@ -255,3 +258,31 @@ def test_a_mass_expiry_costs_a_step_and_a_read_no_call_for_each_row() -> None:
             store.advance_wall(START_MS + 10)
         costs.append(cost + calls_of(partial(store.read, earlier)))
     assert costs[1] < costs[0] + 1_500
+
+
+def test_rows_that_expire_end_the_alarm_of_a_full_store(store: KeyValueStore) -> None:
+    """An overdue key counts until its step."""
+    quota, alarms = Quota(store.keyspace.size // 2), []
+    for _ in range(4):
+        store.advance_wall(START_MS + 10)
+        quota.check(store.keyspace)
+        alarms.append(quota.is_full)
+    assert alarms == [True, True, False, False]
+
+
+@pytest.mark.parametrize(("mode", "kept"), [("overwrite", ["live"]), ("replace", [])])
+def test_a_restore_into_a_live_store_counts_the_backups_age(store: KeyValueStore, mode: Any, kept: list[str]) -> None:
+    """Keys of the store expire during the upload. Those of the backup have its deadlines, passed or not."""
+    apply(store, expiring(500, "live"))
+    deadlines = {"b": START_MS + 20, "d": 0, "old": START_MS - 1, "older": 1}
+    records = [with_deadline(first_head(1) + b"restored", deadline) for deadline in deadlines.values()]
+    draft = Draft(store.keyspace, StorePlan(mode, 0, 100, 100))
+    assert draft.add(kv.encode(Records([key.encode() for key in deadlines], records))) == ""
+    store.advance_wall(START_MS + 10)
+    assert isinstance(draft.install(), int)
+    for one in (copy_of(store), store):
+        for shown, next_ms in ((["b", "d", *kept], 20), (["d", *kept], 500), (["d"], 501)):
+            page = read(one, kv.list_keys())
+            assert isinstance(page, kv.Page)
+            assert [item.key for item in page.items] == shown
+            one.advance_wall(START_MS + next_ms)

@@ -1,4 +1,4 @@
-"""The booking service as docs/guide.md deploys it: installed from the wheel, on hosts with four workers each."""
+"""The booking service of docs/guide.md: installed from the wheel, on hosts with four workers each."""
 
 import json
 import os

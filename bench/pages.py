@@ -47,7 +47,7 @@ SCALE = "scale.json"
 CALLS = "calls.json"
 WORK = "work.json"
 BACKUPS = "backups.json"
-HEADLINE_CALLS = (
+HEADLINE_CALLS: Sequence[tuple[str, float]] = (
     ("a query of one row", 2),
     ("a booking", 2),
     ("an order of 10 rows", 2),
@@ -156,12 +156,13 @@ def _beside_etcd(folder: Path) -> str:
         ("no writes after the leader is killed", "`Client`", *silent),
         ("10 servers know that one was killed", "", known[0], f"Serf: {known[1]}"),
     ]
-    others = {"The rows by gRPC are": api, "The failover is": failovers, "The row beside Serf is": membership}
-    notes = [f"Measured with {_build(native.machine)}."] + [
-        f"{what} of {_build(result.machine)}."
-        for what, result in others.items()
-        if _build(result.machine) != _build(native.machine)
-    ]
+    others = {
+        "The rows by gRPC are": _build(api.machine),
+        "The failover is": _build(failovers.machine),
+        "The row beside Serf is": _build(membership.machine),
+    }
+    build = _build(native.machine)
+    notes = [f"Measured with {build}.", *(f"{what} of {other}." for what, other in others.items() if other != build)]
     heads = "the store, median", "Quorate asked by", "Quorate", f"etcd {native.etcd}"
     return "\n".join([_table(heads, rows), "", "etcd is always asked by gRPC, except for failovers.", *notes])
 

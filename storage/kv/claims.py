@@ -37,7 +37,7 @@ from storage.kv.claim_protocol import (
 from storage.kv.commit_protocol import appended_key, stem_after
 from storage.kv.keys import KEY_BYTES_MAX, key_bytes, key_text, prefix_span
 from storage.kv.protocol import LIST_BYTES_MAX, Failed, shown
-from storage.kv.records import revision_of, value_of
+from storage.kv.records import value_of
 from storage.kv.timers import EXPIRY_MAX_MS
 from transport import frozen_texts
 from transport.util.decoding import UNDECODABLE
@@ -132,7 +132,7 @@ def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None
     """Put a delayed or claimed item, which was due and has been removed, into its queue."""
     found = WAITING_KEY.match(key)
     assert found is not None
-    if any(sweep.start <= key < sweep.end and revision_of(record) <= sweep.revision for sweep in keys.sweeps):
+    if any(sweep.takes(key, record) for sweep in keys.sweeps):
         return
     name = _name_in(key[found.end() :])
     name = name._replace(is_lost=name.is_lost or found[3] == b"claimed")

@@ -19,7 +19,7 @@ from storage.kv.keys import Span, is_one_key, span_of
 from storage.kv.keyspace import Keyspace, Sweep
 from storage.kv.leases import LEASES_MAX, Lease
 from storage.kv.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
-from storage.kv.records import REVISION_MAX, deadline_of, revision_of
+from storage.kv.records import REVISION_MAX, deadline_of
 from transport import frozen_texts
 
 SWEEPS_MAX = 1_024
@@ -121,7 +121,7 @@ class EtcdKv:
         visited, following = self._step((sweep.start, sweep.end), with_values=False, most=most)
         revision = keys.revision + 1
         for key, record in visited.items():
-            if revision_of(record) <= sweep.revision:
+            if sweep.takes(key, record):
                 keys.remove(revision, key)
         keys.swept.append((sweep._replace(end=following or sweep.end), keys.revision))
         keys.sweeps[:1] = [sweep._replace(start=following)] if following else []

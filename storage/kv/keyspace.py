@@ -49,6 +49,10 @@ class Sweep(NamedTuple):
     end: bytes
     revision: int
 
+    def takes(self, key: bytes, record: bytes) -> bool:
+        """Whether it will remove this key."""
+        return self.start <= key < self.end and revision_of(record) <= self.revision
+
 
 @define
 class Keyspace:

@@ -6,11 +6,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import count
 from math import inf
+from random import Random
 from unittest import mock
 
 import pytest
 from attrs import evolve
 
+from actors.raft.core.configuration import Seal
 from actors.raft.core.entries import wall_of
 from actors.raft.core.messages import Propose, Read
 from actors.raft.wall_clock import WallClock
@@ -233,3 +235,43 @@ def test_a_followers_wrong_clock_ends_nothing_until_it_leads() -> None:
         leader.transfer(follower.id)
         cluster.until(lambda: follower.leads)
         assert not cluster.shows(follower, "login")
+
+
+def test_a_sealed_cluster_ends_no_key_until_the_seal_is_lifted() -> None:
+    """Its state stays that of its final backup."""
+    with running(1) as cluster:
+        cluster.set(500, "login")
+        leader = cluster.leader
+        seals: list[Seal] = ["closed", ""]
+        for seal in seals:
+            assert leader.server.core.seal(leader.local_now(), leader.server.term, seal)
+            leader.wake()
+            cluster.run(1)
+            assert cluster.holds(leader, "login") == bool(seal)
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+def test_keys_end_on_time_under_random_crashes_and_pauses(seed: int) -> None:
+    """None is shown after its deadline or missing before, at any server, and the replicas stay equal."""
+    rng, keys = Random(seed), list[tuple[str, float, float]]()
+    with mock.patch.object(keyspace, "EXPIRED_KEYS_MAX", 1), running(seed) as cluster:
+        clock = cluster.simulation.clock
+        for number in range(8):
+            ttl_s, began = rng.choice((0.3, 0.6, 2, 5)), clock.now
+            cluster.set(int(1000 * ttl_s), *(f"login/{number}/{row}" for row in range(5)))
+            keys.append((f"login/{number}/{rng.randrange(5)}", began + ttl_s - 0.01, clock.now + ttl_s + 0.01))
+            struck = rng.choice(([cluster.leader], [cluster.follower], cluster.all))
+            is_crash = rng.random() < 0.5
+            for process in struck:
+                process.crash(0, is_torn=False) if is_crash else process.pause()
+            cluster.run(rng.choice((0.05, 0.5, 2)))
+            for process in struck:
+                process.start() if is_crash else process.resume()
+            cluster.until(lambda: all(one.server.running for one in cluster.all))
+            for key, earliest, latest in keys[-3:]:
+                process, asked = rng.choice((cluster.leader, cluster.follower)), clock.now
+                assert asked < latest if cluster.shows(process, key) else clock.now > earliest, key
+            cluster.until(lambda: not why_not_agreed(cluster.simulation.servers))
+        cluster.run(5.1)
+        cluster.until(lambda: not why_not_agreed(cluster.simulation.servers))
+        assert why_not_the_same(cluster.simulation.servers) == ""

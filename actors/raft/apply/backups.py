@@ -32,12 +32,13 @@ _log = logger("quorate.raft")
 
 
 class View:
-    """A frozen view of the keys."""
+    """A frozen view of the keys, without those that large deletes have yet to remove: no restore would go on."""
 
     def __init__(self, keys: Keyspace) -> None:
         self._revision, self._time_ms = keys.revision, keys.time_ms
         self._records = keys.records.copy()  # with overdue keys: a delayed item has yet to become ready
         self._leases = keys.leases.of_key.copy()
+        self._sweeps = [*keys.sweeps]
 
     def page(self, start: str) -> BackupPage:
         """The keys from `start` on."""
@@ -45,10 +46,12 @@ class View:
         ttls_ms: dict[str, int] = {}
         heads: list[bytes] = []
         size = 0
-        for key, record in self._records.pairs(key_bytes(start), ALL_KEYS[1]):
+        for passed, (key, record) in enumerate(self._records.pairs(key_bytes(start), ALL_KEYS[1])):
             text = key_text(key)
-            if len(pairs) >= PAGE_KEYS or size >= LIST_BYTES_MAX:
+            if passed >= PAGE_KEYS or size >= LIST_BYTES_MAX:
                 return BackupPage(self._revision, pairs, ttls_ms, text, heads)
+            if self._sweeps and any(sweep.takes(key, record) for sweep in self._sweeps):
+                continue
             value = value_of(record)
             pairs.append((text, value))
             size += len(text) + len(record)

@@ -12,6 +12,7 @@ from actors.raft.core.messages import Heartbeat, ReadIndexReply
 from actors.raft.core.reads import Reads
 from actors.raft.core.state import RaftState
 from actors.raft.proposals import Repeats
+from actors.raft.wall_clock import WallClock
 from storage.sessions import SessionMachine
 from tests.simulation.mutations.table import Patch, Table
 from transport.client import quorum_reads as client_attested
@@ -152,6 +153,12 @@ def a_sealed_leader_gives_an_index() -> Patch:
 def any_copy_serves_local_reads() -> Patch:
     """a copy in doubt answers local reads (simulated clients commit nothing that they have read there)"""
     return patch.object(Reads, "may_be_local", PropertyMock(return_value=True))
+
+
+@MUTATIONS.row(20, story="../simulation/test_deadlines.py::test_no_read_shows_an_overdue_key")
+def a_read_ignores_deadlines() -> Patch:
+    """a leader gives a read its commit index although a key is due by its clock (storms write no deadlines)"""
+    return patch.object(WallClock, "read_index", lambda self, commit, came_ms: commit)
 
 
 @MUTATIONS.row(20, seed=3)

@@ -9,9 +9,13 @@ from io import BytesIO
 
 import pytest
 
+from actors.raft.apply import backups
 from actors.raft.apply.backups import UNREAD_S, VIEWS_MAX, Views
 from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head, Pair
+from storage.kv import etcd_protocol as etcd
 from storage.kv.keyspace import Keyspace
+from storage.kv.protocol import encode, put, put_many
+from storage.kv.store import KeyValueStore
 
 PAGES: list[list[Pair]] = [[("a", b"1"), ("ä/b", b"\xff\x00")], [("c", b"")], [("d", bytes(5_000))]]
 HEAD = Head(17, "c1", 1.5, "1.0")
@@ -115,3 +119,24 @@ def test_views_of_abandoned_backups_are_dropped() -> None:
     assert views.page(1.0, 1, "b", keys) is not None
     views.expire(UNREAD_S)
     assert [*views.open] == [1]
+
+
+def test_a_backup_has_no_half_of_a_large_delete(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A restore would not finish it. Keys that were written since stay, and a page passes a bounded number."""
+    monkeypatch.setattr(etcd, "VISITS_MAX", 1)
+    monkeypatch.setattr(backups, "PAGE_KEYS", 2)
+    store = KeyValueStore()
+    store.at_cluster_level(4)
+    store.apply(put_many(dict.fromkeys(["a", *(f"b/{number}" for number in range(7)), "c"], b"")))
+    store.apply(encode(etcd.DeleteRangeRequest(b"b/", b"b0")))
+    store.apply(put("b/5", b"later"))
+    view, file = backups.View(store.keyspace), BytesIO()
+    store.advance(1)
+    writer, pages = BackupWriter(file, HEAD), [view.page("")]
+    while pages[-1].next:
+        pages.append(view.page(pages[-1].next))
+    for page in pages:
+        writer.add(page.pairs, page.ttls_ms, page.heads)
+    writer.end()
+
+    assert (read(file.getvalue()), len(pages)) == ([("a", b""), ("b/5", b"later"), ("c", b"")], 4)

@@ -245,6 +245,8 @@ def with_claims(run: Callable[[int, Plain], Plain]) -> None:
     take = ["claim", queue, 1_000, [*"ghijkl"]]
     run(600, ["commit_timed", 0, [], [], [], [], {"replicated/c/i/n": 1}, [], None, {}, [take]])
     run(0, ["claim", "q/", 1_000])
+    for number in range(20):
+        run(300, ["claim", queue, 1_000, [f"t{number}"], [[f"t{number - 2}", "give_back"]], [f"t{number - 1}"]])
 
 
 def with_indexes(run: Callable[[int, Plain], Plain]) -> None:

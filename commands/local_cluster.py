@@ -2,12 +2,11 @@
 
 A folder keeps the cluster's record, and the data and logs of its servers.  Server N, counted from 0, uses port
 P + 10·N, HTTP the port after it, and its console the three ports after that.  So server 0 has the base port itself, and
-commands find it without --address.  Linux only: processes are looked up in /proc.
+commands find it without --address.
 """
 
 from __future__ import annotations
 
-import fcntl
 import os
 import signal
 import subprocess
@@ -25,6 +24,8 @@ from transport.address import PORT_MAX, Address
 from transport.errors import QuorateError
 from transport.key_text import variable_of
 from transport.links.port import why_not_free
+from transport.system.disk import lock_file
+from transport.system.processes import Facts, boot_id, facts_of
 from transport.util.decoding import UNDECODABLE
 from transport.util.program_name import IS_INSTALLED
 from transport.util.text import counted
@@ -140,7 +141,7 @@ class LocalCluster:
             lock = (self.folder / "cluster.lock").open("w")
         with lock:
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                lock_file(lock.fileno())
             except BlockingIOError:
                 raise LocalClusterError(
                     f"another command is changing the cluster in {self.folder}: try again when it has ended"
@@ -313,7 +314,7 @@ def last_lines(log: Path, start: int, count: int = 5) -> str:
 class Process(msgspec.Struct, frozen=True):
     """A process, known by more than its id, which the kernel gives to another process later.
 
-    started: the id of the machine's boot, and the start time in clock ticks.
+    started: the id of the machine's boot, and the start time.
     """
 
     pid: int
@@ -322,10 +323,10 @@ class Process(msgspec.Struct, frozen=True):
     @property
     def state(self) -> str:
         """running, paused by SIGSTOP, or stopped, as a zombie is."""
-        state, started = _stat(self.pid)
-        if started != self.started or state in "ZX":
+        facts = self._facts()
+        if facts is None or facts.is_zombie:
             return "stopped"
-        return "paused" if state in "Tt" else "running"
+        return "paused" if facts.is_paused else "running"
 
     def send_signal(self, number: signal.Signals) -> bool:
         """Signal this process; False when it has ended."""
@@ -339,33 +340,27 @@ class Process(msgspec.Struct, frozen=True):
     def wait(self, timeout_s: float) -> bool:
         """Wait until it has ended; False when it still runs after `timeout_s`."""
         deadline = time.monotonic() + timeout_s
-        with suppress(FileNotFoundError, ProcessLookupError):
-            while identify(self.pid) == self:
-                # A zombie keeps its ports and files until its other threads have ended.
-                if self.state == "stopped" and len(os.listdir(f"/proc/{self.pid}/task")) <= 1:
-                    break
-                if time.monotonic() >= deadline:
-                    return False
-                time.sleep(0.005)
+        while (facts := self._facts()) and (facts.has_threads or not facts.is_zombie):
+            if time.monotonic() >= deadline:
+                return False
+            time.sleep(0.005)
         return True
+
+    def _facts(self) -> Facts | None:
+        with suppress(PermissionError):  # Another user's process has the id.
+            if (facts := facts_of(self.pid)) and _started(facts) == self.started:
+                return facts
+        return None
 
 
 def identify(pid: int) -> Process | None:
     """The process that has this id now, or None."""
-    _, started = _stat(pid)
-    return Process(pid, started) if started else None
+    facts = facts_of(pid)
+    return Process(pid, _started(facts)) if facts else None
 
 
-def _stat(pid: int) -> tuple[str, str]:
-    """The state of a process (proc(5)), and what `Process.started` is; "" for both when there is no such process."""
-    try:
-        text = Path(f"/proc/{pid}/stat").read_text("utf-8", "replace")
-    except (FileNotFoundError, ProcessLookupError):
-        return "", ""
-    # The second field is the command in parentheses, and may itself hold parentheses and blanks.
-    fields = text.rpartition(")")[2].split()
-    boot = Path("/proc/sys/kernel/random/boot_id").read_text("ascii").strip()
-    return fields[0], f"{boot}:{fields[19]}"
+def _started(facts: Facts) -> str:
+    return f"{boot_id()}:{facts.started}"
 
 
 def spawn_server(arguments: Sequence[str], log: Path, environment: Mapping[str, str]) -> Process:
@@ -387,9 +382,8 @@ def spawn_server(arguments: Sequence[str], log: Path, environment: Mapping[str, 
         )
     # Popen would warn about a child that nobody has waited for.
     child.returncode = 0
-    process = identify(child.pid)
-    assert process is not None, "a child that was not waited for keeps its entry in /proc"
-    return process
+    # macOS may hide a child that has ended already.
+    return identify(child.pid) or Process(child.pid, "")
 
 
 def _program() -> list[str]:

@@ -1,23 +1,28 @@
 """The guardian: the process between `lock` and its command.  It ends the command with all processes that this has
 started.
 
-It is a process of its own because it has to outlive `lock`: when that is killed, the kernel tells the guardian, and the
-command ends before another client can get the lock.  It runs this file alone, and imports nothing else of Quorate.
+It is a process of its own because it has to outlive `lock`: when that is killed, the guardian notices, and the
+command ends before another client can get the lock.  It runs this file alone, and imports little else of Quorate.
 
 The command stays in the process group of `lock`, so a shell treats them as one job: Ctrl-C and Ctrl-Z reach all of
 them, and the command can read from the terminal.  So the guardian finds the command's processes by descent, not by
-group. A process whose parent has ended becomes a child of the guardian, and as long as it has a child, something still
-runs.
+group.
 """
 
 from __future__ import annotations
 
-import ctypes
 import os
 import signal
 import sys
-import time
 from typing import Final, NoReturn
+
+if __name__ == "__main__":
+    # Run as a file, this module has to find its package: a checkout, or `quorate` in site-packages.
+    _top = os.path.abspath(os.path.join(__file__, "..", ".."))
+    sys.path.append(os.path.dirname(_top) if os.path.exists(os.path.join(_top, "__init__.py")) else _top)
+
+from transport.system.processes import Descendants, keep_blocked_signals, next_signal, signal_at_parents_end
+from transport.system.threads import boot_clock
 
 AT_ONCE: Final = signal.SIGQUIT
 """Makes the guardian kill at once.  The other signals leave the command time to end."""
@@ -29,13 +34,14 @@ end the guardian alone."""
 ERRNO_BYTES_MAX: Final = 16
 """The size limit of the errno, as text, that says why the command cannot be run."""
 
-_PR_SET_PDEATHSIG: Final = 1
-_PR_SET_CHILD_SUBREAPER: Final = 36
 _KILL_S: Final = 2.0
 """How long to wait for killed processes.  A process of another user cannot be killed."""
 _LOOK_AGAIN_S: Final = 0.05
 _LOOK_S: Final = 0.5
 """How often the clock is read during a wait: the kernel's timeouts stand still while the machine sleeps."""
+
+_now: Final = boot_clock()
+"""It runs on while the machine sleeps, since others can get the lock then."""
 
 
 class Guardian:
@@ -52,6 +58,7 @@ class Guardian:
         self._command = 0
         self._code: int | None = None
         self._is_killed = False
+        self._below = Descendants()
         # nohup, and shells for background jobs, have signals ignored, and that stays so.
         self._heard = {number for number in HEARD if signal.getsignal(number) is not signal.SIG_IGN} | {signal.SIGCHLD}
 
@@ -63,8 +70,8 @@ class Guardian:
         """
         signal.pthread_sigmask(signal.SIG_BLOCK, HEARD)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        _control(_PR_SET_CHILD_SUBREAPER, 1)
-        _control(_PR_SET_PDEATHSIG, signal.SIGTERM)
+        keep_blocked_signals(HEARD)
+        is_told_of_end = signal_at_parents_end(signal.SIGTERM)
         if os.getppid() != self._lock:
             return 1
         self._command = os.fork()
@@ -72,7 +79,7 @@ class Guardian:
             _exec_command(command, errno_fd)
         told = None
         while self._reap() and self._code is None and told is None:
-            number = signal.sigwait(self._heard)
+            number = signal.sigwait(self._heard) if is_told_of_end else self._poll()
             told = None if number == signal.SIGCHLD else number
         # Ctrl-C may have ended the command already, but not those of its processes that ignore it.
         told = told or _pending(self._heard - {signal.SIGCHLD})
@@ -80,27 +87,43 @@ class Guardian:
             self._end(at_once=told == AT_ONCE)
         return self._code if self._code is not None else 128 + signal.SIGKILL
 
+    def _poll(self) -> int:
+        """Wait for a signal where the kernel does not report the end of `lock`, which counts as SIGTERM."""
+        looked_at = 0.0
+        while os.getppid() == self._lock:
+            if got := next_signal(self._heard, _LOOK_AGAIN_S):
+                return got.number
+            if _now() >= looked_at + self._below.look_s:
+                self._below.look()
+                looked_at = _now()
+        return signal.SIGTERM
+
+    def _processes(self) -> list[int]:
+        """The command and all processes that it has started, as far as they still run."""
+        return self._below.find() or ([self._command] if self._code is None else [])
+
     def _end(self, *, at_once: bool) -> None:
         if not at_once:
             is_orphan = os.getppid() != self._lock
             until = _now() + (self._orphan_s if is_orphan else self._end_s)
-            for process in _descendants():
+            for process in self._processes():
                 _send(process, signal.SIGTERM)
                 _send(process, signal.SIGCONT)
             self._wait(until)
         killed_until = _now() + _KILL_S
         while self._reap() and _now() < killed_until:
-            for process in _descendants():
+            for process in self._processes():
                 _send(process, signal.SIGKILL)
             self._wait(_now() + _LOOK_AGAIN_S)
-        for process in _descendants():
+        for process in self._processes():
             print(f"warning: process {process} cannot be ended, and goes on without the lock", file=sys.stderr)
 
     def _wait(self, until: float) -> None:
         """Wait until all processes have ended, the time is over, or AT_ONCE arrives."""
         while self._reap() and (left_s := until - _now()) > 0:
-            heard = signal.sigtimedwait({signal.SIGCHLD, AT_ONCE}, min(left_s, _LOOK_S))
-            if heard is not None and heard.si_signo == AT_ONCE:
+            look_s = _LOOK_S if self._below.are_children else _LOOK_AGAIN_S
+            heard = next_signal({signal.SIGCHLD, AT_ONCE}, min(left_s, look_s))
+            if heard is not None and heard.number == AT_ONCE:
                 return
 
     def _reap(self) -> bool:
@@ -113,7 +136,7 @@ class Guardian:
                     self._is_killed = code < 0
                     self._code = code if code >= 0 else 128 - code
         except ChildProcessError:
-            return False
+            return not self._below.are_children and bool(self._below.find())
         return True
 
 
@@ -121,7 +144,7 @@ def _exec_command(command: list[str], errno_fd: int) -> NoReturn:
     """Run the command in this forked process, with the signal handling from before Python changed it."""
     try:
         # In case the guardian itself is killed.
-        _control(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        signal_at_parents_end(signal.SIGKILL)
         for number in (signal.SIGPIPE, signal.SIGXFSZ):
             signal.signal(number, signal.SIG_DFL)
         os.set_inheritable(errno_fd, False)
@@ -133,24 +156,6 @@ def _exec_command(command: list[str], errno_fd: int) -> NoReturn:
         os._exit(127)
 
 
-def _descendants() -> list[int]:
-    """The command and all processes that it has started, as far as they still run."""
-    children: dict[int, list[int]] = {}
-    for name in os.listdir("/proc"):
-        if name.isdigit():
-            try:
-                with open(f"/proc/{name}/stat", "rb") as file:
-                    # After the program's name, which may have blanks and parentheses, come its state and its parent.
-                    parent = int(file.read().rpartition(b")")[2].split()[1])
-            except OSError:
-                continue
-            children.setdefault(parent, []).append(int(name))
-    found = [os.getpid()]
-    for process in found:
-        found += children.get(process, [])
-    return found[1:]
-
-
 def _send(process: int, number: signal.Signals) -> None:
     try:
         os.kill(process, number)
@@ -159,19 +164,9 @@ def _send(process: int, number: signal.Signals) -> None:
         return
 
 
-def _now() -> float:
-    """A clock that runs on while the machine sleeps, since others can get the lock then."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
-
-
 def _pending(numbers: set[signal.Signals]) -> int | None:
-    heard = signal.sigtimedwait(numbers, 0)
-    return None if heard is None else heard.si_signo
-
-
-def _control(option: int, value: int) -> None:
-    if ctypes.CDLL(None, use_errno=True).prctl(option, value, 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "prctl")
+    heard = next_signal(numbers, 0)
+    return None if heard is None else heard.number
 
 
 if __name__ == "__main__":

@@ -31,6 +31,7 @@ from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.system import require_posix
 from transport.system.loops import on_signal
+from transport.system.processes import ISOLATED_PYTHON
 
 if TYPE_CHECKING:
     from quorate.client import Client
@@ -258,7 +259,7 @@ def _start_guardian(
     # If this process is killed, the lease lasts at least two thirds of its time: it is renewed after each third.
     orphan_s = min(END_WAIT_S, ttl_s / 2)
     settings = (os.getpid(), errno_fd, END_WAIT_S, orphan_s)
-    guardian = [sys.executable, "-I", "-S", lock_guardian.__file__, *map(str, settings)]
+    guardian = [sys.executable, *ISOLATED_PYTHON, lock_guardian.__file__, *map(str, settings)]
     before = signal.pthread_sigmask(signal.SIG_BLOCK, lock_guardian.HEARD)
     try:
         # Not asyncio's subprocess: it warns when Ctrl-C has ended the process before `terminate` is called.

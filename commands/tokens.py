@@ -16,6 +16,7 @@ from commands.common.printing import say
 from quorate.settings.option_types import FILE, NON_EMPTY, Choice
 from storage.disk.sqlite_file import sync
 from transport.errors import QuorateError
+from transport.system.disk import full_sync
 from transport.util.text import FILE_BYTES_MAX, encoding_of
 
 
@@ -97,7 +98,7 @@ def append(path: Path, text: str) -> None:
         try:
             with open(fd, "a", encoding="utf-8", closefd=False) as file:
                 file.write(text)
-            os.fsync(fd)
+            full_sync(fd)
             if not was_there:
                 with suppress(PermissionError):  # a directory that cannot be read cannot be synced
                     sync(path.parent)

@@ -36,6 +36,7 @@ from quorate.memory import MemoryClient as MemoryClient
 from quorate.replicated.costs import RequestCount as RequestCount
 from quorate.replicated.costs import count_requests as count_requests
 from storage.state_machine import StateMachine
+from transport.open_files import raise_open_files
 from transport.system import require_posix
 
 if TYPE_CHECKING:
@@ -44,6 +45,8 @@ if TYPE_CHECKING:
 LOOK_S: Final = 0.01
 READY_S: Final = 60.0
 """The startup timeout, generous enough for a busy machine."""
+_OPEN_FILES: Final = 1024
+"""Linux's usual limit.  The 256 of macOS are too few for a cluster and its clients in one process."""
 
 
 class Servers:
@@ -67,6 +70,7 @@ class Servers:
 
     def __enter__(self) -> Self:
         require_posix("a server")
+        raise_open_files(_OPEN_FILES)
         ready: Future[None] = Future()
         self._end = Future()
         self._thread = threading.Thread(target=self._run, args=(ready,), name="quorate servers", daemon=True)
@@ -94,7 +98,7 @@ class Servers:
             ready.set_exception(error)
 
     async def _serve(self, folder: Path, ready: Future[None]) -> None:
-        from actors.server.node import Node  # Windows cannot import it, and needs the rest of this module.
+        from actors.server.node import Node  # Tests in memory need none of a server's modules.
 
         nodes = [Node(self._config(folder, address), self._machine) for address in self.addresses]
         try:

@@ -29,6 +29,7 @@ from zmq.utils import z85
 
 from transport.errors import KeyFileError, KeySaveError
 from transport.key_text import KEY_TEXT, NOT_A_NAME, decoded, file_content, is_key_text, variable_of
+from transport.system.disk import full_sync
 from transport.system.users import is_open_to_others
 from transport.telemetry.logs import logger
 from transport.util.paths import expand_home
@@ -274,7 +275,7 @@ def save(path: str | Path, text: str) -> None:
         with os.fdopen(fd, "w", encoding="utf-8") as file:
             file.write(text)
             file.flush()
-            os.fsync(file.fileno())
+            full_sync(file.fileno())
     except OSError as error:
         # What is left of it would be in the way of the next attempt.
         with suppress(OSError):

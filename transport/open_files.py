@@ -5,11 +5,11 @@ Programs that use select() fail with descriptors above 1,023, and some close eve
 
 from __future__ import annotations
 
-import resource
 from collections.abc import Sequence
 from typing import Final
 
 from transport.errors import QuorateError
+from transport.system.resources import allow_open_files, open_file_limits
 
 FILES_MIN: Final = 256
 """Open files: a server alone has about 40, and two for each link to another server, one for each client."""
@@ -19,18 +19,18 @@ _first_limit: int | None = None
 """The original open-file limit; None unless it was raised."""
 
 
-def raise_open_files() -> None:
+def raise_open_files(at_most: int = FILES_MAX) -> None:
     """Allow this process as many open files as the system permits: clients soon use up the usual 1,024."""
     global _first_limit  # noqa: PLW0603 - a process has one limit
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, FILES_MAX)
+    soft, hard = open_file_limits()
+    wanted = int(min(hard, at_most))
     if wanted < FILES_MIN:
         raise QuorateError(
             f"this process may have {wanted} files open and a server needs {FILES_MIN}: raise its limit (ulimit -n)"
         )
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-        _first_limit = soft
+    if soft < wanted:
+        allow_open_files(wanted)
+        _first_limit = int(soft)
 
 
 def with_first_limit(command: Sequence[str]) -> Sequence[str]:

@@ -19,6 +19,7 @@ from actors.events.member_events import MemberEvent
 from transport.errors import QuorateError
 from transport.key_text import KEY_TEXT, variable_of
 from transport.keys import client_only, load
+from transport.system.resources import secret_file
 from transport.util.text import shortened
 
 if TYPE_CHECKING:
@@ -168,17 +169,13 @@ def self_environment(name: str, address: str, key_file: Path | None, tags: Mappi
     variable = variable_of(key_file) if key_file else ""
     told |= {name: "" for name in (KEY_TEXT, variable) if name in os.environ}
     if variable and os.environ.get(variable):  # A program with a Node may have removed it since the start.
-        told["QUORATE_KEY"] = _file_in_memory(client_only(load(f"env:{variable}")))
+        told["QUORATE_KEY"] = _key_file(client_only(load(f"env:{variable}")))
     return told | {f"QUORATE_TAG_{re.sub(r'[^A-Z0-9_]', '_', key.upper())}": value for key, value in tags.items()}
 
 
 @cache
-def _file_in_memory(content: str) -> str:
-    """The path of a file that is on no disk, lasts as long as this process, and is for its user alone."""
-    descriptor = os.memfd_create("key")
-    os.fchmod(descriptor, 0o600)
-    os.write(descriptor, content.encode())
-    return f"/proc/{os.getpid()}/fd/{descriptor}"
+def _key_file(content: str) -> str:
+    return secret_file(content.encode())
 
 
 def _tags(tags: Mapping[str, str]) -> str:

@@ -9,7 +9,6 @@
 from __future__ import annotations
 
 import asyncio
-import resource
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from socket import socket
@@ -30,6 +29,7 @@ from actors.http.port import why_not_served
 from actors.http.watch import ended_stream, is_event_source
 from actors.runtime.actor import Actor, Context, Sender, handles
 from transport.address import parse_address
+from transport.system.resources import open_file_limits
 from transport.telemetry.logs import logger
 from transport.util.forks import mark
 from transport.wire import Json
@@ -153,8 +153,8 @@ class _NewConnection(asyncio.Protocol):
 def connections_max() -> int:
     """The limit for this process."""
     # A quarter of the files that it may open: links and the disk need some, too.
-    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return CONNECTIONS_MAX if files == resource.RLIM_INFINITY else min(CONNECTIONS_MAX, files // 4)
+    files, _ = open_file_limits()
+    return int(min(CONNECTIONS_MAX, files / 4))
 
 
 class Look(Struct, frozen=True):

@@ -52,6 +52,7 @@ from transport.keys import ClusterKey, Ring, load_cluster, starting_ring
 from transport.links.links import check_free
 from transport.own_address import OwnAddressError, find_own_address
 from transport.protocol import Stale, age_s
+from transport.system import require_posix
 from transport.telemetry.logs import logger
 from transport.util.clock import boot_time
 from transport.util.forked_loop import drop_tasks, part
@@ -96,6 +97,7 @@ class Node:
     def __init__(
         self, config: NodeConfig, machine: Callable[[], StateMachine] | None = None, *, etcd: str | None = None
     ) -> None:
+        require_posix("a server")
         if etcd is not None:
             config = evolve(config, etcd=etcd)
         config.check()

@@ -31,7 +31,8 @@ class Systemd:
         self._watchdog_s = int(usec) / 1e6 if usec.isdecimal() and pid in ("", str(os.getpid())) else 0.0
         self._is_ready = False
         # Made now: a server that has run out of file descriptors must not look hung.
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._socket.setblocking(False)
 
     def close(self) -> None:
         """Close the socket."""

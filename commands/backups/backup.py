@@ -6,7 +6,6 @@ backup_source.py reads the keys.  The format of the file is in storage/backup/fi
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import os
 import signal
 import sys
@@ -36,6 +35,7 @@ from storage.disk.sqlite_file import sync
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.protocol import LINEARIZABLE, STALE
+from transport.system.disk import drop_cached, full_sync, lock_file
 from transport.util.text import amount, counted, escaped
 
 RETRY_S: Final = 30.0
@@ -115,9 +115,8 @@ def _write(source: Source, name: str) -> BackupWriter:
         written = source.write(file, is_pipe=name == STDIO)
         if name != STDIO:
             file.flush()
-            os.fsync(file.fileno())
-            with suppress(OSError):
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # read the disk, not the cache
+            full_sync(file.fileno())
+            drop_cached(file.fileno())
             file.seek(0)
             BackupReader(file, f"what was written to {name}").check()
     _warn(source, written)
@@ -207,7 +206,7 @@ def _locked(folder: Path) -> Iterator[None]:
             sync_name(made)
         with (folder / f"{_DRAFT}.lock").open("ab") as lock:
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX)
+                lock_file(lock.fileno(), waits=True)
             except OSError as error:
                 if error.errno not in (EINVAL, ENOLCK, ENOSYS, ENOTSUP):
                     raise

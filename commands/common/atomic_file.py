@@ -12,6 +12,7 @@ from typing import BinaryIO
 from quorate.settings.option_types import STDIO
 from storage.disk.sqlite_file import sync
 from transport.errors import QuorateError
+from transport.system.disk import full_sync
 
 
 @contextmanager
@@ -31,7 +32,7 @@ def whole_file(name: str) -> Iterator[BinaryIO]:
         with open(os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL, mode=0o600), "w+b") as file:
             yield file
             file.flush()
-            os.fsync(file.fileno())
+            full_sync(file.fileno())
         draft.replace(path)
         sync_name(path)
     except OSError as error:

@@ -21,6 +21,7 @@ from quorate.settings.environment import Setting, environment
 from quorate.settings.option_types import Seconds
 from quorate.settings.server_options import SERVER, closed_by_default, config_of, environment_warnings
 from transport.errors import QuorateError
+from transport.system.processes import LEAN_PYTHON
 from transport.util.text import shortened
 
 GRACE_DEFAULT_S: Final = 10.0
@@ -93,7 +94,7 @@ def run(command: tuple[str, ...], grace: float, **options: Any) -> None:
     os.set_inheritable(lock, True)
     signal.pthread_sigmask(signal.SIG_BLOCK, supervisor.HEARD)
     # A new interpreter, without this one's imports, takes a quarter of the memory.
-    line = [sys.executable, "-S", "-P", supervisor.__file__, *command]
+    line = [sys.executable, *LEAN_PYTHON, supervisor.__file__, *command]
     os.execve(sys.executable, line, {**os.environ, VARIABLE: variables[VARIABLE], supervisor.PLAN: json.dumps(plan)})
 
 

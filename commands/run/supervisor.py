@@ -1,4 +1,4 @@
-"""The two small processes of `run`.  They run this file alone, and import nothing else of Quorate.
+"""The two small processes of `run`.  They run this file alone, and import only transport/system/processes.py.
 
     front ── supervisor ─┬─ application
                          └─ server
@@ -13,7 +13,6 @@ supervisor says so or ends.
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import json
 import os
@@ -26,6 +25,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from typing import Any, Final, NamedTuple
+
+if __name__ == "__main__":
+    # Run as a file, this module has to find its package: a checkout, or `quorate` in site-packages.
+    _top = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
+    sys.path.append(os.path.dirname(_top) if os.path.exists(os.path.join(_top, "__init__.py")) else _top)
+
+from transport.system.processes import Descendants, close_from, keep_blocked_signals, next_signal
 
 PLAN: Final = "_QUORATE_PLAN"
 """The variable that has the `Plan`, as JSON."""
@@ -111,7 +117,7 @@ def main(command: list[str]) -> int:
     plan = Plan(*json.loads(os.environ.pop(PLAN)))
     os.set_inheritable(plan.lock, False)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    _adopt_orphans()
+    below = Descendants()
     parent = os.getppid()
     ours, theirs = socket.socketpair()
     supervisor = os.fork()
@@ -119,24 +125,28 @@ def main(command: list[str]) -> int:
         ours.close()
         return Supervisor(plan, command, Channel(theirs), parent).run()
     theirs.close()
-    code = _relay(supervisor, Channel(ours))
+    code = _relay(supervisor, Channel(ours), below)
     if code < 0:
         _log(plan, "error", f"the supervising process {_ending(code)}: killing the application and the server")
-        _kill_descendants()
+        _kill(below)
     return _exit_code(code)
 
 
-def _relay(supervisor: int, channel: Channel) -> int:
+def _relay(supervisor: int, channel: Channel, below: Descendants) -> int:
     """Hand signals in and notifications out, and reap orphans, until the supervisor ends; returns how it has."""
     fcntl.fcntl(channel.socket, fcntl.F_SETOWN, os.getpid())
     fcntl.fcntl(channel.socket, fcntl.F_SETFL, os.O_ASYNC)
+    keep_blocked_signals(HEARD)
     while True:
         code = _reap().get(supervisor)
         for (text,) in channel.receive():
             _notify_systemd(text)
         if code is not None:
             return code
-        number, sender, is_from_terminal = _next_signal()
+        below.look()
+        if (got := next_signal(HEARD, below.look_s)) is None:
+            continue
+        number, sender, is_from_terminal = got
         if number in PASSED:
             channel.send(number, sender, is_from_terminal)
         # A shell sees only this process, so it has to stop with its job.  A TTIN from `kill` is meant for gunicorn.
@@ -179,6 +189,7 @@ class Supervisor:
         # nohup, and shells for background jobs, have signals ignored, and the application inherits that.
         self._ignored = {number for number in HEARD if signal.getsignal(number) is signal.SIG_IGN}
         self._wakeup, self._waker = socket.socketpair()
+        self._below = Descendants()
         self._held: list[_Signal] = []
         self._echoes: dict[int, float] = {}
         """When this process has last got each signal itself."""
@@ -199,14 +210,13 @@ class Supervisor:
 
     def run(self) -> int:
         """Run both until one ends or a signal says so; returns the exit code."""
-        _adopt_orphans()
         self._hear_signals()
         self._start_server()
         self._wait(lambda: self._serves_since < inf or not self._server or self._stop_at < inf)
         if not self._server:
             if self._server_code <= 0:  # Otherwise it has said why.
                 self._log("error", f"the server {_ending(self._server_code)} while it started")
-            _kill_descendants()
+            _kill(self._below)
             return _exit_code(self._server_code) or EXIT_SERVER_FAILED
         if self._stop_at == inf:
             self._application = self._spawn(self._command, self._prepare_application)
@@ -214,7 +224,7 @@ class Supervisor:
             self._begin_stop()
             self._end_application()
         self._end_server()
-        _kill_descendants()
+        _kill(self._below)
         return self._outcome()
 
     def _outcome(self) -> int:
@@ -239,9 +249,12 @@ class Supervisor:
             now = time.monotonic()
             if now >= until:
                 return False
-            due = min(until, now + poll_s, self._restart_at, *(held.due for held in self._held))
+            due = min(
+                until, now + min(poll_s, self._below.look_s), self._restart_at, *(held.due for held in self._held)
+            )
             ends = [channel.socket for channel in (self._front, self._channel) if channel and channel.is_open]
             select.select([self._wakeup, *ends], [], [], None if due == inf else max(0, due - now))
+            self._below.look()
             self._handle_events(time.monotonic())
         return True
 
@@ -323,10 +336,10 @@ class Supervisor:
             self._wait(self._is_application_gone, time.monotonic() + _KILL_S, _POLL_S)
 
     def _is_application_gone(self) -> bool:
-        return not self._application and not _descendants(but=self._server)
+        return not self._application and not self._below.find(but=self._server)
 
     def _signal_application(self, number: int) -> None:
-        for process in {self._application, *_descendants(but=self._server)} - {0}:
+        for process in {self._application, *self._below.find(but=self._server)} - {0}:
             with suppress(OSError):
                 os.kill(process, number)
 
@@ -341,7 +354,7 @@ class Supervisor:
             os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
             os.dup2(2, 1)  # The standard output is the application's alone.
             os.closerange(3, theirs.fileno())
-            os.closerange(theirs.fileno() + 1, _descriptors_end())
+            close_from(theirs.fileno() + 1)
             theirs.set_inheritable(True)
             os.environ[CHANNEL] = str(theirs.fileno())
             os.environ.pop("WATCHDOG_PID", None)
@@ -415,9 +428,9 @@ def _reap() -> dict[int, int]:
     return ended
 
 
-def _kill_descendants() -> None:
+def _kill(below: Descendants) -> None:
     until = time.monotonic() + _KILL_S
-    while (processes := _descendants()) and time.monotonic() < until:
+    while (processes := below.find()) and time.monotonic() < until:
         for process in processes:
             with suppress(OSError):
                 os.kill(process, signal.SIGKILL)
@@ -449,50 +462,6 @@ def _log(plan: Plan, level: str, message: str) -> None:
     with suppress(OSError):
         os.write(2, f"{line}\n".encode(errors="replace"))
     signal.pthread_sigmask(signal.SIG_SETMASK, before)
-
-
-# --- what only Linux has ---
-
-_PR_SET_CHILD_SUBREAPER: Final = 36
-_SI_KERNEL: Final = 0x80
-
-
-def _adopt_orphans() -> None:
-    """Become the parent of each descendant whose own parent ends, so that none escapes."""
-    ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-
-
-def _next_signal() -> tuple[int, int, bool]:
-    """Wait for a signal: its number, its sender or 0, and whether it is from the terminal.
-
-    Process 1 gets a blocked signal too, although it has no default actions.
-    """
-    got = signal.sigwaitinfo(HEARD)
-    return got.si_signo, got.si_pid, got.si_code == _SI_KERNEL
-
-
-def _descriptors_end() -> int:
-    """A number above all open descriptors.  Their limit can be a billion in a container."""
-    try:
-        return max(map(int, os.listdir("/proc/self/fd"))) + 1
-    except OSError:
-        return 1024
-
-
-def _descendants(but: int = 0) -> list[int]:
-    """All processes below this one, without `but` and those below that."""
-    children: dict[int, list[int]] = {}
-    with suppress(OSError):
-        # The /proc of another PID namespace has other numbers.
-        names = os.listdir("/proc") if os.readlink("/proc/self") == str(os.getpid()) else []
-        for name in filter(str.isdigit, names):
-            with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:
-                # After the program's name, which may have blanks and parentheses, come its state and its parent.
-                children.setdefault(int(file.read().rpartition(b")")[2].split()[1]), []).append(int(name))
-    found = [os.getpid()]
-    for process in found:
-        found += (child for child in children.get(process, ()) if child != but)
-    return found[1:]
 
 
 if __name__ == "__main__":

@@ -20,12 +20,11 @@ from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from storage.errors import StorageError
 from transport.address import parse_address
 from transport.errors import KeyFileError, LinkError, QuorateError
+from transport.system.processes import port_holder
 from transport.system.users import user_name
 
 _OPTION: Final = re.compile(r"`[^`]*`|(?<![^\s('])(--[a-z][a-z-]*[a-z])(?![\w/-])( (?=off\b|\d|[A-Z]{4}))?")
 """An option, with the blank before a value.  A command in backticks is matched whole, and so keeps its options."""
-_LISTENING: Final = "0A"
-"""The state of a socket in /proc/net/tcp."""
 
 
 def advise(error: QuorateError, config: NodeConfig) -> str:
@@ -58,40 +57,18 @@ def as_variables(text: str) -> str:
 def _port_holder(addresses: list[str | None]) -> str:
     """Who listens on the port of one of these addresses; "" if nobody does."""
     for port in (parse_address(address).port for address in addresses if address):
-        for socket, uid in _listeners(port):
-            for process in Path("/proc").glob("[0-9]*"):
-                files = _open_files(process)
-                if socket not in files:
-                    continue
-                for file in map(Path, files):
-                    if file.name == RAFT_DB and str(file.with_name(LOCK_FILE)) in files:
-                        return (
-                            f"Port {port} is held by the Quorate of {file.parent} (process {process.name}): to share "
-                            "that one, set QUORATE_DATA_DIR to its folder"
-                        )
-                return f"Port {port} is held by process {process.name}"
-            return f"Port {port} is held by a process of the user {user_name(uid)}"
+        if (holder := port_holder(port)) is None:
+            continue
+        if not holder.pid:
+            return f"Port {port} is held by a process of the user {user_name(holder.uid)}"
+        for file in map(Path, holder.files):
+            if file.name == RAFT_DB and str(file.with_name(LOCK_FILE)) in holder.files:
+                return (
+                    f"Port {port} is held by the Quorate of {file.parent} (process {holder.pid}): to share that one, "
+                    "set QUORATE_DATA_DIR to its folder"
+                )
+        return f"Port {port} is held by process {holder.pid}"
     return ""
-
-
-def _listeners(port: int) -> Iterator[tuple[str, int]]:
-    """The kernel's name and the user of each socket that listens on this port."""
-    for table in ("tcp", "tcp6"):
-        with suppress(OSError):
-            for line in Path("/proc/net", table).read_text().splitlines()[1:]:
-                _, local, _, state, _, _, _, uid, _, inode, *_ = line.split()
-                if state == _LISTENING and local.endswith(f":{port:04X}"):
-                    yield f"socket:[{inode}]", int(uid)
-
-
-def _open_files(process: Path) -> set[str]:
-    """The names of a process's open files and sockets.  Those of another user cannot be seen."""
-    found = set()
-    with suppress(OSError):
-        for entry in (process / "fd").iterdir():
-            with suppress(OSError):
-                found.add(os.readlink(entry))
-    return found
 
 
 def _file_owner(config: NodeConfig) -> str:

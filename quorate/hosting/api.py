@@ -30,6 +30,7 @@ from quorate.sync_client import SyncClient
 from storage.backup.location import anchored
 from transport.client.blocking import give_back
 from transport.key_text import variable_of
+from transport.system import require_posix
 
 
 def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s: float = 5.0) -> Hosted:
@@ -72,7 +73,7 @@ class Hosted:
         if memory := self._memory():
             return client_of(memory)
         variables = {name: value for name, value in os.environ.items() if name.startswith(PREFIX)}
-        settings = (self._config, self._timeout_s, variables, os.path.realpath("/proc/self/cwd"))
+        settings = (self._config, self._timeout_s, variables, _working_directory())
         started = next((one for one in _started if one.settings == settings), None)
         if started is None:
             # Two threads that come first at once get a client each.  A lock would block other greenlets.
@@ -127,6 +128,7 @@ class Hosted:
         return memory
 
     def _make_worker(self) -> Worker | Guest:
+        require_posix("the server of hosted()")
         if self._worker is not None:
             raise RuntimeError("this hosted() is in use already: share its client, or call hosted() again")
         try:
@@ -162,6 +164,13 @@ class _Started(NamedTuple):
 
 _started: list[_Started] = []
 """What `start()` has begun in this process.  Streamlit runs its script again at each click."""
+
+
+def _working_directory() -> str:
+    try:
+        return os.getcwd()
+    except OSError:  # It was removed.
+        return ""
 
 
 def _run(pauses: Iterator[float]) -> None:

@@ -6,17 +6,14 @@ can be passed to a new process, and it can be tested without being taken.
 
 from __future__ import annotations
 
-import fcntl
 import os
-import struct
 from contextlib import suppress
 from enum import IntEnum
 from pathlib import Path
 from typing import Final
 
 from quorate.hosting.manager import process_name
-
-_FLOCK: Final = struct.Struct("hhqqi4x")
+from transport.system.disk import is_byte_locked, is_byte_shared, lock_byte, reopen, unlock_byte
 
 SETTINGS: Final = "settings"
 """The note with the settings of the running server."""
@@ -51,37 +48,25 @@ class Locks:
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
 
-    def reopen(self) -> Locks:
-        """Another opening of the same file, even if that has been removed."""
-        return Locks(os.open(f"/proc/self/fd/{self.descriptor}", os.O_RDWR))
-
     def close(self) -> None:
         """Free the locks, unless another process has this opening too."""
         os.close(self.descriptor)
 
     def take(self, flag: Flag, *, shared: bool = False) -> bool:
         """Take a lock without waiting; returns whether that worked."""
-        try:
-            self._control(fcntl.F_OFD_SETLK, fcntl.F_RDLCK if shared else fcntl.F_WRLCK, flag)
-        except BlockingIOError:
-            return False
-        return True
+        return lock_byte(self.descriptor, flag, shared=shared)
 
     def free(self, flag: Flag) -> None:
         """Free a lock, if this opening has it."""
-        self._control(fcntl.F_OFD_SETLK, fcntl.F_UNLCK, flag)
+        unlock_byte(self.descriptor, flag)
 
     def is_taken(self, flag: Flag) -> bool:
         """Whether another opening has the lock."""
-        return self._control(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, flag) != fcntl.F_UNLCK
+        return is_byte_locked(self.descriptor, flag)
 
     def has_workers(self) -> bool:
         """Whether any worker needs the server."""
-        return self._control(fcntl.F_OFD_GETLK, fcntl.F_WRLCK, Flag.WORKERS) == fcntl.F_RDLCK
-
-    def _control(self, command: int, kind: int, flag: Flag) -> int:
-        answer = fcntl.fcntl(self.descriptor, command, _FLOCK.pack(kind, os.SEEK_SET, flag, 1, 0))
-        return int(_FLOCK.unpack(answer)[0])
+        return is_byte_shared(self.descriptor, Flag.WORKERS)
 
 
 class Folder:
@@ -93,6 +78,10 @@ class Folder:
     def open_locks(self, *, creates: bool = True) -> Locks:
         """Open the lock file.  Raises OSError."""
         return Locks(os.open(self.path / "locks", os.O_RDWR | (os.O_CREAT if creates else 0), 0o600))
+
+    def reopen_locks(self, locks: Locks) -> Locks:
+        """Another opening of the same lock file, on Linux even if that has been removed.  Raises OSError."""
+        return Locks(reopen(locks.descriptor, self.path / "locks"))
 
     def read(self, note: str) -> str:
         """The text of a note; "" if there is none."""

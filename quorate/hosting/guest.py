@@ -10,9 +10,8 @@ import json
 import os
 import time
 from collections.abc import Iterator
-from contextlib import closing, suppress
+from contextlib import closing
 from os import PathLike
-from pathlib import Path
 from typing import Final
 
 from attrs import evolve, fields
@@ -24,6 +23,7 @@ from quorate.settings.server_options import DEFAULTS, read_settings
 from storage.disk.data_dir import make_folder
 from transport.address import format_address, parse_address
 from transport.errors import QuorateError
+from transport.system.processes import container_variable
 from transport.telemetry.logs import logger
 
 VARIABLE: Final = "QUORATE_RUN"
@@ -98,11 +98,7 @@ def _note_beside(own: NodeConfig | str | PathLike[str] | None) -> str:
         return folder.read(RUN)
     if VARIABLE not in os.environ and not data_dir.is_absolute():
         # The container's `run` may have its directory from an option, or from another working directory.
-        with suppress(OSError):
-            for entry in Path("/proc/1/environ").read_bytes().split(b"\0"):
-                name, _, value = os.fsdecode(entry).partition("=")
-                if name == VARIABLE:
-                    return value
+        return container_variable(VARIABLE)
     return ""
 
 

@@ -13,16 +13,11 @@ import os
 import signal
 import sys
 from contextlib import suppress
-from pathlib import Path
-from socket import SO_ACCEPTCONN, SOL_SOCKET
 from typing import Final
 
+from transport.system.processes import facts_of, is_forked, own_listeners, sockets_of
 from transport.util.forks import is_uwsgi_master
-from transport.util.greenlets import original
 
-_STATE, _FLAGS, _START_TIME = 0, 6, 19
-"""Fields of /proc/PID/stat, counted from the one after the command."""
-_PF_FORKNOEXEC: Final = 0x40
 _RELOADERS: Final = ("RUN_MAIN", "WERKZEUG_RUN_MAIN")
 """The development servers of Django and Flask set these variables for their worker."""
 
@@ -33,13 +28,12 @@ class Manager:
     def __init__(self, pid: int) -> None:
         self.name = process_name(pid)
         self._pid = pid
-        own = _sockets(os.getpid())
-        self._listeners = {name for name in own.keys() & _sockets(pid).keys() if _listens(own[name])}
+        self._listeners = own_listeners() & sockets_of(pid)
 
     def is_stopping(self) -> bool:
         """Whether it is known to end its workers for good."""
         # gunicorn's master closes its listening sockets before it stops the workers.
-        if self._listeners - _sockets(self._pid).keys():
+        if self._listeners - sockets_of(self._pid):
             return True
         if multiprocessing.parent_process() is None:
             return False  # gunicorn's UvicornWorker has uvicorn's settings too, and is signalled at a reload.
@@ -58,7 +52,7 @@ def find_manager() -> Manager | None:
     is_spawned = multiprocessing.parent_process() is not None or any(map(os.environ.get, _RELOADERS))
     with suppress(OSError):
         # A daemon is forked too, but has left the session of its parent.
-        if is_spawned or (int(_stat("self")[_FLAGS]) & _PF_FORKNOEXEC and os.getsid(parent) == os.getsid(0)):
+        if is_spawned or (is_forked() and os.getsid(parent) == os.getsid(0)):
             return Manager(parent)
     return None
 
@@ -66,30 +60,7 @@ def find_manager() -> Manager | None:
 def process_name(pid: int | str) -> str | None:
     """A process's id with its start time, since ids are used again; None if it has ended."""
     try:
-        fields = _stat(pid)
-    except OSError:
+        facts = facts_of(int(pid))
+    except (OSError, ValueError):
         return None
-    return None if fields[_STATE] == "Z" else f"{pid}-{fields[_START_TIME]}"
-
-
-def _stat(pid: int | str) -> list[str]:
-    return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].decode().split()
-
-
-def _sockets(pid: int) -> dict[str, int]:
-    """The descriptors of a process's sockets, by the kernel's name.  Those of another user cannot be seen."""
-    found = {}
-    with suppress(OSError):
-        for entry in Path(f"/proc/{pid}/fd").iterdir():
-            with suppress(OSError):
-                if (name := os.readlink(entry)).startswith("socket:"):
-                    found[name] = int(entry.name)
-    return found
-
-
-def _listens(descriptor: int) -> bool:
-    found = original("socket", "socket")(fileno=descriptor)
-    try:
-        return bool(found.getsockopt(SOL_SOCKET, SO_ACCEPTCONN))
-    finally:
-        found.detach()
+    return None if facts is None or facts.is_zombie else f"{pid}-{facts.started}"

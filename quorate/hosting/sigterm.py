@@ -8,16 +8,13 @@ server first, and then lets the signal end the program as it would have.
 from __future__ import annotations
 
 import os
-import re
 import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
-from typing import Final
 
-_HOST_NAMESPACE: Final = "pid:[4026531836]"
-"""The kernel gives its first PID namespace this fixed number."""
+from transport.system import IS_WINDOWS
+from transport.system.processes import is_unhandled_in_container
 
 _actions: list[Callable[[], None]] = []
 
@@ -47,13 +44,7 @@ def _would_kill_server() -> bool:
         return False
     if signal.getsignal(signal.SIGTERM) is _on_sigterm:
         return True
-    try:
-        # The kernel knows of handlers in C too.
-        masks = re.findall(r"^Sig(?:Ign|Cgt):\s*(\w+)", Path("/proc/self/status").read_text("latin-1"), re.MULTILINE)
-        is_in_container = os.readlink("/proc/self/ns/pid") != _HOST_NAMESPACE
-    except OSError:
-        return False
-    return is_in_container and not any(int(mask, 16) >> (signal.SIGTERM - 1) & 1 for mask in masks)
+    return is_unhandled_in_container(signal.SIGTERM)
 
 
 def _on_sigterm(number: int, _frame: object) -> None:
@@ -80,4 +71,5 @@ def _in_child() -> None:
     _restore()
 
 
-os.register_at_fork(after_in_child=_in_child)
+if not IS_WINDOWS:
+    os.register_at_fork(after_in_child=_in_child)

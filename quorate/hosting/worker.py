@@ -26,6 +26,8 @@ from storage.disk.data_dir import make_folder
 from storage.errors import DataDirError
 from transport.errors import QuorateError
 from transport.frozen_texts import HOSTED_SERVER_LEFT
+from transport.system import IS_WINDOWS
+from transport.system.processes import DESCRIPTORS, IS_FORK_SAFE
 from transport.telemetry.logs import logger
 from transport.util.forks import in_uwsgi_workers, is_uwsgi_master, notice_fork, tell_forks
 from transport.util.greenlets import original
@@ -49,8 +51,12 @@ _LAUNCHER: Final = """\
 import os, sys
 os.setsid()
 if os.fork(): os._exit(0)
-os.closerange(4, max(map(int, os.listdir("/proc/self/fd"))) + 1)
+"""
+_ANEW: Final = 'os.execv(sys.executable, [sys.executable, "-c", sys.argv[1]])'
+_SERVER: Final = f"""\
+import os, sys
 sys.path[:] = os.environ.pop("_QUORATE_PATH").split(os.pathsep)
+os.closerange(4, max(map(int, os.listdir("{DESCRIPTORS}"))) + 1)
 from quorate.hosting.server import main
 main(3, os.environ.pop("_QUORATE_SETTINGS"))
 """
@@ -59,7 +65,8 @@ _log = logger("quorate.hosted")
 
 # A child that is forked while its parent starts the server would keep the lock ALIVE after the server's death.
 _mutex = original("_thread", "RLock")()
-os.register_at_fork(before=_mutex.acquire, after_in_parent=_mutex.release, after_in_child=_mutex.release)
+if not IS_WINDOWS:  # Django's tests import this module there too.
+    os.register_at_fork(before=_mutex.acquire, after_in_parent=_mutex.release, after_in_child=_mutex.release)
 
 
 class Worker:
@@ -81,7 +88,7 @@ class Worker:
             self._folder = Folder(self.config.data_dir)
             make_folder(self._folder.path)
             self._hold = self._folder.open_locks()
-            self._locks = self._hold.reopen()
+            self._locks = self._folder.reopen_locks(self._hold)
         except OSError as error:
             reason = f"cannot use data directory {config.data_dir}: {error.strerror}; choose another with --data-dir"
             raise QuorateError(advise(DataDirError(reason), config)) from None
@@ -167,7 +174,7 @@ class Worker:
     def _start_server(self) -> None:
         """Start the server, unless it runs or another worker starts it."""
         try:
-            with _mutex, closing(self._locks.reopen()) as locks:
+            with _mutex, closing(self._folder.reopen_locks(self._locks)) as locks:
                 if locks.take(Flag.ALIVE):
                     self._folder.remove(ERROR)
                     self._folder.write(SETTINGS, self._settings)
@@ -226,7 +233,7 @@ def _spawn(locks: Locks, settings: str) -> None:
         python = f"{sys.exec_prefix}/bin/python3"
     launcher = original("os", "posix_spawn")(
         python,
-        [python, "-c", _LAUNCHER],
+        [python, "-c", *([_LAUNCHER + _SERVER] if IS_FORK_SAFE else [_LAUNCHER + _ANEW, _SERVER])],
         {**os.environ, "_QUORATE_PATH": os.pathsep.join(map(str, sys.path)), "_QUORATE_SETTINGS": settings},
         file_actions=[
             (os.POSIX_SPAWN_DUP2, locks.descriptor, 3),

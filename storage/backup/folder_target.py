@@ -8,7 +8,6 @@ The folder is never made, and a missing one never counts as empty: it may be on 
 
 from __future__ import annotations
 
-import fcntl
 import os
 import secrets
 import time
@@ -20,6 +19,7 @@ from typing import BinaryIO, Final
 
 from storage.backup.target import SMALL_BYTES_MAX, Call, Entry, LostRaceError, Stored, Target
 from storage.disk.sqlite_file import sync
+from transport.system.disk import full_sync, lock_file, unlock_file
 
 _LOCK: Final = ".quorate-target.lock"
 _DRAFT: Final = ".quorate-target.{}.part"
@@ -110,10 +110,10 @@ class FolderTarget(Target):
                 for piece in pieces:
                     file.write(piece)
                     if file.tell() >= synced + _SYNC_BYTES:
-                        os.fsync(file.fileno())
+                        full_sync(file.fileno())
                         synced = file.tell()
                 file.flush()
-                os.fsync(file.fileno())
+                full_sync(file.fileno())
             yield draft
         finally:
             with suppress(OSError):
@@ -124,7 +124,7 @@ class FolderTarget(Target):
         with open(self._folder / _LOCK, "ab", opener=_private) as lock:
             while True:
                 try:
-                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    lock_file(lock.fileno())
                     break
                 except BlockingIOError:
                     call.check()
@@ -134,7 +134,7 @@ class FolderTarget(Target):
             try:
                 yield
             finally:
-                fcntl.flock(lock, fcntl.LOCK_UN)  # closing is not enough if the process has forked meanwhile
+                unlock_file(lock.fileno())  # closing is not enough if the process has forked meanwhile
 
 
 def _private(path: str, flags: int) -> int:

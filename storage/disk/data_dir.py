@@ -11,7 +11,6 @@ raft.db is made first and serf.db last, each under its name only when it is whol
 
 from __future__ import annotations
 
-import fcntl
 import os
 import secrets
 from collections.abc import Callable, Iterator
@@ -32,6 +31,8 @@ from storage.disk.serf_db import FILE_NAME as SERF_DB
 from storage.disk.serf_db import SerfDb, SerfState
 from storage.disk.sqlite_file import can_give_back, rewrite, sync
 from storage.errors import CorruptFile, DataDirError, InUseError, OtherAppError, StorageError
+from transport.system.disk import lock_file, unlock_file
+from transport.system.processes import is_another_users, lock_holders
 from transport.telemetry.logs import logger
 from transport.util.forks import cover, tell_forks
 
@@ -76,7 +77,7 @@ class DirLock:
         """Unlock the directory, even if forked children have copies of the descriptor."""
         descriptor, self._descriptor = self._descriptor, -1
         if not self._is_parents:
-            fcntl.flock(descriptor, fcntl.LOCK_UN)
+            unlock_file(descriptor)
         os.close(descriptor)
 
     def forked(self) -> None:
@@ -100,7 +101,7 @@ def _lock(folder: Path) -> int:
 
 def _has_locked(descriptor: int) -> bool:
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        lock_file(descriptor)
     except BlockingIOError:
         return False
     return True
@@ -109,43 +110,13 @@ def _has_locked(descriptor: int) -> bool:
 def _holder_and_advice(lock: int) -> str:
     """Who has the lock, and what to do."""
     taker = os.pread(lock, 20, 0).decode(errors="replace").strip()  # it may have ended since
-    holders = _holders(os.fstat(lock))
+    holders = {str(pid): name for pid, name in lock_holders(os.fstat(lock)).items()}
     if holders and taker not in holders:
         named = ", ".join(f"pid {pid}, {name}" for pid, name in holders.items())
         return f"what an earlier server has left running ({named}): end that first"
-    if holders or _is_another_users(taker):
+    if holders or (taker.isdecimal() and is_another_users(int(taker))):
         return f"another server (pid {taker}): stop it first"
     return "a server that cannot be seen from here (in another container, on another machine?): stop it first"
-
-
-def _holders(wanted: os.stat_result) -> dict[str, str]:
-    """The processes that have the lock, with their names, as far as this user may see them."""
-    found = {}
-    for process in Path("/proc").glob("[0-9]*"):
-        try:
-            if any(_is_lock(process, entry, wanted) for entry in (process / "fd").iterdir()):
-                found[process.name] = (process / "comm").read_text().strip()
-        except OSError:
-            continue  # it has ended, or is another user's
-    return found
-
-
-def _is_lock(process: Path, entry: Path, wanted: os.stat_result) -> bool:
-    try:
-        return os.path.samestat(entry.stat(), wanted) and "FLOCK" in (process / "fdinfo" / entry.name).read_text()
-    except OSError:
-        return False  # closed meanwhile
-
-
-def _is_another_users(pid: str) -> bool:
-    """Whether there is such a process, and this user may not see its open files."""
-    try:
-        os.listdir(f"/proc/{pid if pid.isdigit() else 0}/fd")
-    except PermissionError:
-        return True
-    except OSError:
-        return False
-    return False
 
 
 # --- the directory ----------------------------------------------------------------------------------------------------

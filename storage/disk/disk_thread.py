@@ -10,6 +10,8 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
+from transport.system import IS_WINDOWS
+
 Call = Callable[[], object]
 Done = Callable[[BaseException | None], None]
 """Gets what a call has raised, or None."""
@@ -129,4 +131,5 @@ def _in_child() -> None:
     _running.clear()
 
 
-os.register_at_fork(before=_before_fork, after_in_child=_in_child)
+if not IS_WINDOWS:
+    os.register_at_fork(before=_before_fork, after_in_child=_in_child)

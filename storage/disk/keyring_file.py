@@ -19,6 +19,7 @@ from storage.disk.sqlite_file import sync
 from storage.errors import StorageError, WriteError
 from transport.errors import KeyFileError
 from transport.keys import Ring, decode_ring
+from transport.system.disk import full_sync
 from transport.wire import message
 
 FILE_NAME: Final = "keyring"
@@ -66,7 +67,7 @@ def write_keyring(folder: Path, ring: bytes) -> None:
         with os.fdopen(descriptor, "wb") as file:
             file.write(ring)
             file.flush()
-            os.fsync(descriptor)
+            full_sync(descriptor)
         draft.replace(path)
     except OSError as error:
         with suppress(OSError):

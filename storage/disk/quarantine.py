@@ -4,7 +4,6 @@ The file `quarantine` says why the store is not served. It is there until a lead
 it holds over restarts. Before that, the databases are copied into a folder `evidence-TIME`.
 """
 
-import os
 import shutil
 import time
 from datetime import UTC, datetime
@@ -13,6 +12,7 @@ from typing import Final
 
 from storage.disk.sqlite_file import sync
 from storage.errors import WriteError
+from transport.system.disk import full_sync
 from transport.telemetry.logs import logger
 
 QUARANTINE_FILE: Final = "quarantine"
@@ -95,7 +95,7 @@ def _copy(files: list[Path], folder: Path) -> None:
                         raise TimeoutError(f"the copy takes more than {COPY_MAX_S:g} s")
                     copy.write(block)
                     copy.flush()
-                    os.fsync(copy.fileno())
+                    full_sync(copy.fileno())
         sync(draft)
         draft.rename(folder)
         sync(folder.parent)

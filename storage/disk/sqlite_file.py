@@ -31,9 +31,10 @@ from zlib import crc32
 
 import msgspec
 
-from storage.disk.wal import FilePair, check_wal
+from storage.disk.wal import FilePair, check_wal, write_generation
 from storage.errors import CorruptFile, FileGone, FullAtSync, StorageError, SyncError, WriteError
 from transport.frozen_texts import SQLITE_BAD_HEADER
+from transport.system.disk import full_sync, needs_full_sync
 from transport.telemetry.logs import logger
 from transport.util.forks import cover_files, keep_for_ever, tell_forks
 
@@ -75,6 +76,7 @@ _ROOM_BYTES = 4 << 20
 """The size of the probe for free disk space: more than most transactions need."""
 _COMPANIONS = ("-wal", "-journal", "-generation")
 _FIRST_GENERATION_MAX = 1 << 30
+_TABLES = "SELECT sql FROM sqlite_master ORDER BY rowid"
 
 _log = logger("quorate.storage")
 
@@ -96,6 +98,8 @@ class SqliteFile:
         self.fold_error = ""
         """Why the last checkpoint has failed. Transactions are refused until `fold_log` succeeds."""
         self._has_written = self._is_left_open = False
+        self._syncs_again = needs_full_sync()
+        """Apple's SQLite takes `fullfsync` for a barrier, which keeps writes in order but does not wait for them."""
         self._generation: int | None = None
         """The generation that the current transaction writes, if it is the first in its WAL."""
         try:
@@ -128,21 +132,20 @@ class SqliteFile:
         with errors_of(path):
             connection = sqlite3.connect(draft, isolation_level=None)
             try:
-                connection.execute("PRAGMA synchronous = FULL")
+                _sync_fully(connection)
                 # For `FreeSpace`. It writes 4 % more for a lone put.
                 connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
                 connection.execute("BEGIN")
                 connection.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
                 connection.execute(f"PRAGMA user_version = {FORMAT}")
-                # Random, so that two files hardly ever have the same generation (wal.py).
-                generation = secrets.randbelow(_FIRST_GENERATION_MAX)
                 for statement in schema:
                     connection.execute(statement)
                 fill(connection)
-                connection.execute(f"PRAGMA schema_version = {generation}")
                 connection.execute("COMMIT")
             finally:
                 connection.close()
+        # Random, so that two files hardly ever have the same generation (wal.py).
+        write_generation(draft, secrets.randbelow(_FIRST_GENERATION_MAX))
         put_in_place(draft, path)
 
     def transaction(self) -> Self:
@@ -168,10 +171,27 @@ class SqliteFile:
         try:
             self.connection.execute("BEGIN IMMEDIATE")
             if self._generation is not None:
-                self.connection.execute(f"PRAGMA schema_version = {self._generation}")
+                self._begin_generation(self._generation)
         except BaseException as error:
             self._roll_back(error)
             raise
+
+    def _begin_generation(self, generation: int) -> None:
+        """Within a transaction: count the schema_version up by one, to this number."""
+        run = self.connection.execute
+        run(f"PRAGMA schema_version = {generation}")
+        if run("PRAGMA schema_version").fetchone() == (generation,):
+            return
+        # Apple's SQLite is in defensive mode, which ignores that.  Any change of the schema counts up too.
+        tables = run(_TABLES).fetchall()
+        (table,) = run("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()[0]
+        column = run(f"PRAGMA table_info({table})").fetchall()[0][1]
+        run(f"ALTER TABLE {table} RENAME COLUMN {column} TO {column}")
+        if run("PRAGMA schema_version").fetchone() != (generation,) or run(_TABLES).fetchall() != tables:
+            raise StorageError(
+                f"cannot write {self.path}: SQLite {sqlite3.sqlite_version} does not let its schema_version be set; "
+                "use a Python with another build of SQLite"
+            )
 
     def __exit__(self, _kind: type[BaseException] | None, error: BaseException | None, _trace: object) -> None:
         if error is not None:
@@ -186,6 +206,8 @@ class SqliteFile:
         except BaseException as failure:
             self._roll_back(failure)
             raise
+        if self._syncs_again:
+            self._pair.sync_log()
         if self._generation is not None:
             self._pair.began(self._generation)
             if not self._has_written:
@@ -264,7 +286,7 @@ class SqliteFile:
         if run("PRAGMA journal_mode = WAL").fetchone() != ("wal",):
             raise StorageError(f"{self.path} cannot be opened for writing: check its owner and permissions")
         # In WAL mode a commit is one write and one fdatasync of the log, and is on the disk when it returns.
-        run("PRAGMA synchronous = FULL")
+        _sync_fully(self.connection)
         run("PRAGMA wal_autocheckpoint = 0")
         run(f"PRAGMA journal_size_limit = {_WAL_BYTES_KEPT}")
 
@@ -277,7 +299,7 @@ class SqliteFile:
             raise StorageError(
                 f"{self.path} has format {version}, and this release knows format {known}: use the release it is of"
             )
-        tables = run("SELECT sql FROM sqlite_master ORDER BY rowid").fetchall()
+        tables = run(_TABLES).fetchall()
         if tables != [(statement,) for statement in schema]:
             raise CorruptFile(self.path, "its tables are not those it was made with")
         (verdict,) = run("PRAGMA quick_check(1)").fetchone()
@@ -365,6 +387,12 @@ def explained(path: Path, error: sqlite3.Error) -> StorageError:
     return StorageError(f"cannot use {path}: {error}; check its owner and permissions")
 
 
+def _sync_fully(connection: sqlite3.Connection) -> None:
+    """Have commits and checkpoints wait for the disk.  Only macOS needs the last two."""
+    for pragma in ("synchronous = FULL", "fullfsync = ON", "checkpoint_fullfsync = ON"):
+        connection.execute(f"PRAGMA {pragma}")
+
+
 def _is_full(path: Path, reason: str) -> str:
     return f"cannot write {path}: the disk is full ({reason}); free some space"
 
@@ -380,7 +408,7 @@ def why_no_room(folder: Path) -> str:
             # Random, as a disk that compresses takes zeros without end.
             for _ in range(_ROOM_BYTES >> 16):
                 file.write(os.urandom(1 << 16))
-            os.fsync(file.fileno())
+            full_sync(file.fileno())
     except OSError as error:
         return os.strerror(error.errno) if error.errno in (ENOSPC, EDQUOT) else ""
     return ""
@@ -408,6 +436,8 @@ def put_in_place(draft: Path, path: Path) -> None:
 def _rename_draft(draft: Path, path: Path) -> None:
     with errors_of(path), closing(sqlite3.connect(draft, isolation_level=None)) as connection:
         connection.execute("PRAGMA journal_mode = WAL")
+    for empty in ("-wal", "-shm"):  # Apple's SQLite keeps them.
+        draft.with_name(draft.name + empty).unlink(missing_ok=True)
     draft.chmod(0o600)
     sync(draft)
     draft.replace(path)
@@ -420,7 +450,7 @@ def sync(path: Path) -> None:
     """
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        full_sync(descriptor)
     except OSError as error:
         if error.errno not in (EINVAL, ENOTSUP, ENOSYS, EBADF) or not path.is_dir():
             raise
@@ -511,6 +541,7 @@ def rewrite(path: Path) -> None:
     try:
         with errors_of(path), closing(sqlite3.connect(path, isolation_level=None)) as connection:
             connection.execute("PRAGMA locking_mode = EXCLUSIVE")
+            _sync_fully(connection)
             pages, free, page_bytes = (
                 connection.execute(f"PRAGMA {name}").fetchone()[0]
                 for name in ("page_count", "freelist_count", "page_size")

@@ -25,6 +25,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from storage.errors import CorruptFile, FileGone, StorageError, SyncError
+from transport.system.disk import full_sync
 from transport.telemetry.logs import logger
 
 _log = logger("quorate.storage")
@@ -58,6 +59,13 @@ def generation_of(first_page: bytes) -> int | None:
     if not first_page.startswith(_DATABASE_MAGIC):
         return None
     return int.from_bytes(first_page[_GENERATION_AT : _GENERATION_AT + 4], "big")
+
+
+def write_generation(database: Path, generation: int) -> None:
+    """Set the generation of a closed file that has no log. Raises OSError."""
+    with database.open("r+b") as file:
+        file.seek(_GENERATION_AT)
+        file.write(generation.to_bytes(4, "big"))
 
 
 def check_wal(database: Path) -> None:
@@ -296,6 +304,15 @@ class FilePair:
             os.pwrite(self._note, b"%010d\n" % generation, 0)
         except OSError as error:
             self._note_failed("written", error)
+
+    def sync_log(self) -> None:
+        """Put the log on the disk. Raises SyncError."""
+        try:
+            full_sync(self._log)
+        except OSError as error:
+            raise SyncError(
+                f"cannot use {self._path} safely: its log cannot be synced ({error.strerror}); check the disk"
+            ) from error
 
     def has_long_log(self) -> bool:
         """After a commit: whether the log has `LONG_LOG_FRAMES`. Frames of earlier generations have other salts."""

@@ -9,10 +9,7 @@ It has a thread, as the loop may be blocked. While the listener keeps up, that t
 from __future__ import annotations
 
 import asyncio
-import ctypes
-import os
 import socket as net
-import struct
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -24,8 +21,11 @@ from attrs import define
 from transport.address import Address
 from transport.limits import LinkLimits
 from transport.links.unread import Connection, borrowed, inode_of
+from transport.system.descriptors import open_descriptors
+from transport.system.filters import DISCARD_ALL, DISCARD_RESETS, HAS_FILTERS, Filter, set_filter
 from transport.system.memory import resident_bytes
 from transport.system.tcp import bytes_read
+from transport.telemetry.logs import logger
 from transport.util.forks import MARK_PROBES
 from transport.util.greenlets import original
 
@@ -35,28 +35,7 @@ _BEHIND_AFTER_CHECKS: Final = 2
 _PAUSE_FACTOR: Final = 10
 """Measuring thousands of connections takes milliseconds, so the pause after it is this many times as long."""
 
-_SO_ATTACH_FILTER: Final = 26
-_SO_DETACH_FILTER: Final = 27
-_INSTRUCTION: Final = struct.Struct("HBBI")
-_LOAD_BYTE, _JUMP_IF_SET, _KEEP_BYTES = 0x30, 0x45, 0x06
-_TCP_FLAGS_AT, _TCP_RESET = 13, 0x04
-
-
-class _Filter:
-    """A program of classic BPF.  It sees a packet from its TCP header on, and says how many bytes to keep."""
-
-    def __init__(self, *instructions: tuple[int, int, int, int]) -> None:
-        self._code = ctypes.create_string_buffer(b"".join(_INSTRUCTION.pack(*one) for one in instructions))
-        self.option = struct.pack("HP", len(instructions), ctypes.addressof(self._code))
-
-
-_DISCARD_ALL: Final = _Filter((_KEEP_BYTES, 0, 0, 0))
-_DISCARD_RESETS: Final = _Filter(
-    (_LOAD_BYTE, 0, 0, _TCP_FLAGS_AT),
-    (_JUMP_IF_SET, 0, 1, _TCP_RESET),
-    (_KEEP_BYTES, 0, 0, 0),
-    (_KEEP_BYTES, 0, 0, 0xFFFFFFFF),
-)
+_log = logger("quorate.links")
 
 
 def ignore_resets(connection: Connection) -> None:
@@ -64,7 +43,7 @@ def ignore_resets(connection: Connection) -> None:
 
     ZeroMQ stops reading it while those leave, as it would at a full queue. So a reset could abort the process.
     """
-    _set_option(connection.fd, connection.inode, _SO_ATTACH_FILTER, _DISCARD_RESETS.option)
+    _filter(connection.fd, connection.inode, DISCARD_RESETS)
 
 
 @define
@@ -86,7 +65,7 @@ class Brake:
         self._addresses: frozenset[Address] = frozenset()
         self._limits = limits
         self._connections = connections
-        self._has_read = self._has_caught_up = False
+        self._has_read = self._has_caught_up = self._has_warned = False
         self._checks_behind = 0
         self._least_resident = 0
         self._pause_s = _CHECK_S
@@ -150,6 +129,11 @@ class Brake:
         began = time.thread_time()
         # Frames outlive their connection, and a tiny one takes many times its size: only the process's size shows all.
         is_full = grown_bytes > self._limits.all_unread_request_bytes_max
+        if not HAS_FILTERS:
+            if is_full and not self._has_warned:
+                self._has_warned = True
+                _log.warning("callers send faster than this server reads, and only Linux can hold them back")
+            return
         for fd in self._descriptors():
             if self._has_caught_up:
                 return
@@ -160,7 +144,7 @@ class Brake:
     def _descriptors(self) -> list[int]:
         """All of the process: ZeroMQ goes on accepting while the loop stands still."""
         try:
-            return [int(name) for name in os.listdir("/proc/self/fd")]
+            return open_descriptors()
         except OSError:
             return list(self._connections)
 
@@ -199,22 +183,22 @@ class Brake:
         with self._lock:
             if inode not in self._held and self._belongs_here(fd):
                 self._held[inode] = fd
-                _set_option(fd, inode, _SO_ATTACH_FILTER, _DISCARD_ALL.option)
+                _filter(fd, inode, DISCARD_ALL)
 
     def _release(self, inode: int) -> None:
         with self._lock:
             if inode in self._held:
-                _set_option(self._held.pop(inode), inode, _SO_DETACH_FILTER, bytes(4))
+                _filter(self._held.pop(inode), inode, None)
 
     def _release_all(self) -> None:
         with self._lock:
             while self._held:
                 inode, fd = self._held.popitem()
-                _set_option(fd, inode, _SO_DETACH_FILTER, bytes(4))
+                _filter(fd, inode, None)
 
 
-def _set_option(fd: int, inode: int, option: int, value: bytes) -> None:
-    """Set an option of a socket, unless it has ended."""
+def _filter(fd: int, inode: int, program: Filter | None) -> None:
+    """Set or remove the filter of a socket, unless it has ended."""
     if inode_of(fd) == inode:
         with suppress(OSError), borrowed(fd) as same:
-            same.setsockopt(net.SOL_SOCKET, option, value)
+            set_filter(same, program)

@@ -21,6 +21,7 @@ from attrs import define, field
 
 from transport.limits import LinkLimits
 from transport.liveness import Stall
+from transport.system.descriptors import socket_of
 from transport.system.memory import resident_bytes
 from transport.system.tcp import bytes_moved, bytes_read
 from transport.telemetry.logs import Rate, logger
@@ -89,8 +90,7 @@ def _end_of(fd: int, ask: Callable[[SocketType], Any]) -> tuple[str, int]:
 @contextmanager
 def borrowed(fd: int) -> Iterator[SocketType]:
     """The socket behind a descriptor, which stays open and as it is.  Raises OSError if it is none."""
-    # It may be any socket of the program. gevent's class, or a default timeout without this flag, would unblock it.
-    found = SocketType(net.AF_INET, net.SOCK_STREAM | net.SOCK_NONBLOCK, 0, fd)
+    found = socket_of(fd)
     try:
         yield found
     finally:

@@ -37,6 +37,17 @@ def is_socket(descriptor: int) -> bool:
         return False
 
 
+def socket_of(descriptor: int) -> net.SocketType:
+    """An object for a socket, which goes on blocking if it does.  Detach it after use.  Raises OSError."""
+    # It may be any socket of the program. gevent's class, or a default timeout without this flag, would unblock it.
+    flag = getattr(net, "SOCK_NONBLOCK", 0)
+    must_block = not flag and net.getdefaulttimeout() is not None and os.get_blocking(descriptor)
+    found = net.SocketType(net.AF_INET, net.SOCK_STREAM | flag, 0, descriptor)
+    if must_block:
+        os.set_blocking(descriptor, True)
+    return found
+
+
 def descriptors_of(path: Path) -> list[int]:
     """The descriptors of a file, and of the files whose paths start with its path.  Only Linux finds deleted ones."""
     path = path.resolve()

@@ -18,6 +18,7 @@ from actors.gossip.member import Status
 from actors.raft.restoring import NOT_RESTORED
 from actors.reconciler.zones import TAG, UNTAGGED, vital_zones, zone_of
 from storage.levels import LEVEL, NEW_AT
+from transport.system.descriptors import open_descriptors
 from transport.system.memory import resident_bytes
 from transport.version import __version__
 
@@ -157,7 +158,7 @@ def _scalars(report: Mapping[str, Any]) -> Json:
 
 
 def _process() -> Json:
-    """This process and its machine; Linux alone has /proc."""
+    """This process and its machine."""
     return {
         "os": platform.system().lower(),
         "arch": platform.machine(),
@@ -167,7 +168,7 @@ def _process() -> Json:
         "cpu_s": round(time.process_time(), 3),
         "memory_bytes": resident_bytes(),
         "threads": threading.active_count(),
-        "open_files": len(os.listdir("/proc/self/fd")),
+        "open_files": len(open_descriptors()),
     }
 
 

@@ -1,0 +1,407 @@
+"""Facts about processes, and the care of children, for servers and their commands.
+
+Linux's /proc gives facts that no library does, such as a start time that a step of the clock cannot change.  Elsewhere
+psutil answers.  The small processes of `run` and `lock` import this module without site-packages, and every import
+costs them memory, so it begins with few.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import signal
+import sys
+import time
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from functools import cache
+from math import inf
+from typing import Any, Final, NamedTuple
+
+from transport.system import IS_LINUX
+
+LEAN_PYTHON: Final = ("-S", "-P") if IS_LINUX else ("-P",)
+"""The options of an interpreter that needs only this module.  psutil is in site-packages."""
+ISOLATED_PYTHON: Final = ("-I", "-S") if IS_LINUX else ("-P",)
+"""The same, and on Linux it ignores the user's PYTHON… variables."""
+DESCRIPTORS: Final = "/proc/self/fd" if IS_LINUX else "/dev/fd"
+"""The folder that lists this process's descriptors."""
+IS_FORK_SAFE: Final = IS_LINUX
+"""Whether a forked child may use all libraries.  Those of macOS may abort it, unless it runs a program anew."""
+
+
+def _psutil() -> Any:
+    import psutil
+
+    return psutil
+
+
+def _read(path: str) -> bytes:
+    with open(path, "rb") as file:
+        return file.read()
+
+
+# --- one process ------------------------------------------------------------------------------------------------------
+
+_STATE, _PARENT, _FLAGS, _THREADS, _START_TIME = 0, 1, 6, 17, 19
+"""Fields of /proc/PID/stat, counted from the one after the command."""
+_PF_FORKNOEXEC: Final = 0x40
+_PROC_PIDTBSDINFO, _BSDINFO_BYTES, _PROC_FLAG_EXEC = 3, 136, 0x4000
+"""From <sys/proc_info.h> of macOS.  The flags are the first field."""
+_HOST_NAMESPACE: Final = "pid:[4026531836]"
+"""Linux gives its first PID namespace this fixed number."""
+
+
+class Facts(NamedTuple):
+    """A process.
+
+    started: its start time, which tells it from a later process with the same id.
+    has_threads: whether it has threads beside its first.  A zombie keeps its ports and files until those have ended.
+    """
+
+    started: str
+    is_zombie: bool
+    is_paused: bool
+    has_threads: bool
+
+
+def facts_of(pid: int) -> Facts | None:
+    """The process that has this id; None if there is none.  Raises PermissionError if this user may not see it."""
+    if IS_LINUX:
+        try:
+            fields = _stat(pid)
+        except (FileNotFoundError, ProcessLookupError):
+            return None
+        return Facts(fields[_START_TIME], fields[_STATE] in "ZX", fields[_STATE] in "Tt", int(fields[_THREADS]) > 1)
+    psutil = _psutil()
+    try:
+        process = psutil.Process(pid)
+        status = process.status()
+        return Facts(f"{process.create_time():.6f}", status == psutil.STATUS_ZOMBIE, status == "stopped", False)
+    except psutil.NoSuchProcess:
+        return None
+    except psutil.AccessDenied as error:
+        raise PermissionError(str(error)) from None
+
+
+def boot_id() -> str:
+    """What tells this boot from others; "" where start times are dates, and need none."""
+    return _read("/proc/sys/kernel/random/boot_id").decode().strip() if IS_LINUX else ""
+
+
+def _stat(pid: int | str) -> list[str]:
+    # The command is in parentheses, and may itself hold parentheses and blanks.
+    return _read(f"/proc/{pid}/stat").rpartition(b")")[2].decode().split()
+
+
+def is_forked() -> bool:
+    """Whether this process was forked, and has run no other program since.  Raises OSError."""
+    if IS_LINUX:
+        return bool(int(_stat("self")[_FLAGS]) & _PF_FORKNOEXEC)
+    info = (ctypes.c_uint32 * (_BSDINFO_BYTES // 4))()
+    ask = getattr(ctypes.CDLL(None), "proc_pidinfo", None)
+    if ask is None or ask(os.getpid(), _PROC_PIDTBSDINFO, ctypes.c_uint64(0), info, _BSDINFO_BYTES) <= 0:
+        raise OSError("the system does not say whether this process was forked")
+    return not info[0] & _PROC_FLAG_EXEC
+
+
+def is_unhandled_in_container(number: int) -> bool:
+    """Whether this process is in a container, and neither handles nor ignores a signal, not even in C."""
+    try:
+        lines = _read("/proc/self/status").splitlines()
+        is_in_container = os.readlink("/proc/self/ns/pid") != _HOST_NAMESPACE
+    except OSError:
+        return False
+    masks = [int(line.split()[1], 16) for line in lines if line.startswith((b"SigIgn:", b"SigCgt:"))]
+    return is_in_container and not any(mask >> (number - 1) & 1 for mask in masks)
+
+
+def container_variable(name: str) -> str:
+    """A variable of process 1, which is a container's command; "" if it has none, or does not show it."""
+    with suppress(OSError):
+        for entry in _read("/proc/1/environ").split(b"\0"):
+            found, _, value = os.fsdecode(entry).partition("=")
+            if found == name:
+                return value
+    return ""
+
+
+def close_from(first: int) -> None:
+    """Close all descriptors from this one on.  Their limit can be a billion in a container."""
+    end = 1024
+    with suppress(OSError):
+        end = max(map(int, os.listdir(DESCRIPTORS))) + 1
+    os.closerange(first, end)
+
+
+# --- what processes have open -----------------------------------------------------------------------------------------
+
+_LISTENING: Final = "0A"
+"""The state of a socket in /proc/net/tcp."""
+
+
+class PortHolder(NamedTuple):
+    """A process that listens, with the paths of its open files.  Of another user's process only `uid` is known."""
+
+    uid: int
+    pid: int = 0
+    files: Collection[str] = ()
+
+
+def port_holder(port: int) -> PortHolder | None:
+    """The process that listens on a TCP port, or None.  macOS shows only this user's."""
+    if not IS_LINUX:
+        psutil = _psutil()
+        for process in psutil.process_iter():
+            with suppress(psutil.Error, OSError):
+                if any(one.status == "LISTEN" and one.laddr.port == port for one in process.net_connections("tcp")):
+                    return PortHolder(process.uids().effective, process.pid, {one.path for one in process.open_files()})
+        return None
+    for socket, uid in _listeners(port):
+        for pid in _pids():
+            if socket in (files := _open_files(pid)):
+                return PortHolder(uid, pid, files)
+        return PortHolder(uid)
+    return None
+
+
+def _listeners(port: int) -> Iterator[tuple[str, int]]:
+    """The kernel's name and the user of each socket that listens on this port."""
+    for table in ("tcp", "tcp6"):
+        with suppress(OSError):
+            for line in _read(f"/proc/net/{table}").decode().splitlines()[1:]:
+                _, local, _, state, _, _, _, uid, _, inode, *_ = line.split()
+                if state == _LISTENING and local.endswith(f":{port:04X}"):
+                    yield f"socket:[{inode}]", int(uid)
+
+
+def sockets_of(pid: int) -> set[str]:
+    """Names for a process's sockets, at least for those that listen.  Those of another user cannot be seen."""
+    if IS_LINUX:
+        return {name for name in _open_files(pid) if name.startswith("socket:")}
+    psutil = _psutil()
+    with suppress(psutil.Error, OSError):
+        found = psutil.Process(pid).net_connections("all")
+        # A Unix socket has no status, and a path for its address.
+        return {str(one.laddr) for one in found if one.status == "LISTEN" or (one.laddr and isinstance(one.laddr, str))}
+    return set()
+
+
+def own_listeners() -> set[str]:
+    """Those of `sockets_of` this process that listen."""
+    if not IS_LINUX:
+        return sockets_of(os.getpid())
+    import _socket  # gevent leaves this one alone.
+
+    found = set()
+    for name, descriptor in _open_files(os.getpid()).items():
+        if name.startswith("socket:"):
+            socket = _socket.socket(fileno=descriptor)
+            try:
+                if socket.getsockopt(_socket.SOL_SOCKET, _socket.SO_ACCEPTCONN):
+                    found.add(name)
+            finally:
+                socket.detach()
+    return found
+
+
+def lock_holders(wanted: os.stat_result) -> dict[int, str]:
+    """The processes that have a file's flock, with their names, as far as this user may see them.
+
+    macOS does not say which opening has a lock, so there they are the other processes that have the file open.
+    """
+    found = {}
+    if not IS_LINUX:
+        psutil = _psutil()
+        for process in psutil.process_iter():
+            with suppress(psutil.Error, OSError):
+                if process.pid != os.getpid() and any(_is_file(one.path, wanted) for one in process.open_files()):
+                    found[process.pid] = process.name()
+        return found
+    for pid in _pids():
+        with suppress(OSError):  # It has ended, or is another user's.
+            if any(_is_lock(pid, name, wanted) for name in os.listdir(f"/proc/{pid}/fd")):
+                found[pid] = os.fsdecode(_read(f"/proc/{pid}/comm")).strip()
+    return found
+
+
+def _is_lock(pid: int, descriptor: str, wanted: os.stat_result) -> bool:
+    with suppress(OSError):  # It was closed meanwhile.
+        is_file = _is_file(f"/proc/{pid}/fd/{descriptor}", wanted)
+        return is_file and b"FLOCK" in _read(f"/proc/{pid}/fdinfo/{descriptor}")
+    return False
+
+
+def _is_file(path: str, wanted: os.stat_result) -> bool:
+    with suppress(OSError):
+        return os.path.samestat(os.stat(path), wanted)
+    return False
+
+
+def is_another_users(pid: int) -> bool:
+    """Whether there is such a process, and this user may not see its open files."""
+    try:
+        if IS_LINUX:
+            os.listdir(f"/proc/{pid}/fd")
+        else:
+            os.kill(pid, 0)
+    except (OSError, OverflowError) as error:
+        return isinstance(error, PermissionError)
+    return False
+
+
+def _pids() -> list[int]:
+    with suppress(OSError):
+        return [int(name) for name in os.listdir("/proc") if name.isdigit()]
+    return []
+
+
+def _open_files(pid: int) -> dict[str, int]:
+    """The descriptors of a process by their paths, and those of sockets by the kernel's names."""
+    found = {}
+    with suppress(OSError):
+        for name in os.listdir(f"/proc/{pid}/fd"):
+            with suppress(OSError):
+                found[os.readlink(f"/proc/{pid}/fd/{name}")] = int(name)
+    return found
+
+
+# --- descendants ------------------------------------------------------------------------------------------------------
+
+_PR_SET_PDEATHSIG: Final = 1
+_PR_SET_CHILD_SUBREAPER: Final = 36
+
+
+class Descendants:
+    """All processes below this one, also those whose parents have ended.
+
+    On Linux this process becomes the parent of such an orphan, so none escapes.  macOS gives it to process 1, so there
+    a descendant is found only if it has been seen before: `look` is due every `look_s`.
+    """
+
+    look_s: Final = inf if IS_LINUX else 0.5
+
+    def __init__(self) -> None:
+        self.are_children = IS_LINUX and _control(_PR_SET_CHILD_SUBREAPER, 1)
+        """Whether this process has a child for as long as it has any descendant."""
+        self._seen: dict[int, Any] = {}
+
+    def look(self) -> None:
+        """Note the present descendants, where that is needed."""
+        if not IS_LINUX:
+            self.find()
+
+    def find(self, but: int = 0) -> list[int]:
+        """The descendants, without `but` and those below that."""
+        children = _children_by_proc() if IS_LINUX else self._children_by_psutil()
+        found = [os.getpid()]
+        for process in found:
+            found += (child for child in children.get(process, ()) if child != but)
+        return found[1:]
+
+    def _children_by_psutil(self) -> dict[int, list[int]]:
+        """The children of this process and of its descendants.  Orphans count as its own."""
+        try:
+            psutil = _psutil()
+        except ImportError as error:
+            _warn_once(f"cannot list processes ({error}), so those that a command leaves behind will go on")
+            return {}
+        every: dict[int, list[Any]] = {}
+        for pid in psutil.pids():
+            with suppress(psutil.Error):
+                process = psutil.Process(pid)
+                if process.status() != psutil.STATUS_ZOMBIE:
+                    every.setdefault(process.ppid(), []).append(process)
+        # Two of psutil's processes are equal if their ids and start times are.
+        known = (one for family in every.values() for one in family if self._seen.get(one.pid) == one)
+        found = {one.pid: one for one in (*every.get(os.getpid(), ()), *known)}
+        for pid in (pids := list(found)):
+            new = {one.pid: one for one in every.get(pid, ()) if one.pid not in found}
+            found |= new
+            pids += new
+        self._seen = found
+        children: dict[int, list[int]] = {}
+        for parent, family in every.items():
+            owner = parent if parent in found else os.getpid()
+            children.setdefault(owner, []).extend(one.pid for one in family if one.pid in found)
+        return children
+
+
+def _children_by_proc() -> dict[int, list[int]]:
+    children: dict[int, list[int]] = {}
+    with suppress(OSError):
+        # The /proc of another PID namespace has other numbers.
+        for pid in _pids() if os.readlink("/proc/self") == str(os.getpid()) else []:
+            with suppress(OSError, IndexError):
+                children.setdefault(int(_stat(pid)[_PARENT]), []).append(pid)
+    return children
+
+
+@cache
+def _warn_once(line: str) -> None:
+    print(f"warning: {line}", file=sys.stderr)
+
+
+def signal_at_parents_end(number: int) -> bool:
+    """Have the kernel send this process a signal when its parent ends; returns whether it will.  macOS cannot."""
+    return IS_LINUX and _control(_PR_SET_PDEATHSIG, number)
+
+
+def _control(option: int, value: int) -> bool:
+    if ctypes.CDLL(None, use_errno=True).prctl(option, value, 0, 0, 0) != 0:
+        _warn_once(f"prctl has failed ({os.strerror(ctypes.get_errno())}), so a command's processes may outlive it")
+        return False
+    return True
+
+
+# --- blocked signals --------------------------------------------------------------------------------------------------
+
+_SI_KERNEL: Final = 0x80
+_PENDING_POLL_S: Final = 0.02
+
+
+class Received(NamedTuple):
+    """A signal.  sender: the id of its process; 0 for the kernel, and if it is unknown."""
+
+    number: int
+    sender: int
+    is_from_terminal: bool
+
+
+def keep_blocked_signals(numbers: Collection[int]) -> None:
+    """Prepare for `next_signal`.  macOS discards a signal whose default is to do nothing, even if it is blocked."""
+    if not IS_LINUX:
+        for number in {signal.SIGCHLD, signal.SIGIO, signal.SIGWINCH, signal.SIGCONT}.intersection(numbers):
+            signal.signal(number, lambda *_: None)
+
+
+def next_signal(numbers: Collection[int], timeout_s: float = inf) -> Received | None:
+    """Wait for one of these blocked signals; None if the time is over.
+
+    Process 1 gets a blocked signal too, although it has no default actions.
+    """
+    if sys.platform == "linux":
+        got = signal.sigwaitinfo(numbers) if timeout_s == inf else signal.sigtimedwait(numbers, timeout_s)
+        return None if got is None else Received(got.si_signo, got.si_pid, got.si_code == _SI_KERNEL)
+    else:  # noqa: RET505 - for type checkers
+        until = time.monotonic() + timeout_s
+        while until < inf and signal.sigpending().isdisjoint(numbers):
+            if (left_s := until - time.monotonic()) <= 0:
+                return None
+            time.sleep(min(left_s, _PENDING_POLL_S))
+        number = signal.sigwait(numbers)
+        return Received(number, 0, _could_terminal_send(number))
+
+
+def _could_terminal_send(number: int) -> bool:
+    """macOS does not name the sender.  A terminal sends some signals to the job in front, and some to the others."""
+    try:
+        terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            is_in_front = os.tcgetpgrp(terminal) == os.getpgrp()
+        finally:
+            os.close(terminal)
+    except OSError:
+        return False
+    keys = (signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP)
+    return number in (keys if is_in_front else (signal.SIGTTIN, signal.SIGTTOU))

@@ -1,0 +1,57 @@
+"""The limit of open files, and a file in memory.  Windows can import this module, but not use it."""
+
+from __future__ import annotations
+
+import atexit
+import os
+from contextlib import suppress
+from math import inf
+from tempfile import mkstemp
+from typing import Final
+
+from transport.telemetry.logs import logger
+
+_OPEN_MAX: Final = 10_240
+"""macOS calls its hard limit unlimited, and may yet refuse more than this."""
+
+
+def open_file_limits() -> tuple[float, float]:
+    """The soft and the hard limit of open files, or infinity."""
+    import resource
+
+    soft, hard = (inf if one == resource.RLIM_INFINITY else one for one in resource.getrlimit(resource.RLIMIT_NOFILE))
+    return soft, hard
+
+
+def allow_open_files(wanted: int) -> None:
+    """Raise the soft limit to `wanted`, or as near as the system allows."""
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    except ValueError:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, min(wanted, _OPEN_MAX)), hard))
+
+
+def secret_file(content: bytes) -> str:
+    """The path of a file that lasts as long as this process, and is for its user alone.  On Linux it is on no disk."""
+    if create := getattr(os, "memfd_create", None):
+        descriptor = create("key")
+        os.fchmod(descriptor, 0o600)
+        os.write(descriptor, content)
+        return f"/proc/{os.getpid()}/fd/{descriptor}"
+    descriptor, path = mkstemp(prefix="quorate-key-")
+    atexit.register(_remove, path, os.getpid())
+    with open(descriptor, "wb") as file:
+        file.write(content)
+    logger("quorate.events").warning(
+        "this system has no files in memory, so handlers get their key in %s, which a killed server leaves behind", path
+    )
+    return path
+
+
+def _remove(path: str, owner: int) -> None:
+    if os.getpid() == owner:
+        with suppress(OSError):
+            os.unlink(path)

@@ -255,13 +255,14 @@ class EtcdStore:
     async def _delete(self, request: etcd.DeleteRangeRequest) -> etcd.DeleteRangeResponse:
         step: etcd.DeleteStep = await self._command(request)
         while step.next:
-            deleted = step.response.deleted
+            earlier = step.response
             try:
                 step = await self._command(replace(request, key=step.next))
             except EtcdError as error:
                 # Most errors promise that nothing was done.  This one leaves it open.
                 raise EtcdError(*_TIMED_OUT) from error
-            step.response.deleted += deleted
+            step.response.deleted += earlier.deleted
+            step.response.prev_kvs = earlier.prev_kvs + step.response.prev_kvs
         return step.response
 
     async def _txn(self, request: etcd.TxnRequest, rights: Rights | None) -> etcd.TxnResponse:

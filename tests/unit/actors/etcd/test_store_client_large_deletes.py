@@ -10,6 +10,7 @@ from actors.raft.core.entries import encode_commands
 from storage.envelope import RAW
 from storage.kv import etcd_protocol as etcd
 from storage.kv import protocol as kv
+from storage.kv.commit_protocol import TimedCommit
 from storage.sessions import SessionMachine
 from tests.unit.actors.etcd.fakes import Server, restarted
 from tests.unit.storage.kv.harness import apply, read
@@ -43,6 +44,20 @@ async def test_a_delete_is_answered_with_its_last_revision():
     server.meanwhile = lambda: server.store.advance(server.store.time_ms + 1)
     answer = await server.call(DELETE)
     assert (answer.deleted, answer.header.revision, keys_of(server.store)) == (45, 50, [])
+
+
+@pytest.mark.parametrize(("prefix", "commands"), [(b"replicated/c/other/", 3), (b"config/", 1)])
+async def test_a_delete_returns_its_keys_while_items_of_queues_are_due(prefix, commands, monkeypatch):
+    """It waits for those only if its range could have some."""
+    monkeypatch.setattr("storage.kv.keyspace.EXPIRED_KEYS_MAX", 1)
+    server, sent = Server(4), []
+    store, writes = server.store, {f"replicated/c/i/~queue/q/delayed/{token}/": b"1" for token in "ab"}
+    store.apply(kv.encode(TimedCommit(writes=writes, expiries=dict.fromkeys(writes, 1))))
+    store.apply(kv.put(prefix.decode() + "key", b"old"))
+    store.advance_wall(1)
+    server.meanwhile = lambda: (sent.append(1), store.advance(len(sent)), store.advance_wall(1))
+    answer = await server.call(etcd.DeleteRangeRequest(prefix, prefix[:-1] + b"0", prev_kv=True))
+    assert (answer.deleted, [one.value for one in answer.prev_kvs], len(sent)) == (1, [b"old"], commands)
 
 
 def test_a_delete_outlives_its_server_and_spares_later_writes():

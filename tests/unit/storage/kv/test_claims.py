@@ -142,10 +142,10 @@ def test_a_delete_that_waits_for_due_items_spares_the_next_write() -> None:
     writes: Any = {f"{state_prefix(QUEUE, 'delayed')}{number}/": b"1" for number in range(EXPIRED_KEYS_MAX + 1)}
     apply(store, TimedCommit(writes=writes, expiries=dict.fromkeys(writes, 1)))
     store.advance_wall(1_001)
-    delete_prefix(store, "config/")
-    apply(store, Put("config/new", b"kept"))
+    delete_prefix(store, "replicated/c/other/")
+    apply(store, Put("replicated/c/other/new", b"kept"))
     finish_steps(store)
-    assert values(store, "config/") == [b"kept"]
+    assert values(store, "replicated/c/other/") == [b"kept"]
 
 
 def test_an_item_that_a_large_delete_spares_becomes_ready(monkeypatch: pytest.MonkeyPatch) -> None:

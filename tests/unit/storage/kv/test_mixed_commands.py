@@ -249,4 +249,4 @@ def test_replicas_agree_under_all_commands(seed: int, monkeypatch: pytest.Monkey
             replicas.rise()
         replicas.step()
         replicas.check()
-    assert {*+replicas.seen} >= {"overdue", "build", "claim", "lookup"}
+    assert {*+replicas.seen} >= {"overdue", "build", "claim", "lookup", "restore"} | ({"sweep"} if seed == 0 else set())

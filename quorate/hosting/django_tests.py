@@ -12,6 +12,8 @@ from __future__ import annotations
 import os
 import sys
 from functools import cache, wraps
+from inspect import currentframe
+from traceback import walk_stack
 from typing import Any
 
 from quorate.memory_store import MemoryStore
@@ -19,7 +21,7 @@ from quorate.memory_store import MemoryStore
 
 def store_of_tests() -> MemoryStore | None:
     """The store of this process if it runs Django's tests, else None."""
-    if "django.core.management" in sys.modules and sys.argv[1:2] == ["test"]:
+    if _is_test_command():
         return _store_under_unittest()
     if _is_pytest_django():
         return _store_under_pytest()
@@ -29,10 +31,28 @@ def store_of_tests() -> MemoryStore | None:
     return None
 
 
+def _is_test_command() -> bool:
+    """The arguments alone do not tell: `worker.py test` may name a stage, and must keep its data."""
+    if "django.core.management" not in sys.modules or sys.argv[1:2] != ["test"]:
+        return False
+    is_manager = os.path.basename(sys.argv[0]) in ("manage.py", "django-admin")
+    # A spawned worker of `--parallel` has only the runner.
+    return is_manager or _is_called_by("django.core.management") or "django.test.runner" in sys.modules
+
+
 def _is_pytest_django() -> bool:
     """The plugin is loaded wherever it is installed, but Django has settings only in a project."""
     conf = sys.modules.get("django.conf")
-    return "pytest_django.plugin" in sys.modules and conf is not None and _has_settings(conf)
+    if "pytest_django.plugin" not in sys.modules or conf is None or not _has_settings(conf):
+        return False
+    # Any import of a test's helpers loads the plugin too. Before 8.2, pytest sets no variable outside of a test.
+    return "PYTEST_VERSION" in os.environ or "PYTEST_CURRENT_TEST" in os.environ or _is_called_by("_pytest")
+
+
+def _is_called_by(package: str) -> bool:
+    """Whether this thread is inside a function of the package."""
+    modules = (frame.f_globals.get("__name__") for frame, _ in walk_stack(currentframe()))
+    return any(f"{module}.".startswith(f"{package}.") for module in modules)
 
 
 def _has_settings(conf: Any) -> bool:

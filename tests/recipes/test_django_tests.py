@@ -91,6 +91,7 @@ class Views(Both, SimpleTestCase):
     ("line", "start_method"),
     [
         ("manage.py test", "fork"),
+        ("-m django test", ""),
         ("manage.py test --parallel 2", "fork"),
         ("manage.py test --parallel 2", "spawn"),
         ("-m pytest tests.py test_more.py", ""),
@@ -119,3 +120,27 @@ def test_each_test_starts_empty_and_no_server_starts(tmp_path: Path, line: str, 
     assert done.returncode == 0, done.stdout + done.stderr
     assert re.search("Ran 8 tests|8 passed", done.stdout + done.stderr)
     assert not (tmp_path / "data").exists()
+
+
+@pytest.mark.parametrize(
+    ("imports", "arguments"),
+    [("django.core.management", ["test"]), ("pytest_django", [])],
+    ids=["a stage named test", "an imported helper of tests"],
+)
+def test_a_program_that_only_looks_like_tests_gets_no_store_in_memory(
+    tmp_path: Path, imports: str, arguments: list[str]
+) -> None:
+    """It would lose all its data at its end, and nothing would say so."""
+    (tmp_path / "worker.py").write_text(
+        f"import django.conf, {imports}\n"
+        "from quorate.hosting.django_tests import store_of_tests\n"
+        "assert store_of_tests() is None\n"
+    )
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+
+    subprocess.run(
+        [sys.executable, "worker.py", *arguments],
+        cwd=tmp_path,
+        env=variables | {"DJANGO_SETTINGS_MODULE": "settings"},
+        check=True,
+    )

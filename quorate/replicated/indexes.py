@@ -62,13 +62,23 @@ class RunIndex:
             yield self._keys.decode(key, len(table)), rows.found(key, self._codec, raw)
             rows.reader()
 
-    def find_few(self, span: Range) -> list[tuple[Any, Any]] | None:
-        """The same as `items` in far fewer steps, for a query that finds at most one row. Otherwise None."""
-        rows, skip = self._rows, len(self.stored.table)
-        if rows.is_command or (found := rows.reader().lookup_few(self.stored, span)) is None:
+    def find_few(self, span: Range) -> Iterator[tuple[Any, Any]] | None:
+        """The same as `items` in far fewer steps, for a query whose rows fit into one page. Otherwise None."""
+        rows = self._rows
+        if rows.is_command:
+            return None
+        run = rows.reader()
+        # Other sources keep no page, so a long answer would be asked for twice.
+        if not (run.guesses or self.layout.is_unique) or (found := run.lookup_few(self.stored, span)) is None:
             return None
         rows.note_scan(self.stored.table, self._keys, self._codec)
-        return [(self._keys.decode(key, skip), rows.found(key, self._codec, raw)) for key, raw in found]
+        return self._decoded(found)
+
+    def _decoded(self, found: list[tuple[str, bytes]]) -> Iterator[tuple[Any, Any]]:
+        rows, skip = self._rows, len(self.stored.table)
+        for key, raw in found:
+            rows.reader()
+            yield self._keys.decode(key, skip), rows.found(key, self._codec, raw)
 
     def check(self, records: dict[str, Any]) -> list[_Claim]:
         """Raise Duplicate if these records, at these keys, would give a row a value that another one has."""
@@ -116,7 +126,9 @@ class RunIndex:
         """For a unique index: check the rows that the run has written, which it may have changed in place."""
         self._follow_rows()
         run, settled = self._rows.reader(), self._settled
-        written = [key for key, value in self._values.items() if key not in settled and key in run.writes]
+        if len(settled) == len(self._values):
+            return
+        written = [key for key in self._values if key not in settled and key in run.writes]
         for key in written:
             if self._own.places[key] is None and self._values[key] is not ABSENT:
                 before = run.before(key)
@@ -197,8 +209,8 @@ class Index(Container, Generic[K, V]):
         span = index.stored.span(index.layout.entry(value))
         if limit is None and not reverse:
             self._rows.note_lookup(value, index.stored.table, index.layout)
-            if index.layout.is_unique and (few := index.find_few(span)) is not None:
-                return _Found(iter(few))
+            if few := index.find_few(span):
+                return _Found(few)
         return self._items(span, reverse, limit)
 
     def range(

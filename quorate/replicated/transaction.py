@@ -230,9 +230,9 @@ class Transaction:
         yield None
 
     def lookup_few(self, index: StoredIndex, span: Range) -> list[tuple[str, bytes]] | None:
-        """The short way to the keys and values of a range that has at most one row. None if it does not apply."""
+        """The short way to the keys and values of a range that fits into one page. None if it does not apply."""
         page = None if self.pending.writes else self._source.lookup(index, (*span, False, FIRST_PAGE_ROWS))
-        if page is None or page[1] or len(page[0]) > 1:
+        if page is None or page[1]:
             return None
         return self.reads_of(index).few(self, span, page)
 

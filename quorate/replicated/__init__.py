@@ -29,6 +29,7 @@ Reading, and work for one replica:
     singletons.py       `singleton`
     consumers.py        `consume`
     handlers.py         runs a consumer's handler on a thread or a loop
+    background.py       starts and stops a singleton or a consumer
     fence.py            the lock or claim that guards their calls
     client_loop.py      runs coroutines on a client's loop from other threads
 

@@ -8,8 +8,6 @@ does: storage/kv/claims.py. Where handlers run: handlers.py.
 from __future__ import annotations
 
 import asyncio
-import atexit
-import os
 import random
 import secrets
 import threading
@@ -22,27 +20,26 @@ from functools import partial
 from math import ceil
 from time import monotonic
 from traceback import format_exception_only
-from typing import Final, Self, TypeVar
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
 from quorate.client import Client
 from quorate.errors import Compacted, LeaseLost
-from quorate.internals import async_client, loop_of, next_changes, second_client, spawn
+from quorate.internals import loop_of, next_changes, second_client, spawn
 from quorate.key_value import check_ttl, result_of
 from quorate.memory import AsyncMemoryClient, note_consumer
-from quorate.replicated.client_loop import call_soon, submit, wait_for
+from quorate.replicated.background import Background
+from quorate.replicated.client_loop import submit
 from quorate.replicated.handlers import Handler, Job, Workers
 from quorate.replicated.links import is_unknown_command
 from quorate.replicated.queues import Queue, QueueReference, delay_ms_of
-from quorate.sync_client import SyncClient
 from quorate.watch import Watch, is_transient
 from storage.kv.claim_protocol import CLAIMS_MAX, ERROR_CHARS_MAX, Claim, Claimed, Ending
 from storage.kv.protocol import encode
 from transport.client.errors import ClientError, Refused, Unreachable
 from transport.protocol import ForStore
 from transport.telemetry.logs import logger
-from transport.util.forks import is_uwsgi_master
 
 V = TypeVar("V")
 
@@ -75,7 +72,7 @@ class _Settings:
     ttl_s: float
 
 
-class consume:  # noqa: N801 - it is used like a function, as contextlib's classes are
+class consume(Background):  # noqa: N801 - it is used like a function, as contextlib's classes are
     """Call `handler(item)` for the items of a queue, in the background.  Any number of processes can share the work.
 
         async with consume(site.outbox, send_mail):
@@ -93,6 +90,8 @@ class consume:  # noqa: N801 - it is used like a function, as contextlib's class
     Commands of replicated objects that the handler calls take effect only while it has its item.  When it loses the
     item, a coroutine is cancelled, and a function gets LeaseLost from its next call of such an object.
     """
+
+    _NAME, _NOUN = "consume", "consumer"
 
     def __init__(
         self,
@@ -115,63 +114,18 @@ class consume:  # noqa: N801 - it is used like a function, as contextlib's class
             raise ValueError(f"attempts is a number, 1 or more, not {attempts!r:.80}")
         delay_ms_of(retry_s, "retry_s")
         check_ttl(ttl_s)
-        self._client: Client | SyncClient = queue.backend.client
+        super().__init__(queue.backend.client)
         self._settings = _Settings(queue, Handler(handler, self._client), concurrency, attempts, retry_s, ttl_s)
-        self._ended: Future[None]
-        self._ask_to_stop: Callable[[], None]
-        self._pid = 0
-
-    async def __aenter__(self) -> Self:
-        self._begin(asyncio.get_running_loop())
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        with suppress(Unreachable):  # closing the client has ended it
-            if ended := self._end():
-                await asyncio.wrap_future(ended)
-
-    def __enter__(self) -> Self:
-        return self.start()
-
-    def __exit__(self, *_: object) -> None:
-        self.stop()
-
-    def start(self) -> Self:
-        """Take items until `stop` or the end of this process.  A forked child takes none."""
-        if not isinstance(self._client, SyncClient):
-            raise TypeError("with a Client, write `async with consume(...)`")
-        self._begin(None)
-        atexit.register(self.stop)
-        return self
 
     def stop(self) -> None:
         """Take no more items, let running handlers go on for up to a second, and give their items back."""
-        if not isinstance(self._client, SyncClient):
-            raise TypeError("with a Client, a consumer stops at the end of its `async with`")
-        atexit.unregister(self.stop)
-        with suppress(Unreachable):  # closing the client has ended it
-            if ended := self._end():
-                wait_for(ended)
+        super().stop()
 
-    def _begin(self, home: asyncio.AbstractEventLoop | None) -> None:
-        if self._pid == os.getpid():
-            raise RuntimeError("this consumer is started already")
-        if is_uwsgi_master():
-            _log.warning("a consumer in uWSGI's master can hang the workers that it forks: give uWSGI --lazy-apps")
-        client, stopping = async_client(self._client), asyncio.Event()
+    def _submit(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> Future[None]:
         consumer = _Consumer(self._settings, client, Workers(loop_of(client), home))
-        self._ended = submit(client, partial(consumer.serve, stopping))
-        note_consumer(client, self._settings.queue.prefix, consumer.has_token, self._ended)
-        self._ask_to_stop = partial(call_soon, loop_of(client), stopping.set)
-        self._pid = os.getpid()
-
-    def _end(self) -> Future[None] | None:
-        """Ask it to stop; returns what to wait for, if it runs in this process."""
-        if self._pid != os.getpid():
-            return None
-        self._pid = 0
-        self._ask_to_stop()
-        return self._ended
+        ended = submit(client, partial(consumer.serve, stopping))
+        note_consumer(client, self._settings.queue.prefix, consumer.has_token, ended)
+        return ended
 
 
 class _Consumer:

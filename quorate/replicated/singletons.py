@@ -7,7 +7,6 @@ its commands (fence.py).
 from __future__ import annotations
 
 import asyncio
-import atexit
 import inspect
 import os
 import socket
@@ -15,19 +14,18 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial
-from typing import Final, ParamSpec, Self, TypeVar
+from typing import Final, ParamSpec, TypeVar
 
 from quorate.client import Client
 from quorate.errors import LeaseLost
-from quorate.internals import async_client, loop_of
 from quorate.key_value import check_key, check_ttl
 from quorate.lock import check_name
+from quorate.replicated.background import Background
 from quorate.replicated.client_loop import call_soon, submit, wait_for
 from quorate.replicated.fence import FENCE, ClaimFence, Fence
 from quorate.sync_client import SyncClient
 from transport.client.errors import ClientError, Unreachable
 from transport.telemetry.logs import logger
-from transport.util.forks import is_uwsgi_master
 from transport.util.greenlets import hub_of_caller, thread_starter
 
 P = ParamSpec("P")
@@ -41,7 +39,7 @@ _ENDINGS: Final = (LeaseLost, Unreachable, CancelledError, asyncio.CancelledErro
 _log = logger("quorate.singleton")
 
 
-class singleton:  # noqa: N801 - it is used like a function, as contextlib's classes are
+class singleton(Background):  # noqa: N801 - it is used like a function, as contextlib's classes are
     """Run `work()` in the background, in exactly one of the processes that use this name.
 
         async with singleton(client, "mailer", send_mail):
@@ -59,6 +57,8 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
     Work with threads of its own uses `singleton.fenced` and `singleton.wait_until_lost`.
     """
 
+    _NAME = _NOUN = "singleton"
+
     def __init__(
         self, client: Client | SyncClient, name: str, work: Callable[[], object], *, ttl_s: float = 10.0
     ) -> None:
@@ -68,45 +68,14 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
         check_name(name)
         check_ttl(ttl_s)
         _check_work(work)
-        self._client = client
+        super().__init__(client)
         self._name = name
         self._work = work
         self._ttl_s = ttl_s
-        self._ended: Future[None]
-        self._ask_to_stop: Callable[[], None]
-        self._pid = 0
-
-    async def __aenter__(self) -> Self:
-        self._begin(asyncio.get_running_loop())
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        with suppress(Unreachable):  # closing the client has ended it
-            if ended := self._end():
-                await asyncio.wrap_future(ended)
-
-    def __enter__(self) -> Self:
-        return self.start()
-
-    def __exit__(self, *_: object) -> None:
-        self.stop()
-
-    def start(self) -> Self:
-        """Take part until `stop` or the end of this process.  A forked child does not take part."""
-        if not isinstance(self._client, SyncClient):
-            raise TypeError("with a Client, write `async with singleton(...)`")
-        self._begin(None)
-        atexit.register(self.stop)
-        return self
 
     def stop(self) -> None:
         """End the work, wait for it for up to `ttl_s`, and release the lock."""
-        if not isinstance(self._client, SyncClient):
-            raise TypeError("with a Client, a singleton stops at the end of its `async with`")
-        atexit.unregister(self.stop)
-        with suppress(Unreachable):  # closing the client has ended it
-            if ended := self._end():
-                wait_for(ended)
+        super().stop()
 
     @staticmethod
     def wait_until_lost(timeout_s: float | None = None) -> bool:
@@ -138,24 +107,9 @@ class singleton:  # noqa: N801 - it is used like a function, as contextlib's cla
             raise TypeError("fenced takes a function without `yield`: wrap the function that iterates over it")
         return fence.around(function)
 
-    def _begin(self, home: asyncio.AbstractEventLoop | None) -> None:
-        if self._pid == os.getpid():
-            raise RuntimeError("this singleton is started already")
-        if is_uwsgi_master():
-            _log.warning("a singleton in uWSGI's master can hang the workers that it forks: give uWSGI --lazy-apps")
+    def _submit(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> Future[None]:
         self._start_thread = thread_starter()
-        client, stopping = async_client(self._client), asyncio.Event()
-        self._ended = submit(client, partial(self._serve, client, home, stopping))
-        self._ask_to_stop = partial(call_soon, loop_of(client), stopping.set)
-        self._pid = os.getpid()
-
-    def _end(self) -> Future[None] | None:
-        """Ask it to stop; returns what to wait for, if it runs in this process."""
-        if self._pid != os.getpid():
-            return None
-        self._pid = 0
-        self._ask_to_stop()
-        return self._ended
+        return submit(client, partial(self._serve, client, home, stopping))
 
     async def _serve(self, client: Client, home: asyncio.AbstractEventLoop | None, stopping: asyncio.Event) -> None:
         async with asyncio.TaskGroup() as group:

@@ -22,6 +22,7 @@ from quorate import (
     Queue,
     Replicated,
     SyncClient,
+    Table,
     command,
     consume,
     query,
@@ -399,3 +400,43 @@ def test_mistakes_are_refused_at_once(memory: MemoryClient) -> None:
     for use in (len, list, Queue.peek, partial(Queue.append, item=1)):
         with pytest.raises(AttributeError, match="only inside"):
             use(work.jobs)
+
+
+async def test_each_command_of_a_batch_takes_effect_once_though_others_raise_lose_their_item_or_leave(
+    quorate_servers: Servers, client: SyncClient
+) -> None:
+    raising, losing, leaving = 2, 4, 6
+    troubled: set[int] = set()
+
+    class Mixed(Work, name="work"):
+        rows: Table[int, int]
+
+        @command
+        def handle(self, job: int) -> None:
+            self.total.add(10**job)
+            self.rows.set(-1 - job, job, ttl_s=3_600)
+            self.jobs.append(job, delay_s=3_600)
+            if job == leaving:  # Each read needs a fetch of its own.
+                for row in range(20):
+                    len([*self.rows.range(row, row + 1)])
+            if job in troubled:
+                return
+            troubled.add(job)
+            if job == raising:
+                raise ValueError("once")
+            if job == losing:
+                claims = client.kv.list(state_prefix(queue, "claimed")).items
+                client.kv.delete(next(one.key for one in claims if one.value == b"%d" % losing))
+
+    queue = "replicated/work/mixed/jobs/"
+    async with Client(*quorate_servers.addresses, timeout_s=30) as own:
+        work = Mixed.on(own, "mixed")
+        await work.add.aio(*range(8))
+        async with consume(work.jobs, work.handle, concurrency=8, retry_s=0.01, ttl_s=60), asyncio.timeout(60):
+            async for _, total in work.state.watch():
+                if total >= 11_101_111:
+                    break
+        delayed = (await own.kv.list(state_prefix(queue, "delayed"))).items
+
+        assert await work.state.aio() == ([], 11_101_111)
+        assert sorted(int(one.value) for one in delayed) == [job for job in range(8) if job != losing]

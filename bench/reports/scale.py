@@ -80,15 +80,12 @@ def table(result: ScaleResult) -> str:
 
 def largest_sizes(result: ScaleResult) -> str:
     """The part that is published: of each story, the largest size that was not refused."""
-    heads = "what", "how many", "took", "slowest put of another client", "memory", "elections"
+    heads = "what", "how many", "took", "slowest put of another client", "elections"
     lines = [_conditions(result), "", f"| {' | '.join(heads)} |", "|---" * len(heads) + "|"]
     for name, costs in result.costs.items():
         if sizes := [size for size, cost in costs.items() if not cost.refused]:
             cost = costs[max(sizes)]
-            lines.append(
-                f"| {name} | {max(sizes):,} | {cost.took_s:.2f} s | {_put(cost)} | {cost.memory_mb:.0f} MB "
-                f"| {cost.elections} |"
-            )
+            lines.append(f"| {name} | {max(sizes):,} | {cost.took_s:.2f} s | {_put(cost)} | {cost.elections} |")
     return "\n".join(lines)
 
 

@@ -27,9 +27,9 @@ def test_a_size_over_a_limit_says_so(tmp_path: Path) -> None:
 
 def test_the_page_shows_the_largest_size_that_was_not_refused(tmp_path: Path) -> None:
     """A refused size measures only the limit."""
-    costs = {3: Cost(), 30: Cost(took_s=2, put_s=-1, memory_mb=75), 300: Cost(refused="too many")}
+    costs = {3: Cost(), 30: Cost(took_s=2, put_s=-1), 300: Cost(refused="too many")}
     lines = largest_sizes(ScaleResult("today", look(tmp_path), {"members": costs})).splitlines()
-    assert lines[4:] == ["| members | 30 | 2.00 s | not answered | 75 MB | 0 |"]
+    assert lines[4:] == ["| members | 30 | 2.00 s | not answered | 0 |"]
 
 
 def test_a_run_in_parts_goes_on_at_the_same_commit_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -217,9 +217,9 @@ SECTIONS: Final = {
             "refused",
         ),
         Limit(
-            "events that a watch gets at once, with the values before",
+            "values that one revision replaces or removes in the range of a watch",
             _size,
-            "storage.kv.protocol TXN_ANSWER_BYTES_MAX",
+            "actors.etcd.feed RECORDS_BYTES_MAX",
             "further events of that revision have no `prev_kv`",
         ),
         Limit("keys that `move` loads at once", _count, "storage.kv.etcd_protocol LOAD_KEYS_MAX", "refused"),

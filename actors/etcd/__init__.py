@@ -4,6 +4,7 @@
 - services.py: a call's way to its handler; sizes.py: the memory that its result may need
 - keys.py, watch.py, locks.py: the services KV and Lease, Watch, Lock and Election
 - feed.py, encoded_events.py: the changes that all watchers share
+- deadlines.py: how long a call may take
 - pipeline.py: a stream's requests, carried out together
 - cluster.py, auth.py: Cluster and Maintenance, Auth and the rights of a caller
 - snapshot.py: a backup as the stream of Maintenance/Snapshot

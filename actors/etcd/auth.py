@@ -6,6 +6,7 @@ when its entry leaves the file.
 
 from __future__ import annotations
 
+from math import inf
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import quote, unquote
 
@@ -21,6 +22,7 @@ from storage.kv.keys import key_bytes
 
 if TYPE_CHECKING:
     from asyncio import BaseTransport
+    from collections.abc import Callable
 
     from actors.gateway.admission.tokens import Grant, Role, Tokens
     from storage.kv.leases import Rights
@@ -45,6 +47,10 @@ class Caller(BaseCaller):
 
     is_json = False
     """Set for a stream in JSON, whose events take more memory."""
+    last_grant_at = inf
+    """By the event loop's clock.  Later, its client would give up before it heard that it has a lock."""
+    give_back: Callable[[], object] | None = None
+    """Set when the call has won a lock or an election.  Call it if the answer cannot be sent."""
 
     def __init__(
         self, admission: Admission, token: str, needs_leader: bool = False, transport: BaseTransport | None = None

@@ -215,7 +215,8 @@ class Backend:
     """The store, the operations and the leader of one server."""
 
     def __init__(self, context: Context, identity: Identity) -> None:
-        self._spawn = partial(_spawn, context)
+        self.spawn = partial(_spawn, context)
+        """Start a task that ends with the actor."""
         self.term = 0
         self.has_leader = False
         self._leader_lost_at = context.now()
@@ -262,6 +263,11 @@ class Backend:
         """Whether it has known no leader for longer than an election or a start takes."""
         return not self.has_leader and self._now() >= self._leader_lost_at + ELECTION_S
 
+    @property
+    def level(self) -> int:
+        """The cluster's level, as far as this server knows."""
+        return self._identity.level
+
     def sign(self, header: ResponseHeader) -> None:
         """Fill in the fields of a response header that identify this server."""
         header.cluster_id = self._cluster_id = self._cluster_id or number_of(self._identity.cluster_id)
@@ -278,12 +284,16 @@ class Backend:
                     found = await self.store.call(RevisionsRequest())
         return found or await self.store.call(RevisionsRequest(serializable=True))
 
+    async def read_own_copy(self, query: bytes) -> bytes:
+        """The answer of this server's store to a query."""
+        return await self.reads[True].add(query)
+
     async def ask(self, op: str, payload: object, timeout_s: float = TIMEOUT_S) -> Any:
         """The gateway's answer to one request."""
         if self._asks >= ASKS_MAX:
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         self._asks += 1
-        asking = self._spawn(self._request(op, payload, timeout_s), name=op)
+        asking = self.spawn(self._request(op, payload, timeout_s), name=op)
         asking.add_done_callback(self._asked)
         # Clients cancel watches all the time.  An answer that nobody waits for would be logged as a dead letter.
         shielded = asyncio.shield(asking)

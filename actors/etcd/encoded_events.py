@@ -15,7 +15,7 @@ from actors.etcd.json_codec import dumps, plain
 from actors.etcd.messages import FilterType, WatchResponse
 from actors.gateway.data.pending_watches import events_of
 from storage.kv.etcd_protocol import ResponseHeader
-from storage.kv.history import KeyChange
+from storage.kv.history import LEFT_OUT, KeyChange
 
 FRAGMENT_BYTES: Final = 1 << 20
 
@@ -51,6 +51,11 @@ class News:
         if not prev_kv:
             changes = [KeyChange(one.revision, one.key, None, one.after) for one in changes]
         return cls(changes, revision, prev_kv=prev_kv)
+
+    @property
+    def lacks_records(self) -> bool:
+        """Whether the store has left out a record that `prev_kv` asks for."""
+        return self._prev_kv and any(one.before == LEFT_OUT for one in self._changes)
 
     def after(self, revision: int) -> News:
         """The part after a revision."""

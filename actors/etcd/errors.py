@@ -14,6 +14,7 @@ PERMISSION_DENIED: Final = 7
 FAILED_PRECONDITION: Final = 9
 OUT_OF_RANGE: Final = 11
 UNIMPLEMENTED: Final = 12
+INTERNAL: Final = 13
 UNAVAILABLE: Final = 14
 UNAUTHENTICATED: Final = 16
 
@@ -24,6 +25,8 @@ TOO_MANY_REQUESTS: Final = RESOURCE_EXHAUSTED, frozen_texts.ETCD_TOO_MANY_REQUES
 
 TIMED_OUT: Final = UNAVAILABLE, frozen_texts.ETCD_TIMED_OUT
 """A write may or may not have been made."""
+PAST_DEADLINE: Final = DEADLINE_EXCEEDED, "context deadline exceeded"
+"""The client's own deadline, in etcd's words.  It leaves a write open too."""
 
 BAD_TRANSFEREE: Final = FAILED_PRECONDITION, frozen_texts.ETCD_BAD_TRANSFEREE
 

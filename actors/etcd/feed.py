@@ -6,6 +6,8 @@
 4. A watcher from before its group's news is behind.  It reads the store's history in steps, until it has reached them.
 5. If the history drops changes before the feed has read them, all watchers are behind.  The store knows for each
    whether it has missed any.
+6. The store leaves out the records before the changes of a very large revision.  A watcher that wants those falls
+   behind, and reads that revision for its own range.
 """
 
 from __future__ import annotations
@@ -14,6 +16,7 @@ import asyncio
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable
+from itertools import takewhile
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
@@ -24,9 +27,10 @@ from actors.etcd.encoded_events import News
 from actors.etcd.errors import EtcdError
 from actors.gateway.data.pending_watches import Spans
 from actors.gateway.data.watches import WATCH
-from storage.kv.etcd_protocol import Refusal, RevisionsRequest
-from storage.kv.history import CHANGE_BYTES, KeyChanges
+from storage.kv.etcd_protocol import COMPACTED, Refusal, RevisionsRequest
+from storage.kv.history import CHANGE_BYTES, LEFT_OUT, KeyChange, KeyChanges
 from storage.kv.keys import ALL_KEYS, Span
+from storage.kv.protocol import ChangesIn, Failed, encode
 from storage.kv.watch_protocol import RawWatch
 from transport.protocol import encode_payload
 from transport.util.decoding import Decode, decoder
@@ -36,12 +40,15 @@ if TYPE_CHECKING:
     from actors.etcd.messages import FilterType
 
 HELD_BYTES_MAX: Final = 16 << 20
+RECORDS_BYTES_MAX: Final = 64 << 20
+"""The records before one revision that a watcher gets of its own range.  They leave in one message."""
 
 _POLL_S: Final = 2.0
 _RETRY_S: Final = 0.1
 _WAKES_PER_YIELD: Final = 64
 
 _decode: Decode[KeyChanges | Refusal] = decoder(KeyChanges | Refusal)
+_decode_own: Decode[KeyChanges | Failed] = decoder(KeyChanges | Failed)
 _last = attrgetter("last")
 
 
@@ -157,13 +164,41 @@ class Feed:
             # Should it fall behind, it needs no history before its next change.
             watcher.after = max(revision, news[bisect_right(news, revision, key=_last)].first - 1)
 
-    async def read(self, watcher: Watcher) -> News:
-        """The next step of a watcher that is not idle.  Raises EtcdError if the history has dropped its changes."""
+    async def read(self, watcher: Watcher, records_bytes: int = 0) -> News:
+        """The next step of a watcher that is not idle.  Raises EtcdError if the history has dropped its changes.
+
+        records_bytes: read on up to this size if one answer of the store has not all records for `prev_kv`.
+        """
         if not watcher.is_behind:
             return watcher.next_news()
         group = watcher.group
         found = await self._changes(RawWatch(group.span, watcher.after, until=group.floor))
-        return News.of(found.changes, max(found.revision, watcher.after), *group.options)
+        news = News.of(found.changes, max(found.revision, watcher.after), *group.options)
+        if not news.lacks_records:
+            return news
+        revision = found.changes[-1].revision  # an answer ends with such a revision
+        earlier = [one for one in found.changes if one.revision < revision]
+        del found, news
+        if earlier:
+            return News.of(earlier, revision - 1, *group.options)
+        return News.of(await self._with_records(group.span, revision, records_bytes), revision, *group.options)
+
+    async def _with_records(self, span: Span, revision: int, bytes_max: int) -> list[KeyChange]:
+        """The changes of a span at one revision.  The gateway's answers may be shared with wider watches."""
+        changes: list[KeyChange] = []
+        size = 0
+        while True:
+            found = _decode_own(await self._backend.read_own_copy(encode(ChangesIn(span, revision - 1, len(changes)))))
+            if isinstance(found, Failed):
+                raise EtcdError(*COMPACTED, found.revision + 1)
+            if found.revision < revision:  # the server applies its log anew
+                raise EtcdError(*errors.TIMED_OUT)
+            rest = [one for one in found.changes if one.revision == revision]
+            whole = [*takewhile(lambda one: one.before != LEFT_OUT, rest)]
+            size += sum(len(one.before or b"") for one in whole)
+            if len(whole) == len(rest) or size >= bytes_max:
+                return changes + rest
+            changes += whole
 
     def _rest(self, watcher: Watcher) -> None:
         group = watcher.group
@@ -211,7 +246,7 @@ class Feed:
 
     def _spread(self, found: KeyChanges) -> None:
         made: dict[tuple[object, ...], News] = {}
-        added = 0
+        added, is_cut = 0, any(one.before == LEFT_OUT for one in found.changes)
         for span, changes in self._spans.by_span(found.changes).items():
             for options, group in self._groups[span].items():
                 if added > HELD_BYTES_MAX:  # thousands of ranges may overlap, and this must not block the event loop
@@ -220,7 +255,9 @@ class Feed:
                 same = options, *map(id, changes)
                 news = made[same] = made.get(same) or News.of(changes, found.revision, *options)
                 added += news.size or CHANGE_BYTES * len(changes)
-                if news.size:
+                if is_cut and news.lacks_records:
+                    self._leave_behind(group, changes[0].revision, changes[-1].revision)
+                elif news.size:
                     self._offer(group, news)
         self.cursor = max(self.cursor, found.revision)
         while self.size > HELD_BYTES_MAX:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable
 from contextlib import aclosing, suppress
+from math import inf
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 
 from actors.etcd import errors, grpc_health
 from actors.etcd.auth import Caller
+from actors.etcd.deadlines import last_grant_at
 from actors.etcd.encoded_events import Fanout
 from actors.etcd.errors import EtcdError
 from actors.etcd.grpc import limits
@@ -90,6 +92,8 @@ class GrpcApi:
         connection.is_refused |= self._port.heard(connection.transport)
         if not call.is_grpc:
             call.start(self._serve_json)
+        elif call.stream.timeout_s < inf and not call.keep_deadline():
+            pass
         elif connection.is_refused and path != grpc_health.CHECK:
             call.end(errors.UNAVAILABLE, "quorate: this server has too many connections: try another")
         elif path in (grpc_health.CHECK, grpc_health.WATCH):
@@ -152,12 +156,16 @@ class GrpcApi:
         if method is None:
             raise EtcdError(errors.UNIMPLEMENTED, f"quorate: unknown method {shortened(path.decode('latin-1'))}")
         caller = self._admit(call, method)
-        client = caller.client
+        client, caller.last_grant_at = caller.client, last_grant_at(call.stream.deadline, call.stream.timeout_s)
         if not self._calls.take(client, limits.WAITING_CALLS_MAX if method.name in WAITING else limits.CALLS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         try:
             with caller:
                 await (self._unary if method.kind is Kind.UNARY else self._stream)(call, method, caller)
+        except (asyncio.CancelledError, EtcdError):
+            if caller.give_back:  # the client had no room for the answer
+                caller.give_back()
+            raise
         finally:
             self._calls.release(client)
 

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from actors.etcd import errors
 from actors.etcd.auth import Caller
 from actors.etcd.cluster import API_VERSION
+from actors.etcd.deadlines import json_limit
 from actors.etcd.encoded_events import Fanout
 from actors.etcd.errors import EtcdError
 from actors.etcd.exchanges import HEADERS, STREAM_HEADERS, Exchange, Http1Exchange, Reply, Request
@@ -52,7 +53,7 @@ PAIRS_PER_YIELD: Final = 1_000
 
 _STATUS: Final = {
     errors.INVALID_ARGUMENT: 400,
-    errors.DEADLINE_EXCEEDED: 408,
+    errors.DEADLINE_EXCEEDED: 504,
     errors.NOT_FOUND: 404,
     errors.PERMISSION_DENIED: 403,
     errors.RESOURCE_EXHAUSTED: 429,
@@ -127,7 +128,8 @@ class JsonApi:
 
     async def _unary(self, method: Method, exchange: Exchange) -> Reply | None:
         request = exchange.request
-        with self._services.admit(method, *metadata(request), request.transport) as caller:
+        caller = self._services.admit(method, *metadata(request), request.transport)
+        with caller, json_limit(request.headers.get("Grpc-Timeout"), caller):
             body = await _body(exchange, caller, SHORT_BYTES_MAX if method.needs is Needs.NOTHING else BODY_BYTES_MAX)
             answering: Awaitable[Any] = self._services.answer(
                 method, await caller.decode(_DECODERS[method.request], body), caller
@@ -154,7 +156,7 @@ class JsonApi:
         if not self._counts.streams.take(client, maxsize if method.request is LeaseKeepAliveRequest else STREAMS_MAX):
             raise EtcdError(*errors.TOO_MANY_REQUESTS)
         try:
-            with caller:
+            with caller, json_limit(exchange.request.headers.get("Grpc-Timeout"), caller):
                 async with aclosing(
                     self._services.stream(method, _requests(method, exchange, caller), caller)
                 ) as stream:
@@ -164,9 +166,9 @@ class JsonApi:
         except EtcdError as error:
             if not exchange.has_begun:
                 raise
-            if error.code in (errors.UNAUTHENTICATED, errors.PERMISSION_DENIED):
+            if error.code in (errors.UNAUTHENTICATED, errors.PERMISSION_DENIED, errors.DEADLINE_EXCEEDED):
                 exchange.drop_unread()
-            status = HTTPStatus(_STATUS.get(error.code, 500))
+            status = HTTPStatus(_status_of(error))
             end = {"grpc_code": error.code, "http_code": status, "message": error.message, "http_status": status.phrase}
             await exchange.write(caller, dumps({"error": end}) + b"\n")
         finally:
@@ -211,7 +213,11 @@ def metadata(request: Request) -> tuple[str, bool]:
 def reply_to(error: EtcdError) -> Reply:
     """An error as etcd's gateway sends it."""
     is_busy = (error.code, error.message) == errors.TOO_MANY_REQUESTS
-    return _error(_STATUS.get(error.code, 500), error.code, error.message, {"Retry-After": "1"} if is_busy else None)
+    return _error(_status_of(error), error.code, error.message, {"Retry-After": "1"} if is_busy else None)
+
+
+def _status_of(error: EtcdError) -> int:
+    return 408 if (error.code, error.message) == LATE else _STATUS.get(error.code, 500)
 
 
 def _error(status: int, code: int, message: str, headers: dict[str, str] | None = None) -> Reply:

@@ -2,6 +2,10 @@
 
 Each contender creates NAME/LEASE with its lease.  The oldest key under NAME/ holds the lock, or leads.  Every other
 contender watches the key right before its own.
+
+A call that fails gives its key up.  But calls with one lease share a key, also at different servers, and another may
+have won with it.  So a call that finds the key writes it again, and a key that is first goes only with the call that
+created it, and only if it has not been written since.  Servers mark keys like this from level 4 on.
 """
 
 from __future__ import annotations
@@ -10,11 +14,12 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from actors.etcd import errors
 from actors.etcd import messages as m
 from actors.etcd.auth import Caller, end_of
+from actors.etcd.backend import TIMEOUT_S, Backend
 from actors.etcd.errors import EtcdError
 from actors.etcd.keys import reserving_for
 from actors.etcd.store_client import answer_bytes
@@ -22,7 +27,6 @@ from actors.gateway.admission.budget import Slots
 from storage.kv import etcd_protocol as kv
 
 if TYPE_CHECKING:
-    from actors.etcd.backend import Backend
     from actors.etcd.keys import Leases
 
 TTL_S: Final = 60
@@ -32,12 +36,24 @@ WAIT_S: Final = 15.0
 LEAVE_S: Final = 0.25
 """How long a cancelled call waits for the delete of its key, which goes on without it.  There may be no quorum."""
 WAITING_MAX: Final = 4_096
+_LEAVE_ATTEMPTS: Final = 20
+_LEAVE_PAUSE_S: Final = 0.5
+
+
+class _Place(NamedTuple):
+    """The key that a contender has created or found, which may have another lease."""
+
+    key: m.LeaderKey
+    revision: int
+    is_only_ours: bool
+    """Whether this call has created it, and any other call would mark it."""
 
 
 class Locks:
     """The services Lock and Election."""
 
     def __init__(self, backend: Backend, leases: Leases) -> None:
+        self._backend = backend
         self._store = backend.store
         self._leases = leases
         self._waiting = Slots()
@@ -112,30 +128,41 @@ class Locks:
         """Join the queue, or find the lease's place in it, and wait to be first."""
         caller.check("write", _first(name))
         lease = lease or (await self._leases.grant(kv.LeaseGrantRequest(TTL_S), caller)).ID
-        own = await self._join(name, lease, value, caller)
+        joining = self._begin_join(name, lease, value, caller)
         try:
-            return await self._wait(own, caller), own
+            # A key of that name with another lease, as after a restore, must go first.
+            while (place := await asyncio.shield(joining)).key.lease != lease:
+                await self._changes(caller.client, place.key.key, b"", place.revision)
+                caller.check("write", _first(name))
+                joining = self._begin_join(name, lease, value, caller)
+            header = await self._wait(place.key, caller)
+            if asyncio.get_running_loop().time() >= caller.last_grant_at:
+                raise EtcdError(*errors.PAST_DEADLINE)
         except (asyncio.CancelledError, EtcdError) as error:
-            # A key that stays goes with its lease.
-            with suppress(EtcdError, TimeoutError):
-                async with asyncio.timeout(None if isinstance(error, EtcdError) else LEAVE_S):
-                    await self._leave_queue(own)
+            if leaving := self._begin_leave(joining, lease):
+                await asyncio.wait([leaving], timeout=TIMEOUT_S if isinstance(error, EtcdError) else LEAVE_S)
             raise
+        caller.give_back = partial(self._begin_leave, joining, lease)
+        return header, place.key
 
-    async def _join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> m.LeaderKey:
-        """Create or find the lease's key.  One of that name with another lease, as after a restore, must go first."""
-        key = b"%s/%x" % (name, lease)
+    def _begin_join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> asyncio.Task[_Place]:
+        """A task, because the write cannot be called back: a cancelled call still has to learn of its key."""
+        joining = asyncio.create_task(self._join(name, lease, value, caller))
+        joining.add_done_callback(lambda task: task.cancelled() or task.exception())  # or asyncio logs it
+        return joining
+
+    async def _join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> _Place:
+        """Create or find the lease's key."""
+        key, marks = b"%s/%x" % (name, lease), self._backend.level >= 4
         put = kv.RequestOp(request_put=kv.PutRequest(key, value or b"", lease))
         get = kv.RequestOp(kv.RangeRequest(key, keys_only=True))
-        update = kv.RequestOp(request_txn=kv.TxnRequest([_leased(key, lease)], [put]))
-        join = kv.TxnRequest([_created(key, 0)], [put, get], [get] if value is None else [update, get])
-        while True:
-            joined = await self._store.call(join, caller.lease_rights())
-            (found,) = _last_read(joined)
-            if found.lease == lease:
-                return m.LeaderKey(name, key, found.create_revision, lease)
-            await self._changes(caller.client, key, b"", joined.header.revision)
-            caller.check("write", _first(name))
+        mark = kv.RequestOp(request_put=kv.PutRequest(key, lease=lease, ignore_value=True))
+        update = kv.RequestOp(request_txn=kv.TxnRequest([_leased(key, lease)], [mark if value is None else put]))
+        join = kv.TxnRequest([_created(key, 0)], [put, get], [update, get] if marks or value is not None else [get])
+        joined = await self._store.call(join, caller.lease_rights())
+        (found,) = _last_read(joined)
+        own = m.LeaderKey(name, key, found.create_revision, found.lease)
+        return _Place(own, joined.header.revision, marks and joined.succeeded)
 
     async def _wait(self, own: m.LeaderKey, caller: Caller) -> kv.ResponseHeader:
         before = _first(own.name)
@@ -151,12 +178,27 @@ class Locks:
                 return answer.header
             await self._changes(caller.client, earlier[0].key, b"", answer.header.revision)
 
-    async def _leave_queue(self, own: m.LeaderKey) -> None:
-        """Delete the key of a failed call, unless it is first: its client may have won through another call."""
-        queue = _first(own.name)
-        is_first = _created(queue.key, own.rev - 1)
-        is_first.result, is_first.range_end = kv.CompareResult.GREATER, queue.range_end
-        await self._store.call(kv.TxnRequest([is_first], [], [kv.RequestOp(request_txn=_withdrawal(own))]))
+    def _begin_leave(self, joining: asyncio.Task[_Place], lease: int) -> asyncio.Task[None] | None:
+        """None if the server has stopped."""
+        with suppress(EtcdError):
+            return self._backend.spawn(self._leave_queue(joining, lease), name="leave")
+        return None
+
+    async def _leave_queue(self, joining: asyncio.Task[_Place], lease: int) -> None:
+        """Delete the key of a failed call, also across an election.  A key that stays goes with its lease."""
+        try:
+            place = await joining
+        except EtcdError:
+            return
+        for _ in range(_LEAVE_ATTEMPTS if place.key.lease == lease else 0):
+            try:
+                await self._store.call(_departure(place))
+            except EtcdError as error:
+                if error.code not in (errors.UNAVAILABLE, errors.RESOURCE_EXHAUSTED):
+                    return
+                await asyncio.sleep(_LEAVE_PAUSE_S)
+            else:
+                return
 
     async def _changes(self, client: str, key: bytes, range_end: bytes, after: int) -> kv.Events:
         """The next changes of a range; none if they take long.  The revision is 0 if they are forgotten."""
@@ -188,6 +230,17 @@ def _leased(key: bytes, lease: int) -> kv.Compare:
 def _withdrawal(own: m.LeaderKey) -> kv.TxnRequest:
     delete = kv.RequestOp(request_delete_range=kv.DeleteRangeRequest(own.key))
     return kv.TxnRequest([_created(own.key, own.rev)], [delete])
+
+
+def _departure(place: _Place) -> kv.TxnRequest:
+    """Delete a contender's key, unless another call may have won with it."""
+    own, queue = place.key, _first(place.key.name)
+    is_first = _created(queue.key, own.rev - 1)
+    is_first.result, is_first.range_end = kv.CompareResult.GREATER, queue.range_end
+    withdraw = kv.RequestOp(request_txn=_withdrawal(own))
+    is_unmarked = kv.Compare(target=kv.CompareTarget.MOD, key=own.key, mod_revision=own.rev)
+    if_first = [kv.RequestOp(request_txn=kv.TxnRequest([is_unmarked], [withdraw]))] if place.is_only_ours else []
+    return kv.TxnRequest([is_first], if_first, [withdraw])
 
 
 def _last_read(answer: kv.TxnResponse) -> list[kv.KeyValue]:

@@ -1,7 +1,7 @@
 """Maintenance/Snapshot: a backup (storage/backup/file_format.py) as a stream, for `etcdctl snapshot save`.
 
 The keys come page by page from a frozen view (actors/raft/apply/backups.py), as for the command `backup`.  The next
-page is read when the client has taken the one before.
+page is read when the client has taken the one before.  The view is read twice, since the first message tells the size.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 PIECE_BYTES: Final = 32 << 10
 """As in etcd.  etcdctl knows a whole file by its size, 32 over a multiple of 512: only the last piece makes it so."""
 
+_LOWEST_KEY: Final = "\0"
+"""Where the second reading starts: "" would begin another view."""
 _DIGEST_BYTES: Final = sha256().digest_size
 _BEHIND: Final = errors.UNAVAILABLE, "quorate: this server is behind its cluster: save the snapshot from another one"
 _VIEW_LOST: Final = (
@@ -51,12 +53,24 @@ class Snapshots:
         await anext(requests)
         await self._catch_up()
         view = secrets.randbits(63)
-        page = await self._page(caller, view, "")
+        page = await self._page(caller, view, "", keep=True)
         status = await self._backend.ask("status", {})
         head = Head(page.revision, status["cluster_id"], time.time(), __version__, doubt=status.get("doubt", ""))
-        header, file = ResponseHeader(revision=page.revision), _Unsent()
-        writer = BackupWriter(file, head, with_digest=True)
+        header, count = ResponseHeader(revision=page.revision), _Count()
+        writer = BackupWriter(count, head, with_digest=True)
         while True:
+            writer.add(page.pairs, page.ttls_ms, page.heads)
+            start = page.next
+            del page  # a call that waits for room must not keep it
+            if not start:
+                break
+            page = await self._page(caller, view, start, keep=True)
+        writer.end()
+
+        file, start, remaining = _Unsent(), _LOWEST_KEY, count.size
+        writer = BackupWriter(file, head, with_digest=True)
+        while start:
+            page = await self._page(caller, view, start)
             writer.add(page.pairs, page.ttls_ms, page.heads)
             start = page.next
             del page  # a slow reader must not keep it twice
@@ -64,10 +78,8 @@ class Snapshots:
                 writer.end()
             while len(file) > _DIGEST_BYTES + (PIECE_BYTES if start else 0):
                 piece = file.take(min(PIECE_BYTES, len(file) - _DIGEST_BYTES))
-                yield m.SnapshotResponse(header, len(file), piece)
-            if not start:
-                break
-            page = await self._page(caller, view, start)
+                remaining -= len(piece)
+                yield m.SnapshotResponse(header, remaining, piece)
         yield m.SnapshotResponse(header, 0, file.take(_DIGEST_BYTES))
         with suppress(EtcdError):  # only a metric depends on it
             await self._backend.ask("backup.done", {})
@@ -83,15 +95,24 @@ class Snapshots:
         except TimeoutError:
             raise EtcdError(*_BEHIND) from None
 
-    async def _page(self, caller: Caller, view: int, start: str) -> BackupPage:
+    async def _page(self, caller: Caller, view: int, start: str, *, keep: bool = False) -> BackupPage:
         caller.answer.release()  # so that the client's other calls can go on
         await caller.answer.wait(PAGE_BYTES_MAX + PIECE_BYTES)
         try:
-            return convert(await self._backend.ask("backup", {"view": view, "start": start}), BackupPage)
+            return convert(await self._backend.ask("backup", {"view": view, "start": start, "keep": keep}), BackupPage)
         except EtcdError as error:
             if error.code == errors.UNKNOWN:
                 raise EtcdError(errors.UNAVAILABLE, _VIEW_LOST) from None
             raise
+
+
+class _Count:
+    """A file of which only the size is kept."""
+
+    size = 0
+
+    def write(self, data: bytes) -> None:
+        self.size += len(data)
 
 
 class _Unsent(bytearray):

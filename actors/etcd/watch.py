@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 from actors.etcd import errors
 from actors.etcd.encoded_events import FRAGMENT_BYTES, Fanout, News, room_for
 from actors.etcd.errors import EtcdError
-from actors.etcd.feed import Feed, Options, Watcher
+from actors.etcd.feed import RECORDS_BYTES_MAX, Feed, Options, Watcher
 from actors.etcd.messages import WatchCreateRequest, WatchRequest, WatchResponse
 from actors.etcd.pipeline import Pipeline
 from actors.gateway.admission.budget import FREE_BYTES, Slots
@@ -47,6 +47,8 @@ _UNSENT_MAX: Final = 64
 """A stream takes no requests while this many responses wait for its client."""
 _PROGRESS_REQUESTS_MAX: Final = 1_024
 """A stream forgets the oldest ones when more cannot be answered yet."""
+_RECORDS_BYTES: Final = RECORDS_BYTES_MAX // 4, RECORDS_BYTES_MAX // 2, RECORDS_BYTES_MAX
+"""The sizes that a step tries for a large revision's `prev_kv`.  Room for the largest is rarely free."""
 _FANOUT_BYTES: Final = 48 << 10
 _FANOUT_MAX: Final = 256
 """A stream sends this many responses, or this many bytes of small ones, before it lets other tasks run."""
@@ -323,7 +325,7 @@ class _Stream:
         read = partial(self._feed.read, watcher)
         news: News | None = await read()
         assert news is not None
-        if news.size <= FREE_BYTES:
+        if news.size <= FREE_BYTES and not news.lacks_records:
             return await self._deliver(watcher, news)
         size = self._room_for(news.size)
         if self._queued:
@@ -336,6 +338,12 @@ class _Stream:
                         news = None
                         await room.wait(size)
                         news = await room.read(read, lambda again: self._room_for(again.size))
+                    for most in _RECORDS_BYTES:
+                        if news.lacks_records:
+                            news = None
+                            await room.wait(self._room_for(most))
+                            news = await read(most)
+                            await room.wait(self._room_for(news.size))
                     return await self._deliver(watcher, news)
         finally:
             self._queued -= 1

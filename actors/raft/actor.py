@@ -473,7 +473,7 @@ class RaftActor(Actor):
             is_unfit = self._core.state.why_no_reads or self._restorer.is_under_way
             return Json(None if is_unfit else self._views.state_page(self.context.now(), msg, self._applier))
         keys = None if self._core.state.why_no_reads else self._keyspace()
-        return Json(self._views.page(self.context.now(), msg.view, msg.start, keys) if keys else None)
+        return Json(self._views.page(self.context.now(), msg.view, msg.start, keys, keep=msg.keep) if keys else None)
 
     def _keyspace(self) -> Keyspace | None:
         """The state of the key-value store; None for another state machine."""

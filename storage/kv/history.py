@@ -49,6 +49,8 @@ CHANGE_BYTES = 100
 """About what a change takes beside its key and the record before it."""
 REMOVALS_PER_STEP = 16_384
 """This many removals become tombstones at a time: that holds the server up."""
+LEFT_OUT: Final = b""
+"""In an answer, it stands for a record before a change that there was no room for."""
 _CHANGES_PER_STEP: Final = 65_536
 _FEW_CHANGES: Final = 128
 _BLOCKS: Final = 32

@@ -214,11 +214,15 @@ class Watch(msgspec.Struct, tag="watch", array_like=True, frozen=True, gc=False)
         return prefix_span(key_bytes(self.key)) if self.is_prefix else span_of(key_bytes(self.key))
 
 
-class ChangesIn(msgspec.Struct, tag="changes_in", array_like=True, frozen=True, gc=False):
-    """Ask for whole records of what was changed after a revision. A gateway serves watches of both APIs from them."""
+class ChangesIn(msgspec.Struct, tag="changes_in", array_like=True, frozen=True, omit_defaults=True, gc=False):
+    """Ask for whole records of what was changed after a revision. A gateway serves watches of both APIs from them.
+
+    skip: leave out this many changes, to get the records that an answer had no room for (`history.LEFT_OUT`).
+    """
 
     span: Span
     after: int
+    skip: int = 0
 
 
 class LeaseOf(msgspec.Struct, tag="lease", array_like=True, frozen=True, gc=False):

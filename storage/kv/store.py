@@ -6,6 +6,7 @@ the same ones on every server. Those of etcd's API are passed on to etcd_command
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from itertools import islice
 from operator import eq, gt, lt, ne
 from sys import maxsize
 from typing import Any, Final, get_args
@@ -20,7 +21,7 @@ from storage.kv.claims import apply_claim
 from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, IndexFetch, TimedCommit, ViewFetch
 from storage.kv.commits import apply_commit, fetch
 from storage.kv.etcd_commands import SWEPT_KEYS_MAX, EtcdKv
-from storage.kv.history import CHANGE_BYTES, SPARED_MS, KeyChange, KeyChanges
+from storage.kv.history import CHANGE_BYTES, LEFT_OUT, SPARED_MS, KeyChange, KeyChanges
 from storage.kv.index_entries import MARK
 from storage.kv.indexes import Indexes
 from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, prefix_span
@@ -524,14 +525,14 @@ class KeyValueStore(StateMachine):
             return error
         changes: list[KeyChange] = []
         size = replaced = 0
-        for one in self._keys.history.within(query.span, query.after):
+        for one in islice(self._keys.history.within(query.span, query.after), max(0, query.skip), None):
             if (size >= LIST_BYTES_MAX or replaced >= LIST_BYTES_MAX) and one.revision != changes[-1].revision:
                 return KeyChanges(changes, changes[-1].revision)
             size += CHANGE_BYTES + len(one.key) + len(one.after or b"")
             replaced += len(one.key) + len(one.before or b"")
             # One revision can remove gigabytes. Its changes all come, but not all with the record before.
-            is_whole = size + replaced <= TXN_ANSWER_BYTES_MAX
-            changes.append(one if is_whole else KeyChange(one.revision, one.key, None, one.after))
+            is_whole = size + replaced <= TXN_ANSWER_BYTES_MAX or not one.before
+            changes.append(one if is_whole else KeyChange(one.revision, one.key, LEFT_OUT, one.after))
         # This server may be behind the one that was asked before: then the watch goes on from where it was.
         return KeyChanges(changes, max(self._keys.revision, query.after))
 

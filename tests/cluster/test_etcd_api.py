@@ -12,6 +12,7 @@ from hashlib import sha256
 import pytest
 from aiohttp import ClientSession
 
+from actors.etcd.locks import Locks
 from actors.etcd.methods import METHODS, Needs
 from quorate import Client, KeyValue, LockBusy, Node, NodeConfig
 from storage import sessions
@@ -38,6 +39,11 @@ class Api:
     async def __call__(self, path, token="", **request):
         async with await self.post(path, request, token) as response:
             return await line(response)
+
+    async def within(self, limit, path, **request):
+        """The status and all lines of a call with a deadline."""
+        async with self.http.post(f"/v3/{path}", data=encode(request), headers={"Grpc-Timeout": limit}) as response:
+            return response.status, [*map(json.loads, (await response.text()).splitlines())]
 
     async def lease(self, token=""):
         return (await self("lease/grant", token, TTL=600))["ID"]
@@ -213,6 +219,62 @@ async def test_a_lock_has_one_holder_and_forgets_a_waiter_that_has_gone(api):
     await api("lock/unlock", key=held["key"])
 
     assert (await last)["key"] != held["key"]
+
+
+async def test_a_deadline_ends_a_call_as_at_etcds_gateway(api):
+    """A waiter leaves the queue, a stream gets a last line, and 0 is no limit."""
+    late = "context deadline exceeded"
+    assert (await api.within("0S", "lock/lock", name=b"job"))[0] == 200
+    assert (await api.within("1s", "kv/range", key=b"k"))[1][0]["error"] == "invalid grpc-timeout: '1s'"
+
+    assert await api.within("100m", "lock/lock", name=b"job") == (504, [{"error": late, "message": late, "code": 4}])
+    await api.queue_is("job/", 1)
+    status, lines = await api.within("200m", "watch", create_request={"key": b"k"})
+    end = {"grpc_code": 4, "http_code": 504, "message": late, "http_status": "Gateway Timeout"}
+    assert status == 504 or lines[-1] == {"error": end}  # a busy machine may not have begun the stream
+
+
+@pytest.mark.parametrize("path", ["lock/lock", "election/campaign"])
+async def test_a_grant_just_before_the_deadline_is_given_back(api, monkeypatch, path):
+    """But a holder that asks again, and fails, keeps what it has."""
+    monkeypatch.setattr("actors.etcd.deadlines.last_grant_at", lambda *_: 0.0)
+    lease = await api.lease()
+    assert (await api.within("1H", path, name=b"job", lease=lease))[0] == 504
+    await api.queue_is("job/", 0)
+
+    await api(path, name=b"job", lease=lease)
+    assert (await api.within("1H", path, name=b"job", lease=lease))[0] == 504
+    await api.queue_is("job/", 1)
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+async def test_a_call_that_ends_while_its_key_is_written_gives_it_up(api, monkeypatch, is_repeated):
+    """Unless its client has won with that key meanwhile, by another call."""
+    join, leave, lease = Locks._join, Locks._leave_queue, await api.lease()
+    may_answer, has_left = asyncio.Event(), asyncio.Event()
+
+    async def slow_join(*arguments):
+        monkeypatch.setattr(Locks, "_join", join)
+        place = await join(*arguments)
+        await may_answer.wait()
+        return place
+
+    async def noted_leave(*arguments):
+        await leave(*arguments)
+        has_left.set()
+
+    monkeypatch.setattr(Locks, "_join", slow_join)
+    monkeypatch.setattr(Locks, "_leave_queue", noted_leave)
+    while Locks._join is slow_join:
+        assert (await api.within("50m", "lock/lock", name=b"job", lease=lease))[0] == 504
+    await api.queue_is("job/", 1)
+    if is_repeated:
+        assert "key" in await api("lock/lock", name=b"job", lease=lease)
+
+    may_answer.set()
+    await asyncio.wait_for(has_left.wait(), DEADLINE_S)
+
+    assert len((await KeyValue(api.node).list("job/")).items) == is_repeated
 
 
 async def test_a_waiter_whose_lease_has_ended_gets_no_lock(api):

@@ -41,11 +41,11 @@ async def reader(request, server):
 
 
 def between_pages(monkeypatch, act):
-    """Await `act` before each page but the first."""
+    """Await `act` before each page that is sent, but the first."""
     backend_ask = Backend.ask
 
     async def act_and_ask(backend, op, payload, *more):
-        if op == "backup" and payload["start"]:
+        if op == "backup" and payload["start"] > "\0" and not payload["keep"]:
             await act()
         return await backend_ask(backend, op, payload, *more)
 
@@ -94,7 +94,10 @@ async def test_a_snapshot_is_a_backup_of_one_revision(server, reader, monkeypatc
     assert keys_of(file) == VALUES
     assert BackupReader(BytesIO(file), "file").head.revision == int(revision) == int(last["header"]["revision"])
     assert b64decode(last["blob"]) == sha256(file[:-32]).digest()
-    assert all(len(b64decode(piece["blob"])) % 512 == 0 and int(piece["remaining_bytes"]) for piece in pieces)
+    left = len(file)
+    for piece in pieces:
+        left -= (size := len(b64decode(piece["blob"])))
+        assert (size % 512, int(piece["remaining_bytes"])) == (0, left)
     assert "remaining_bytes" not in last
     assert held[0] == held[1] > 2 * 600_000
     assert await backed_up_at(server)

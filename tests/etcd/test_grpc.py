@@ -16,6 +16,7 @@ from aetcd import rpc
 from h2 import events
 from h2.config import H2Configuration
 from h2.connection import H2Connection
+from h2.settings import SettingCodes
 
 from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import GrpcConnection
@@ -36,6 +37,7 @@ pytestmark = [pytest.mark.etcd, pytest.mark.timeout(DEADLINE_S)]
 
 ROUTES = {method.name.partition("/")[2]: method.route for method in METHODS}
 OK = 0, ""
+LATE = 4, "context deadline exceeded"
 BUSY = 8, "etcdserver: too many requests"
 
 
@@ -196,6 +198,64 @@ async def test_a_bad_request_is_told_why_and_its_connection_goes_on(scene):
     assert await client.call("Range", key=b"k") == OK
 
 
+async def test_a_compressed_request_learns_which_encoding_is_taken(scene):
+    """Also on a stream."""
+    client = await scene.start()
+    for method in ("Put", "Watch"):
+        stream = client.open(method, b"\1\0\0\0\0", end=True, headers={"grpc-encoding": "gzip"})
+
+        assert (await client.status(stream))[0] == 12
+        assert client.headers[stream]["grpc-accept-encoding"] == "identity"
+
+
+async def test_every_kind_of_call_ends_at_its_deadline(scene):
+    """A put without a task, a call with one, and streams.  An earlier call with a later deadline goes on."""
+    client, soon = await scene.start(), {"grpc-timeout": "50m"}
+    watch = request("Watch", create_request={"key": b"k"})
+    patient = client.open("Watch", watch, headers={"grpc-timeout": "1H"})
+    await client.until(lambda: client.data[patient])
+    assert await client.call("Put", key=b"other") == OK
+    with mock.patch.object(GatewayCore, "request"):
+        streams = [
+            client.open("Put", request("Put", key=b"k"), end=True, headers=soon),
+            client.open("LeaseGrant", request("LeaseGrant", TTL=9), end=True, headers={"grpc-timeout": "90m"}),
+            client.open("LeaseKeepAlive", headers=soon),
+            client.open("/grpc.health.v1.Health/Watch", framed(b""), end=True, headers=soon),
+        ]
+        assert [await client.status(stream) for stream in streams] == [LATE] * 4
+    assert await client.status(client.open("Watch", watch, headers=soon)) == LATE
+
+    await scene.kv.put("k", "news")
+    await client.until(lambda: b"news" in client.data[patient])
+
+
+async def test_a_call_without_time_or_with_a_malformed_timeout_is_not_begun(scene):
+    """Its connection goes on."""
+    client = await scene.start()
+    for timeout, code in (("0m", 4), ("5s", 13)):
+        stream = client.open("Put", request("Put", key=b"k"), end=True, headers={"grpc-timeout": timeout})
+        assert (await client.status(stream))[0] == code
+
+    assert await client.call("Put", key=b"other") == OK
+    assert (await scene.kv.get("k")).value == b"v"
+
+
+@pytest.mark.parametrize("method", ["Lock", "Campaign"])
+@pytest.mark.parametrize("is_free", [False, True])
+async def test_a_silent_waiter_has_no_key_after_its_deadline(scene, method, is_free):
+    """It waits behind a holder, or has won and has no room for the answer."""
+    client = await scene.start()
+    if is_free:
+        client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
+    else:
+        assert await client.call(method, name=b"job") == OK
+    stream = client.open(method, request(method, name=b"job"), end=True, headers={"grpc-timeout": "300m"})
+
+    assert await client.status(stream) == LATE
+    while len((await scene.kv.list("job/")).items) > (not is_free):  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+
+
 async def test_all_that_http2_allows_is_taken(scene, caplog):
     """Single bytes, empty, padded and unknown frames, and pings without a pause. No log has a header."""
     client = await scene.start()
@@ -346,11 +406,13 @@ async def test_json_by_http2_is_answered_as_by_http1(scene):
         ("404", "/v2/keys", b"", {}),
         ("405", "/v3/kv/put", b"", {}),
         ("400", "/v3/kv/put", b"{", {}),
-        ("400", "/v3/kv/put", b" " * 50, {"end": False, "content-length": "5"}),
+        ("400", "/v3/kv/put", b'{"key":"aw=="}', {"grpc-timeout": "soon"}),
         ("403", "/v3/kv/put", b'{"key":"aw=="}', {"sec-fetch-site": "cross-site"}),
         ("421", "/v3/kv/put", b'{"key":"aw=="}', {":authority": "evil.example"}),
     ]:
         assert (await ask(path, body, **more))[0] == status
+    client.open("/v3/kv/put", b" " * 50, headers={"content-type": "text/plain", "content-length": "5"})
+    await client.until(lambda: events.StreamReset in client.events)
 
 
 async def test_a_refusal_of_json_waits_for_the_end_of_its_request(scene, monkeypatch):

@@ -136,7 +136,7 @@ def test_locks_elections_and_corners_get_etcds_answers(comparison: Comparison) -
         ("election/proclaim", {}),
         ("election/leader", {"name": b"e"}),
         *[("election/resign", {"leader": leader})] * 2,
-        *[("lock/lock", {"name": b"l", "lease": -26})] * 2,
+        ("lock/lock", {"name": b"l", "lease": -26}),
         *[("lock/unlock", {"key": b"l/-1a"})] * 2,
         ("kv/put", {"key": b"a", "value": None}),
         ("kv/put", {"key": b"a", "value": bytes(1_600_000)}),

@@ -21,6 +21,7 @@ from actors.etcd.grpc.limits import HEADER_BYTES_MAX
 CORPUS = Path("build/fuzz/http2")
 STREAMS_MAX = 4
 BLOCK = header_block({":status": "200"})
+REQUEST = b"\x83\x86\x84"  # POST, http and /
 TIMEOUT_NAME = headers._TIMEOUT_NAME
 
 
@@ -32,15 +33,15 @@ def _acts(*acts):
     return b"".join(bytes([5, what, 0, 0, 9]) for what in acts)
 
 
-_FIELDS = b"\x83\x40\1a\1b", b"\x40T\2\x31u", b"\x04\2/a"
-_OPEN = b"\x48\0" + _frame(frames.SETTINGS, 0, 0, b"\0\4\0\0\0\x20") + _frame(frames.HEADERS, 4, 1, BLOCK)
+_FIELDS = b"\x83\x0f\x10\x10application/grpc\x40\1a\1b", b"\x40T\2\x31u", b"\x04\2/a"
+_OPEN = b"\x48\0" + _frame(frames.SETTINGS, 0, 0, b"\0\4\0\0\0\x20") + _frame(frames.HEADERS, 4, 1, REQUEST)
 EXAMPLES = [
-    b"\0\1\x20\x0f" + b"".join(_FIELDS) + b"\x06" + _FIELDS[0],
-    b"\0\x06" + _FIELDS[0] + b"\1\xbe\2\x20\x82\1\xbe",
+    b"\0\1\x20\x22" + b"".join(_FIELDS) + b"\x19" + _FIELDS[0],
+    b"\0\x19" + _FIELDS[0] + b"\1\xbe\2\x20\x82\1\xbe",
     _OPEN + _frame(frames.DATA, 9, 1, b"\1body\0") + _acts(1, 7, 1),
     _OPEN + b"\1\0\0\1\xf0x\x40\0" * 3 + b"\5\1\0\x70\0" + b"\1\0\0\1\xf0x\x40\0" * 2 + _acts(1, 5),
     _OPEN + _acts(3, 3, 3) + _frame(frames.WINDOW_UPDATE, 0, 1, b"\0\0\1\0") + _acts(3, 5, 1),
-    _OPEN + _frame(frames.HEADERS, 0x21, 3, bytes(5)) + _frame(frames.CONTINUATION, 4, 3, BLOCK) + _acts(6, 0, 7),
+    _OPEN + _frame(frames.HEADERS, 0x21, 3, bytes(5)) + _frame(frames.CONTINUATION, 4, 3, REQUEST) + _acts(6, 0, 7),
     _OPEN + _frame(frames.PING, 0, 0, bytes(8)) + _frame(frames.RST_STREAM, 0, 1, bytes(4)) + _acts(1),
 ]
 """Where the search begins."""
@@ -75,7 +76,7 @@ def check_headers(data):
         block = script.payload().replace(b"T", TIMEOUT_NAME)
         found = wanted = None
         with suppress(ProtocolError):
-            found = {**ours.decode(block), b"grpc-timeout": b""}
+            found = {**ours.decode(block)[0].headers, b"grpc-timeout": b""}
         with suppress(HPACKError):
             wanted = {**dict(theirs.decode(block, raw=True)), b"grpc-timeout": b""}
         assert found == wanted or (wanted is None and TIMEOUT_NAME in block)

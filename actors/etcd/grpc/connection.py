@@ -1,6 +1,6 @@
 """A client's connection of HTTP/2, and the calls on it: http2.py between a socket and asyncio's tasks.
 
-A client ends a call itself when its deadline has passed.
+A call ends at its deadline.  A connection has one timer for all of them, since a timer costs a good part of a get.
 """
 
 from __future__ import annotations
@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import lru_cache
+from math import inf
 from time import thread_time
 from typing import Final, cast
 from urllib.parse import quote
 
+from actors.etcd.errors import INTERNAL, PAST_DEADLINE, UNIMPLEMENTED
 from actors.etcd.grpc.frames import HEAD_BYTES, PAYLOAD_BYTES_MAX, ProtocolError, Reason
-from actors.etcd.grpc.headers import header_block
+from actors.etcd.grpc.headers import BAD_TIMEOUT, GRPC_TYPE, header_block
 from actors.etcd.grpc.http2 import Http2, Stream
 from actors.etcd.grpc.limits import CALLS_PER_CONNECTION_MAX, CONTROL_FRAMES_PER_S
 from actors.gateway.admission.memory import Reservation
@@ -33,6 +35,8 @@ _UNREAD_BYTES_MAX: Final = 256 << 10
 """Reading pauses while a client leaves more than this unread: pings and refusals bypass flow control."""
 _PING_BYTES: Final = HEAD_BYTES + 8
 _PING_DELAY_S: Final = 0.02
+_EXPIRY_S: Final = 0.01
+"""The calls of a connection are searched for passed deadlines at most this often."""
 _READ_S: Final = 0.002
 _CALL_S: Final = 0.001
 """What the frames of one read may cost, and each call that they begin.  Ordinary clients stay far below."""
@@ -49,6 +53,7 @@ _TOO_FAR_AHEAD: Final = (
     RESOURCE_EXHAUSTED,
     "quorate: too many requests wait on this client's streams: read the answers before sending more",
 )
+_BAD_TIMEOUT: Final = INTERNAL, "quorate: malformed grpc-timeout: give up to 8 digits, and one of H, M, S, m, u and n"
 
 log = logger("quorate.grpc")
 
@@ -56,6 +61,8 @@ log = logger("quorate.grpc")
 @lru_cache(maxsize=64)
 def _status_block(code: int, message: str, has_begun: bool) -> bytes:
     status = {"grpc-status": str(code), "grpc-message": quote(message, _PRINTABLE, errors="replace")}
+    if code == UNIMPLEMENTED:  # the code that refuses an encoding
+        status["grpc-accept-encoding"] = "identity"
     return header_block(status if has_begun else _GRPC | status)
 
 
@@ -78,7 +85,7 @@ class Call:
     @property
     def is_grpc(self) -> bool:
         """False for a request of plain HTTP.  Other sites' pages cannot send this type without asking first."""
-        return self.headers.get(b"content-type", b"").startswith(b"application/grpc")
+        return self.headers.get(b"content-type", b"").startswith(GRPC_TYPE)
 
     # --- the request --------------------------------------------------------------------------------------------------
 
@@ -232,6 +239,17 @@ class Call:
 
     # --- its task -----------------------------------------------------------------------------------------------------
 
+    def keep_deadline(self) -> bool:
+        """End a new call when its `grpc-timeout` is over.  Returns False if it has ended at once."""
+        stream, connection = self.stream, self.connection
+        if stream.timeout_s <= 0:
+            self.end(*(_BAD_TIMEOUT if stream.timeout_s == BAD_TIMEOUT else PAST_DEADLINE))
+            return False
+        stream.deadline = deadline = connection.heard_at + stream.timeout_s
+        if deadline < connection.expires_at:
+            connection.expire_at(deadline)
+        return True
+
     def start(self, serve: Callable[[Call], Awaitable[None]]) -> asyncio.Task[None]:
         """Serve the call in a task, which is cancelled if the client gives up.  `serve` may raise EtcdError."""
         self.connection.calls[self.stream.id] = self
@@ -289,7 +307,25 @@ class GrpcConnection(asyncio.BufferedProtocol):
         """The calls that wait for room, with their unsent bytes.  The next to send comes first."""
         self._rests = self._is_flush_due = self._is_late_flush_due = self._is_closing = False
         self._pinged_at = 0.0
-        self._heard_at = self.loop.time()
+        self.heard_at = self.loop.time()
+        self.expires_at = inf
+        """When it next looks for calls past their deadline."""
+        self._expiry: asyncio.TimerHandle | None = None
+
+    def expire_at(self, when: float) -> None:
+        """Look for calls past their deadline at this time, and not before."""
+        if self._expiry:
+            self._expiry.cancel()
+        self.expires_at = when
+        self._expiry = self.loop.call_at(when, self._expire) if when < inf else None
+
+    def _expire(self) -> None:
+        now = self.loop.time()
+        for stream in [one for one in self.h2.streams.values() if one.deadline <= now]:
+            call = self.calls.get(stream.id) or Call(self, stream)  # one without a task has sent nothing
+            call.end(*PAST_DEADLINE)
+            call.cancel()
+        self.expire_at(max(now + _EXPIRY_S, min((one.deadline for one in self.h2.streams.values()), default=inf)))
 
     def go_away(self) -> None:
         """Finish the calls in progress and take no more.  The client learns which it may safely send elsewhere."""
@@ -301,6 +337,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
         """End all calls, and close without waiting for a client that does not read."""
         self._is_closing = True
         self._timer.cancel()
+        self.expire_at(inf)
         self.flush()
         self.transport.abort()
         self.is_paused = True
@@ -325,7 +362,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
     def data_received(self, data: bytes) -> None:
         if self.transport.is_closing():
             return
-        self._heard_at = self.loop.time()
+        self.heard_at = self.loop.time()
         try:
             news = self._receive(data)
         except ProtocolError as error:
@@ -353,7 +390,7 @@ class GrpcConnection(asyncio.BufferedProtocol):
         self.is_paused = True
 
     def resume_writing(self) -> None:
-        self._heard_at, self.is_paused = self.loop.time(), False
+        self.heard_at, self.is_paused = self.loop.time(), False
         self.loop.call_soon(self._send_blocked)
         if not self._rests:
             self.transport.resume_reading()
@@ -389,13 +426,13 @@ class GrpcConnection(asyncio.BufferedProtocol):
 
     def _check_idle(self) -> None:
         """Close an idle connection.  Ping one whose calls wait: a dead client must not keep its watches."""
-        silent_s = self.loop.time() - self._heard_at
+        silent_s = self.loop.time() - self.heard_at
         self._timer = self.loop.call_later(IDLE_S - silent_s if silent_s < IDLE_S else IDLE_S, self._check_idle)
         if silent_s < IDLE_S:
             return
         if not self.h2.streams:
             self.go_away()
-        elif self._pinged_at > self._heard_at:
+        elif self._pinged_at > self.heard_at:
             self.close()
         else:
             self._pinged_at = self.loop.time()

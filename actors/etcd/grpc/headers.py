@@ -2,23 +2,31 @@
 
 The library takes longer for a block than the server for a get.  So the server asks its clients to use no dynamic table.
 Without one, the same bytes mean the same headers on every connection, and are decoded once.  A client that still has a
-table is decoded block by block.
+table is decoded block by block.  A block is checked against RFC 9113, section 8, when it is decoded, so once too.
 """
 
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
+from math import inf
 from typing import Final, TypeAlias, cast
 
+from attrs import frozen
 from hpack import Decoder, Encoder, HPACKError, OversizedHeaderListError
+from hpack.huffman_table import decode_huffman
 
+from actors.etcd.deadlines import TIMEOUT_UNITS_S
 from actors.etcd.grpc.frames import ProtocolError, Reason
 from actors.etcd.grpc.limits import HEADER_BYTES_MAX
 from transport.telemetry.logs import logger
 
 Headers: TypeAlias = Mapping[bytes, bytes]
+
+GRPC_TYPE: Final = b"application/grpc"
+BAD_TIMEOUT: Final = -1.0
 
 _CACHED_BYTES_MAX: Final = 1 << 10
 _FIELD_BYTES: Final = 32
@@ -29,11 +37,28 @@ _TIMEOUT_NAME: Final = Encoder().encode([(_TIMEOUT, b"")])[1:-1]
 _WITH_NEW_NAME: Final = b"\x00", b"\x10", b"\x40"
 _TABLE_SIZES: Final = range(0x20, 0x40)
 
+_TIMEOUT_VALUE: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
+_NAME: Final = re.compile(rb":?[!-9;-@\[-~]+")
+_NOT_IN_VALUE: Final = re.compile(rb"[\0\r\n]")
+_OF_HTTP1: Final = frozenset({b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"})
+_REQUIRED: Final = frozenset({b":method", b":scheme", b":path"})
+
 _WITHOUT_TABLE: Final = Decoder()
 _WITHOUT_TABLE.header_table_size = 0
 
 # Its debug lines quote every header, and one of them is the token.
 logger("hpack").setLevel(logging.INFO)
+
+
+@frozen
+class Block:
+    """A header block, and whether it is well-formed as the head of a request, or as its trailers."""
+
+    headers: Headers
+    is_request: bool
+    is_trailers: bool
+    body_bytes: int | None
+    """Its `content-length`."""
 
 
 class HeaderDecoder:
@@ -43,18 +68,21 @@ class HeaderDecoder:
         self._decoder = Decoder(HEADER_BYTES_MAX)
         self._has_table = True
 
-    def decode(self, block: bytes) -> Headers:
-        """The headers, perhaps without `grpc-timeout`, which the client keeps itself.  Raises ProtocolError."""
+    def decode(self, block: bytes) -> tuple[Block, float]:
+        """The block, and the seconds of its `grpc-timeout`: `inf` for none, or BAD_TIMEOUT.  Raises ProtocolError.
+
+        Among the headers of a call of gRPC, that field may have lost its value.
+        """
         try:
             if self._has_table or not 0 < len(block) <= _CACHED_BYTES_MAX or block[0] in _TABLE_SIZES:
-                headers = dict(_decoded(self._decoder, block))
+                found = _checked([*_decoded(self._decoder, block)])
                 self._has_table = self._decoder.header_table_size > 0
-                return headers
+                return found
             before, _, rest = block.partition(_TIMEOUT_NAME)
             if rest and (size := rest[0] & 0x7F) < min(len(rest), 0x7F):
                 known = _around_timeout(before, rest[1 + size :])
                 if known is not None:
-                    return known
+                    return known, _encoded_timeout(rest[: 1 + size])
             return _without_table(block)
         except OversizedHeaderListError:
             raise ProtocolError("the headers are too large", Reason.ENHANCE_YOUR_CALM) from None
@@ -70,19 +98,65 @@ def header_block(headers: Mapping[str, str]) -> bytes:
 
 
 @lru_cache(maxsize=256)
-def _around_timeout(before: bytes, after: bytes) -> Headers | None:
-    """The headers around a field `grpc-timeout`.  None if its name has turned up inside another field."""
+def _around_timeout(before: bytes, after: bytes) -> Block | None:
+    """The block of a call of gRPC around its `grpc-timeout`.  None also if that name is inside another field."""
     *fields, begun = _fields(before) if before else [b""]
-    return _without_table(b"".join(fields) + after) if begun in _WITH_NEW_NAME else None
+    if begun not in _WITH_NEW_NAME:
+        return None
+    block, _ = _without_table(b"".join(fields) + b"\0" + _TIMEOUT_NAME + b"\0" + after)
+    return block if block.headers.get(b"content-type", b"").startswith(GRPC_TYPE) else None
+
+
+@lru_cache(maxsize=1 << 14)
+def _encoded_timeout(value: bytes) -> float:
+    """A client sends its time-out less the microseconds that it has taken itself, so the values repeat."""
+    return _seconds(decode_huffman(value[1:]) if value[0] & 0x80 else value[1:])
+
+
+def _seconds(timeout: bytes) -> float:
+    found = _TIMEOUT_VALUE.fullmatch(timeout)
+    return int(found[1]) * TIMEOUT_UNITS_S[found[2].decode()] if found else BAD_TIMEOUT
 
 
 @lru_cache(maxsize=256)
-def _without_table(block: bytes) -> Headers:
+def _without_table(block: bytes) -> tuple[Block, float]:
     """Field by field, since most fields are known also where one changes, such as `traceparent`."""
     fields = [*map(_field, _fields(block))]
     if sum(_FIELD_BYTES + len(name) + len(value) for name, value in fields) > HEADER_BYTES_MAX:
         raise OversizedHeaderListError
-    return dict(fields)
+    return _checked(fields)
+
+
+def _checked(fields: list[tuple[bytes, bytes]]) -> tuple[Block, float]:
+    headers = dict(fields)
+    pseudo = [name for name, _ in fields if name[:1] == b":"]
+    is_valid = all(map(_is_allowed, fields))
+    is_request = is_valid and _is_target(pseudo, dict(fields[: len(pseudo)]))
+    length = headers.get(b"content-length")
+    if length is not None:
+        is_request &= all(value == length for name, value in fields if name == b"content-length")
+    block = Block(headers, is_request, is_valid and not pseudo, int(length) if is_request and length else None)
+    return block, _seconds(headers[_TIMEOUT]) if _TIMEOUT in headers else inf
+
+
+@lru_cache(maxsize=128)
+def _is_allowed(field: tuple[bytes, bytes]) -> bool:
+    """Spaces around a value are let through: clients of gRPC send a pasted token as it is."""
+    name, value = field
+    if name == b"te":
+        return value.lower() == b"trailers"
+    if name == b"content-length":
+        return value.isdigit() and len(value) < 20
+    return bool(_NAME.fullmatch(name)) and name not in _OF_HTTP1 and not _NOT_IN_VALUE.search(value)
+
+
+def _is_target(pseudo: list[bytes], first: Headers) -> bool:
+    """Whether the pseudo-headers are those of a request, once each, and are the first fields."""
+    if pseudo != [*first] or not all(first[name] for name in pseudo if name != b":authority"):
+        return False
+    if first.get(b":method") == b"CONNECT":
+        return first.keys() == {b":method", b":authority"}
+    return first.keys() - {b":authority"} == _REQUIRED and (first[b":path"][:1] == b"/" or first[b":path"] == b"*")
 
 
 @lru_cache(maxsize=512)

@@ -2,7 +2,8 @@
 
 It knows streams and flow control, and has no push and no priorities.
 
-1. Every breach of the protocol ends the connection, which the RFC allows for errors of one stream too.
+1. Every breach of the protocol ends the connection, which the RFC allows for errors of one stream too.  Only a
+   malformed request (section 8) ends just its stream: a proxy may have passed it on among those of other clients.
 2. A stream holds at most its window of unread bytes, unless its reader asks for more.  The connection's window is given
    back as bytes arrive, so a stream that is not read never stops the others.
 3. Nothing waits here to be sent: `send_data` takes what the client's windows allow.
@@ -12,6 +13,7 @@ It knows streams and flow control, and has no push and no priorities.
 
 from __future__ import annotations
 
+from math import inf
 from typing import Final
 
 from actors.etcd.grpc import frames
@@ -43,7 +45,7 @@ from actors.etcd.grpc.frames import (
     content_of,
     frame,
 )
-from actors.etcd.grpc.headers import HeaderDecoder, Headers
+from actors.etcd.grpc.headers import Block, HeaderDecoder
 from actors.etcd.grpc.limits import CONTINUATIONS_MAX, CONTROL_FRAMES_MAX, HEADER_BYTES_MAX, SETTINGS_MAX
 
 CONNECTION_WINDOW: Final = 4 << 20
@@ -56,11 +58,27 @@ _SETTING_VALUES: Final = {frames.ENABLE_PUSH: range(2), frames.MAX_FRAME_SIZE: r
 class Stream:
     """A request and its response.  is_whole: the client has sent all.  is_open: it is neither answered nor reset."""
 
-    __slots__ = ("headers", "id", "is_open", "is_whole", "receive_window", "send_window", "unread")
+    __slots__ = (
+        "deadline",
+        "headers",
+        "id",
+        "is_open",
+        "is_whole",
+        "owed",
+        "receive_window",
+        "send_window",
+        "timeout_s",
+        "unread",
+    )
 
-    def __init__(self, number: int, headers: Headers, send_window: int) -> None:
+    def __init__(self, number: int, block: Block, timeout_s: float, send_window: int) -> None:
         self.id = number
-        self.headers = headers
+        self.headers = block.headers
+        self.owed = block.body_bytes
+        """How much of its `content-length` has yet to come, if it has one."""
+        self.timeout_s = timeout_s
+        self.deadline = inf
+        """For the caller, which has a clock."""
         self.unread = bytearray()
         self.is_whole = False
         self.is_open = True
@@ -230,24 +248,38 @@ class Http2:
         if not flags & END_HEADERS:
             self._continued = flags & END_STREAM, number, [block]
             return
-        headers = self._decode(block)
+        head, timeout_s = self._decode(block)
         if number <= self._last_seen or not number & 1:
-            self._on_trailers(flags, number)
+            self._on_trailers(flags, number, head)
             return
         self._last_seen = number
-        if self.is_leaving or len(self.streams) >= self._streams_max:
-            self._credit -= 1
-            self.output += frame(RST_STREAM, 0, number, Reason.REFUSED_STREAM.to_bytes(4))
-            return
-        self._last_taken = number
-        self.streams[number] = self._news[number] = stream = Stream(number, headers, self._first_send_window)
-        if flags & END_STREAM:
-            stream.is_whole = True
+        if not head.is_request or (head.body_bytes and flags & END_STREAM):
+            self._refuse(number, Reason.PROTOCOL_ERROR)
+        elif self.is_leaving or len(self.streams) >= self._streams_max:
+            self._refuse(number, Reason.REFUSED_STREAM)
+        else:
+            self._last_taken = number
+            stream = self.streams[number] = self._news[number] = Stream(
+                number, head, timeout_s, self._first_send_window
+            )
+            if flags & END_STREAM:
+                stream.is_whole = True
 
-    def _on_trailers(self, flags: int, number: int) -> None:
-        if not flags & END_STREAM:
+    def _on_trailers(self, flags: int, number: int, trailers: Block) -> None:
+        stream = self.streams.get(number)
+        if stream and not stream.is_whole and not (trailers.is_trailers and flags & END_STREAM):
+            self._refuse(number, Reason.PROTOCOL_ERROR)
+        elif flags & END_STREAM:
+            self._on_data(END_STREAM, number, b"")
+        else:
             raise ProtocolError("headers neither begin a stream nor end one")
-        self._on_data(END_STREAM, number, b"")
+
+    def _refuse(self, number: int, reason: Reason) -> None:
+        self._credit -= 1
+        self.output += frame(RST_STREAM, 0, number, reason.to_bytes(4))
+        if stream := self.streams.get(number):
+            self._news[number] = stream
+            self._close(stream)
 
     def _on_continuation(self, kind: int, flags: int, number: int, payload: bytes) -> None:
         assert self._continued is not None, "a block has begun"
@@ -275,6 +307,11 @@ class Http2:
         stream.receive_window -= len(payload)
         if stream.receive_window < 0:
             raise ProtocolError("data exceeds the window", Reason.FLOW_CONTROL_ERROR)
+        if stream.owed is not None:
+            stream.owed -= len(data)
+            if stream.owed < 0 or (stream.owed and flags & END_STREAM):
+                self._refuse(number, Reason.PROTOCOL_ERROR)
+                return
         stream.unread += data
         self._news[number] = stream
         if flags & END_STREAM:

@@ -100,9 +100,11 @@ class Views:
         self.open: dict[int, tuple[View | StateView, float]] = {}
         """By the backup's number, with the time of its last page; the oldest first."""
 
-    def page(self, now: float, number: int, start: str, keys: Keyspace) -> BackupPage | StatePage | None:
+    def page(
+        self, now: float, number: int, start: str, keys: Keyspace, *, keep: bool = False
+    ) -> BackupPage | StatePage | None:
         """A page of a backup, which begins with the keys as they are now; None if its view was dropped."""
-        return self._page(now, number, start, lambda: View(keys))
+        return self._page(now, number, start, lambda: View(keys), keep=keep)
 
     def state_page(self, now: float, asked: BackupRequest, applier: Applier) -> object:
         """A page of a program's own state, or a refusal if its `snapshot` fails."""
@@ -118,13 +120,13 @@ class Views:
             return {"ok": False, "reason": f"{machine.app}.snapshot fails: {machine_error_text(error)}"}
 
     def _page(
-        self, now: float, number: int, start: str, begin: Callable[[], View | StateView]
+        self, now: float, number: int, start: str, begin: Callable[[], View | StateView], *, keep: bool = False
     ) -> BackupPage | StatePage | None:
         if start and number not in self.open:
             return None
         view = self.open.pop(number)[0] if start else begin()
         page = view.page(start)
-        if page is not None and page.next:
+        if page is not None and (page.next or keep):
             self.open[number] = view, now
             self.expire(now)
         return page

@@ -349,11 +349,13 @@ class BackupRequest(Struct, frozen=True, forbid_unknown_fields=True):
 
     view: a random number for each backup. start: the ``next`` of the page before, "" to begin.
     of: the store's keys, a program's own state, or only whether that is empty.
+    keep: the view of the keys outlasts its last page, to be read once more.
     """
 
     view: int
     start: str = ""
     of: Literal["keys", "state", "emptiness"] = "keys"
+    keep: bool = False
 
 
 @message("raft.configure", urgent=True)

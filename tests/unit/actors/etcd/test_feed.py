@@ -114,3 +114,38 @@ async def test_the_feed_stops_with_its_last_watcher(server):
         await server.turn(10)
 
     assert server.desk.watches.count == server.admission.etcd_watchers.used == 0
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize(("bytes_max", "whole"), [(1 << 20, 11), (5_000, 6)])
+async def test_prev_kv_is_lost_only_beyond_the_limit_of_a_watchs_own_range(
+    server, monkeypatch, is_late, bytes_max, whole
+):
+    """One revision removes more than an answer of the store holds.  It still comes as one response."""
+    monkeypatch.setattr("storage.kv.store.TXN_ANSWER_BYTES_MAX", 3_500)
+    monkeypatch.setattr("storage.kv.store.LIST_BYTES_MAX", 1_000)
+    monkeypatch.setattr("actors.etcd.watch._RECORDS_BYTES", (bytes_max // 2, bytes_max))
+    for number in range(10):
+        server.put(b"a/%d" % number, bytes(1_000))
+    first, stream = server.put(b"z", b"small") + 1, await server.stream()
+
+    async def watch():
+        stream.create(b"z", prev_kv=True, start_revision=first)
+        stream.create(b"a", b"zz", prev_kv=True, start_revision=first)
+        await server.settle()
+
+    if not is_late:
+        await watch()
+    server.put(b"z", b"tiny")
+    server.write(etcd.DeleteRangeRequest(b"a", b"zz"))
+    last = server.put(b"z")
+    if is_late:
+        await watch()
+    await server.until(lambda: last in stream.revisions(0) and last in stream.revisions(1))
+
+    narrow = [event for one in stream.told if "watch_id" not in one for event in one.get("events", ())]
+    assert [event.get("prev_kv", {}).get("value") for event in narrow] == ["c21hbGw=", "dGlueQ==", None]
+    assert stream.revisions(1) == [first, *[first + 1] * 11, last]
+    (wide,) = [one["events"] for one in stream.told if len(one.get("events", ())) > 3]
+    assert sum("prev_kv" in event for event in wide) == whole
+    assert not server.admission.memory.budget.answers.used

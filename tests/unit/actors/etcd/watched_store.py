@@ -81,6 +81,9 @@ class WatchedStore(AsyncExitStack):
         self._asked[number] = asyncio.Future()
         return await self._asked[number]
 
+    async def read_own_copy(self, query):
+        return self.desk.store.read(query)
+
     async def revisions(self):
         now = await self._read(etcd.RevisionsRequest())
         return etcd.Revisions(now.revision + self.ahead, now.compact_revision)

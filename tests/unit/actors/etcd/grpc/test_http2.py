@@ -9,6 +9,7 @@ from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.exceptions import ProtocolError as RefusedByH2
 from h2.settings import SettingCodes
+from hpack import Encoder
 
 from actors.etcd.grpc import frames as f
 from actors.etcd.grpc import limits
@@ -185,7 +186,7 @@ def test_a_frame_is_refused_if_h2_refuses_it():
         (frame(f.DATA, 0, 3), "PROTOCOL_ERROR"),
         (frame(f.RST_STREAM, 0, 3, bytes(4)), "PROTOCOL_ERROR"),
         (opened(2), "PROTOCOL_ERROR"),
-        (opened(1), "PROTOCOL_ERROR"),
+        (frame(f.DATA, f.END_STREAM, 1) + opened(1), "PROTOCOL_ERROR"),
     ],
     ids=lambda value: value if type(value) is str else "",
 )
@@ -195,6 +196,69 @@ def test_a_breach_has_its_reason(data, reason):
         Http2(10).receive(HELLO + opened(1) + data)
 
     assert raised.value.reason.name == reason
+
+
+HEAD = [*REQUEST.items()]
+GRPC = ("content-type", "application/grpc")
+MALFORMED = {
+    # No client of gRPC or of HTTP/2 sends these, and a proxy may read them differently than this server.
+    **{f"no {name}": [[one for one in HEAD if one[0] != name]] for name in (":method", ":scheme", ":path")},
+    "an empty path": [[*HEAD[:3], (":path", "")]],
+    "a relative path": [[*HEAD[:3], (":path", "a")]],
+    "two paths": [[*HEAD, (":path", "/b")]],
+    "a pseudo-header of responses": [[*HEAD, (":status", "200")]],
+    "an unknown pseudo-header": [[*HEAD, (":other", "x")]],
+    "a late pseudo-header": [[*HEAD[:3], GRPC, HEAD[3]]],
+    "a pseudo-header after the timeout": [[*HEAD[:3], ("grpc-timeout", "1S"), HEAD[3], GRPC]],
+    "CONNECT with a path": [[(":method", "CONNECT"), *HEAD[1:]]],
+    **{f"the name {name!r}": [[*HEAD, (name, "x")]] for name in ("Token", "", "a b", "a:b", "a\x7f", "\xe4")},
+    **{f"the value {value!r}": [[*HEAD, ("a", value)]] for value in ("a\rb", "a\nb", "a\0b")},
+    **{
+        f"{name}, which is HTTP/1's": [[*HEAD, (name, "x")]]
+        for name in ("connection", "keep-alive", "proxy-connection", "transfer-encoding", "upgrade", "te")
+    },
+    "a length that is no number": [[*HEAD, ("content-length", "-1")]],
+    "two lengths": [[*HEAD, ("content-length", "1"), ("content-length", "2")], b"ab"],
+    "no body for its length": [[*HEAD, ("content-length", "2")]],
+    "a short body": [[*HEAD, ("content-length", "2")], b"a"],
+    "a short body before trailers": [[*HEAD, ("content-length", "2")], b"a", [("a", "b")]],
+    "a long body": [[*HEAD, ("content-length", "2")], b"abc", b""],
+    "a pseudo-header in trailers": [HEAD, [(":path", "/b")]],
+    "trailers before the end": [HEAD, [("a", "b")], b""],
+}
+TOLERATED = {
+    # The RFC calls these malformed too, but real clients send them.
+    "spaces around a value, as in a pasted token": [[*HEAD, ("token", " t\t")]],
+    "a host that is not the authority, as after a proxy has rewritten one": [[*HEAD, ("host", "other")]],
+    "no authority, as from a proxy of HTTP/1.0": [[*HEAD[:2], HEAD[3]]],
+    # These are well-formed.
+    "te: trailers": [[*HEAD, ("te", "trailers")]],
+    "an empty value, and one that is not ASCII": [[*HEAD, ("a", ""), ("b", "\xe4")]],
+    "a repeated field": [[*HEAD, ("a", "1"), ("a", "2")]],
+    "a true length, and trailers": [[*HEAD, ("content-length", "2")], b"a", b"b", [("a", "b")]],
+    "CONNECT": [[(":method", "CONNECT"), HEAD[2]]],
+}
+
+
+@pytest.mark.parametrize("table_bytes", [0, 4_096])
+def test_a_malformed_request_loses_its_stream_and_no_other(table_bytes):
+    """RFC 9113, section 8.  A request is a list of header blocks and data, of which the last ends it."""
+    server, encoder = Http2(100), Encoder()
+    encoder.header_table_size = table_bytes
+    server.receive(HELLO)
+    for count, (name, parts) in enumerate((TOLERATED | MALFORMED).items()):
+        number = 1 + 2 * count
+        server.take_output()
+        for place, part in enumerate(parts, 1):
+            end = f.END_STREAM if place == len(parts) else 0
+            if isinstance(part, bytes):
+                server.receive(frame(f.DATA, end, number, part))
+            else:
+                server.receive(frame(f.HEADERS, f.END_HEADERS | end, number, encoder.encode(part)))
+
+        refusal = frame(f.RST_STREAM, 0, number, Reason.PROTOCOL_ERROR.to_bytes(4))
+        assert server.take_output() == (refusal if name in MALFORMED else b""), name
+    assert [stream.is_whole for stream in server.streams.values()] == [True] * len(TOLERATED)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,61 @@
+"""A call's deadline, from its header `grpc-timeout`.  grpc/connection.py keeps those of gRPC's calls."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import TYPE_CHECKING, Final
+
+from actors.etcd import errors
+from actors.etcd.errors import EtcdError
+from transport.util.text import shortened
+
+if TYPE_CHECKING:
+    from actors.etcd.auth import Caller
+
+TIMEOUT_UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+MARGIN_S: Final = 0.1
+"""No lock is granted this close to a deadline, or in the last tenth of a shorter time-out.  The client's own deadline
+is earlier than the server's, and the answer has yet to travel."""
+
+_JSON_TIMEOUT: Final = re.compile(r"([0-9]{1,18})([HMSmun])")
+_NO_LIMIT: Final = nullcontext()
+
+
+def last_grant_at(deadline: float, timeout_s: float) -> float:
+    """The time after which a call with this deadline wins no lock and no election."""
+    return deadline - min(MARGIN_S, timeout_s / 10)
+
+
+def json_limit(timeout: str | None, caller: Caller) -> AbstractContextManager[None]:
+    """Ends its block with an EtcdError after a request's `Grpc-Timeout`.  As in etcd's gateway, 0 is no limit."""
+    if not timeout:
+        return _NO_LIMIT
+    found = _JSON_TIMEOUT.fullmatch(timeout)
+    if found is None:
+        raise EtcdError(errors.INVALID_ARGUMENT, f"invalid grpc-timeout: {shortened(timeout)}")
+    return _limit(int(found[1]) * TIMEOUT_UNITS_S[found[2]], caller) if int(found[1]) else _NO_LIMIT
+
+
+@contextmanager
+def _limit(timeout_s: float, caller: Caller) -> Iterator[None]:
+    """`asyncio.timeout` for a plain `with`, which costs the calls without a deadline less."""
+    task, is_over = asyncio.current_task(), False
+    assert task is not None, "a request has a task"
+
+    def expire() -> None:
+        nonlocal is_over
+        is_over = task.cancel()
+
+    timer = asyncio.get_running_loop().call_later(timeout_s, expire)
+    caller.last_grant_at = last_grant_at(timer.when(), timeout_s)
+    try:
+        yield
+    except asyncio.CancelledError:
+        if is_over and task.uncancel() == 0:
+            raise EtcdError(*errors.PAST_DEADLINE) from None
+        raise
+    finally:
+        timer.cancel()

@@ -35,7 +35,7 @@ DISCARD_RESETS: Final = Filter(
 )
 
 
-def set_filter(socket: net.socket, program: Filter | None) -> None:
+def set_filter(socket: net.SocketType, program: Filter | None) -> None:
     """Give a socket a filter, or take it away.  Raises OSError."""
     if not HAS_FILTERS:
         return

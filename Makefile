@@ -21,6 +21,10 @@ SEEDS ?= 0-1999
 PLATFORM_SEEDS ?= 0-99
 MINUTES ?= 30
 LATE ?= 1
+# Tests that make laptops runs again, with Linux's own calls hidden.
+PRETEND := PYTHONPATH=tests/laptops/pretence:. PRETENDED_SYSTEM=
+AS_BOTH := tests/unit/transport/client $(addprefix tests/unit/quorate/,test_memory.py test_sync_client.py test_watch.py)
+AS_MACOS := tests/unit/quorate/test_sync_client_threads.py tests/unit/transport/test_host_names.py tests/cluster/test_forks.py
 
 # What is imported again and again is compiled once, here too where Python is told to keep nothing of it.
 export PYTHONDONTWRITEBYTECODE :=
@@ -72,7 +76,7 @@ clean:          ## Remove the virtual environment and what the tools left
 	rm -rf $(VENV) build dist .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 ##@ Suites that CI runs too
-.PHONY: slow recipes etcd kubernetes buckets replicas operating package workflow
+.PHONY: slow recipes etcd kubernetes buckets replicas operating package laptops laptop-types laptop-tests workflow
 
 slow: $(READY) ## The stories that take too long for make test (8 minutes)
 	@$(RUN) -m pytest -m "slow and not long" -n $$(($$(nproc) + 1)) --dist worksteal
@@ -104,6 +108,20 @@ operating: $(READY) ## Quorate beside the software of operators (root; Debian: p
 package: $(PACKAGE_READY) ## Try the package with pip, uv, pipx, each Python and the lowest versions (micromamba), then build dist/
 	@QUORATE_ALSO='$(ALSO)' $(RUN) -m pytest tests/package -m package -n 2 --dist worksteal
 	@$(RUN) -m hatchling build --clean
+
+laptops: laptop-types laptop-tests ## Types and tests as on macOS and Windows, which are simulated
+
+# Servers do not run on Windows, so only what clients import is checked for it.
+laptop-types: $(READY)
+	@$(RUN) -m mypy --platform darwin --cache-dir .mypy_cache/darwin actors commands quorate storage transport cli.py
+	@$(PRETEND)win32 $(RUN) -m tests.laptops.client_modules > $(VENV)/client-modules.txt
+	@$(RUN) -m mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent @$(VENV)/client-modules.txt
+
+laptop-tests: $(READY)
+	@$(RUN) -m pytest tests/laptops -m laptops -n 3 --dist loadfile
+	@$(PRETEND)darwin $(RUN) -m pytest $(AS_BOTH) $(AS_MACOS)
+	@mkdir -p build
+	@$(PRETEND)win32 $(RUN) -m pytest $(AS_BOTH) --basetemp build/as-windows
 
 workflow: $(ACTIONLINT) ## Check the workflow for GitHub with actionlint (micromamba)
 	@$(ACTIONLINT) .github/workflows/*.yml

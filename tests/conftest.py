@@ -61,7 +61,8 @@ def _log_anew() -> None:
 
 # What a shell ignores for its background jobs, and nohup for all, servers and commands would ignore, too.
 signal.signal(signal.SIGINT, signal.default_int_handler)
-signal.signal(signal.SIGHUP, signal.SIG_DFL)
+if hasattr(signal, "SIGHUP"):  # make laptops runs tests as on Windows
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
 @pytest.fixture

@@ -110,7 +110,7 @@ def test_closing_ends_the_calls_of_other_threads() -> None:
 
 
 def _descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
+    return len(os.listdir("/dev/fd"))
 
 
 def test_a_client_that_is_dropped_ends_by_itself() -> None:

@@ -20,6 +20,7 @@ Commands for a running server:
 - backups/: `backup` and `restore`
 - move/: `move` copies a running etcd into Quorate, or back
 - locks.py, lock_guardian.py: `lock`, `elect` and `lease`, and the process between `lock` and its command
+- guarded_command.py: how `lock` starts and ends that process
 - monitor.py, top.py, page.py, console.py, debug.py: watching a server, and collecting information about a problem
 
 Others: tokens.py has `tokens`; version.py has `version` and `completion`.

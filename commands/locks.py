@@ -10,9 +10,7 @@ import asyncio
 import os
 import signal
 import socket
-import subprocess
-import sys
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
@@ -31,15 +29,10 @@ from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.system import require_posix
 from transport.system.loops import on_signal
-from transport.system.processes import ISOLATED_PYTHON
 
 if TYPE_CHECKING:
     from quorate.client import Client
-    from quorate.lock import Lock
 
-
-END_WAIT_S: Final = 5.0
-"""After a lost lock the command and all its processes get SIGTERM, and SIGKILL so much later."""
 
 QUIET_S: Final = 1.0
 """After waiting this long for a lock, a user at a terminal is told who holds it."""
@@ -49,12 +42,6 @@ ENDING: Final = tuple(number for number in signal.Signals if number.name in ("SI
 
 TTL: Final = Seconds(TTL_MIN_MS / 1000, TTL_MAX_MS / 1000)
 WAIT: Final = Seconds(0, SECONDS_MAX)
-
-
-class CommandError(QuorateError):
-    """The command under the lock cannot be run."""
-
-    exit_code = 2
 
 
 ttl_option = click.option(
@@ -185,6 +172,7 @@ async def _hold(
 ) -> int:
     if command:
         require_posix("a command under a lock")
+        from commands.guarded_command import run_guarded
     outcome = f"lock {name} was not acquired"
     ended = f", and {command[0]} was ended" if command else ""
     try:
@@ -195,7 +183,7 @@ async def _hold(
                     waiting.cancel()
                     outcome = f"lock {name} was lost{ended}"
                     if command:
-                        return await _run_command(name, held, command, ttl_s)
+                        return await run_guarded(name, held, command, ttl_s)
                     shown = {"name": name, "key": held.key, "token": held.token}
                     remote.show(shown, lambda report: f"token {report['token']}")
                     await asyncio.Event().wait()
@@ -226,61 +214,6 @@ async def _held_by(client: Client, name: str) -> str:
     # A program may hold a lock without a value.  Its key ends with its lease.
     value = holder.value.decode("utf-8", "replace") or f"lease {int(holder.key.rpartition('/')[2], 16)}"
     return f", held by {value}"
-
-
-async def _run_command(name: str, held: Lock, command: Sequence[str], ttl_s: float) -> int:
-    """Run the command under its guardian; returns its exit code."""
-    from commands.lock_guardian import ERRNO_BYTES_MAX  # Windows cannot import it.
-
-    variables = {"QUORATE_LOCK_NAME": name, "QUORATE_LOCK_KEY": held.key, "QUORATE_LOCK_TOKEN": str(held.token)}
-    errno_out, errno_in = os.pipe()
-    try:
-        try:
-            process = _start_guardian(command, variables, ttl_s, errno_in)
-        finally:
-            os.close(errno_in)
-        try:
-            code = await asyncio.to_thread(process.wait)
-        except asyncio.CancelledError:
-            await _end(process)
-            raise
-        if error := os.read(errno_out, ERRNO_BYTES_MAX):
-            raise CommandError(f"cannot run {command[0]}: {os.strerror(int(error))}")
-    finally:
-        os.close(errno_out)
-    return code if code >= 0 else 128 - code
-
-
-def _start_guardian(
-    command: Sequence[str], variables: Mapping[str, str], ttl_s: float, errno_fd: int
-) -> subprocess.Popen[bytes]:
-    from commands import lock_guardian
-
-    # If this process is killed, the lease lasts at least two thirds of its time: it is renewed after each third.
-    orphan_s = min(END_WAIT_S, ttl_s / 2)
-    settings = (os.getpid(), errno_fd, END_WAIT_S, orphan_s)
-    guardian = [sys.executable, *ISOLATED_PYTHON, lock_guardian.__file__, *map(str, settings)]
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, lock_guardian.HEARD)
-    try:
-        # Not asyncio's subprocess: it warns when Ctrl-C has ended the process before `terminate` is called.
-        return subprocess.Popen([*guardian, *command], env=os.environ | variables, pass_fds=[errno_fd])
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
-
-
-async def _end(process: subprocess.Popen[bytes]) -> None:
-    from commands.lock_guardian import AT_ONCE
-
-    process.terminate()
-    # Ctrl-Z may have stopped it.
-    process.send_signal(signal.SIGCONT)
-    try:
-        await asyncio.to_thread(process.wait)
-    except asyncio.CancelledError:
-        # A second Ctrl-C.
-        process.send_signal(AT_ONCE)
-        await asyncio.to_thread(process.wait)
-        raise
 
 
 # --- lease ------------------------------------------------------------------------------------------------------------

@@ -14,9 +14,8 @@ import click
 from commands.common.groups import Group
 from commands.common.printing import say
 from quorate.settings.option_types import FILE, NON_EMPTY, Choice
-from storage.disk.sqlite_file import sync
 from transport.errors import QuorateError
-from transport.system.disk import full_sync
+from transport.system.disk import full_sync, sync
 from transport.util.text import FILE_BYTES_MAX, encoding_of
 
 

@@ -36,8 +36,8 @@ from quorate.memory import MemoryClient as MemoryClient
 from quorate.replicated.costs import RequestCount as RequestCount
 from quorate.replicated.costs import count_requests as count_requests
 from storage.state_machine import StateMachine
-from transport.open_files import raise_open_files
 from transport.system import require_posix
+from transport.system.open_files import raise_open_files
 
 if TYPE_CHECKING:
     from actors.config import NodeConfig

@@ -519,7 +519,7 @@ SECTIONS: Final = {
         Limit(
             "open files of a server, if `ulimit -n` allows",
             _count,
-            "transport.open_files FILES_MAX",
+            "transport.system.open_files FILES_MAX",
             "no more are opened",
         ),
     ),

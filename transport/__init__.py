@@ -9,7 +9,6 @@
 - keys.py: the key file, limited keys, the ring of a rotation; key_text.py: a key in a variable
 - liveness.py: whether the other end is slow or gone
 - limits.py, descriptors.py, errors.py: size limits, the check for free file descriptors, and the base errors
-- open_files.py: the limit of open files
 - system/: all that differs between Linux, macOS and Windows
 - version.py: the version of Quorate
 - telemetry/, util/: logs, traces and helpers for all packages, of which this is the lowest

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import frozen
 from msgspec import Struct
 
-from transport.open_files import with_first_limit
+from transport.system.open_files import with_first_limit
 from transport.telemetry.logs import describe_error, logger
 
 if TYPE_CHECKING:

@@ -21,7 +21,7 @@ from actors.server.node import EXIT_OK, Node, StoppedEarlyError
 from actors.server.systemd import Systemd
 from transport.address import PORT_MAX, Address, format_address, parse_address
 from transport.links.port import why_not_free
-from transport.open_files import raise_open_files
+from transport.system.open_files import raise_open_files
 from transport.telemetry.audit import ANONYMOUS, OK, Change
 from transport.telemetry.logs import logger
 from transport.util.program_name import PROGRAM

@@ -31,11 +31,10 @@ from storage.backup.file_format import BackupError, BackupReader, BackupWriter, 
 from storage.backup.folder_target import FolderTarget
 from storage.backup.location import Bucket
 from storage.backup.target import Target, TargetError
-from storage.disk.sqlite_file import sync
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.protocol import LINEARIZABLE, STALE
-from transport.system.disk import drop_cached, full_sync, lock_file
+from transport.system.disk import drop_cached, full_sync, lock_file, sync
 from transport.util.text import amount, counted, escaped
 
 RETRY_S: Final = 30.0

@@ -20,6 +20,7 @@ from storage.backup.catalog import Backup, backups_in
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.location import Bucket, is_url, parse_location
 from storage.backup.target import Target, TargetError
+from transport.system.disk import temporary_file
 from transport.util.text import escaped
 
 SUFFIX: Final = ".backup"
@@ -55,7 +56,7 @@ def backups_at(target: Target) -> list[Backup]:
 def scratch_file() -> Iterator[BinaryIO]:
     """An empty temporary file. What fails in it is a BackupError."""
     try:
-        with tempfile.TemporaryFile() as file:
+        with temporary_file() as file:
             yield file
     except OSError as error:
         where = tempfile.gettempdir()

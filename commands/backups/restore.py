@@ -27,6 +27,7 @@ from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.folder_target import FolderTarget
 from storage.backup.location import Bucket
 from storage.backup.upload import Survey
+from transport.system.disk import temporary_file
 
 
 @click.command()
@@ -116,7 +117,7 @@ def _read(name: str) -> Iterator[BinaryIO]:
 
 @contextmanager
 def _copied(pipe: BinaryIO) -> Iterator[BinaryIO]:
-    with tempfile.TemporaryFile() as copy:
+    with temporary_file() as copy:
         try:
             copyfileobj(pipe, copy, 1 << 20)
             copy.seek(0)

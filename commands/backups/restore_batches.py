@@ -9,7 +9,6 @@ A put keeps the deadline that its key has.  So if the backup or the store has de
 from __future__ import annotations
 
 import asyncio
-import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import AsyncExitStack, closing, contextmanager, nullcontext, suppress
@@ -42,6 +41,7 @@ from storage.kv.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Changed, Compa
 from storage.kv.timers import EXPIRY_MAX_MS, moves
 from transport.client.errors import BadRequest, NotFound, Refused, RequestFailed
 from transport.protocol import ForStore
+from transport.system.disk import temporary_file
 from transport.util.clock import boot_time
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def restore_batches(remote: Remote, file: BinaryIO, survey: Survey, *, force: bo
 @contextmanager
 def _copy_of_store(remote: Remote, cluster_id: str, *, force: bool) -> Iterator[BinaryIO]:
     source = Source(remote)
-    with tempfile.TemporaryFile() as copy:
+    with temporary_file() as copy:
         store = source.write(copy)
         if not force:
             check_cluster(cluster_id, store.head.cluster_id, store.keys)

@@ -10,9 +10,8 @@ from pathlib import Path
 from typing import BinaryIO
 
 from quorate.settings.option_types import STDIO
-from storage.disk.sqlite_file import sync
 from transport.errors import QuorateError
-from transport.system.disk import full_sync
+from transport.system.disk import full_sync, sync
 
 
 @contextmanager

@@ -32,7 +32,7 @@ from quorate.settings.server_options import SERVER, closed_by_default, config_of
 from quorate.settings.trace_setup import exported_traces
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
-from transport.open_files import raise_open_files
+from transport.system.open_files import raise_open_files
 from transport.telemetry.audit import ANONYMOUS, OK, Change
 from transport.telemetry.logs import logger
 from transport.util.text import escaped_lines

@@ -24,7 +24,7 @@ from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.frozen_texts import HOSTED_SERVER_LEFT
-from transport.open_files import raise_open_files
+from transport.system.open_files import raise_open_files
 from transport.telemetry.logs import logger
 
 LINGER_S: Final = 30.0

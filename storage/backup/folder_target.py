@@ -18,8 +18,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from storage.backup.target import SMALL_BYTES_MAX, Call, Entry, LostRaceError, Stored, Target
-from storage.disk.sqlite_file import sync
-from transport.system.disk import full_sync, lock_file, unlock_file
+from transport.system.disk import full_sync, lock_file, sync, unlock_file
 
 _LOCK: Final = ".quorate-target.lock"
 _DRAFT: Final = ".quorate-target.{}.part"
@@ -95,7 +94,7 @@ class FolderTarget(Target):
 
     def _check_folder(self) -> None:
         try:
-            os.close(os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY))
+            os.scandir(self._folder).close()
         except FileNotFoundError:
             raise OSError("there is no folder of that name: mount its volume, or make it if it is to be new") from None
 

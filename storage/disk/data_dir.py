@@ -29,9 +29,9 @@ from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from storage.disk.raft_db import RaftDb
 from storage.disk.serf_db import FILE_NAME as SERF_DB
 from storage.disk.serf_db import SerfDb, SerfState
-from storage.disk.sqlite_file import can_give_back, rewrite, sync
+from storage.disk.sqlite_file import can_give_back, rewrite
 from storage.errors import CorruptFile, DataDirError, InUseError, OtherAppError, StorageError
-from transport.system.disk import lock_file, unlock_file
+from transport.system.disk import lock_file, sync, unlock_file
 from transport.system.processes import is_another_users, lock_holders
 from transport.telemetry.logs import logger
 from transport.util.forks import cover, tell_forks

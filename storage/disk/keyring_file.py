@@ -15,11 +15,10 @@ from typing import Final
 from attrs import field, frozen
 from msgspec import Struct
 
-from storage.disk.sqlite_file import sync
 from storage.errors import StorageError, WriteError
 from transport.errors import KeyFileError
 from transport.keys import Ring, decode_ring
-from transport.system.disk import full_sync
+from transport.system.disk import full_sync, sync
 from transport.wire import message
 
 FILE_NAME: Final = "keyring"

@@ -10,9 +10,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from storage.disk.sqlite_file import sync
 from storage.errors import WriteError
-from transport.system.disk import full_sync
+from transport.system.disk import full_sync, sync
 from transport.telemetry.logs import logger
 
 QUARANTINE_FILE: Final = "quarantine"

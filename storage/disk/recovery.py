@@ -25,8 +25,9 @@ from storage.disk.raft_db import RaftDb
 from storage.disk.raft_messages import RaftLoaded
 from storage.disk.serf_db import FILE_NAME as SERF_DB
 from storage.disk.serf_db import KnownMember, SerfDb, SerfState, SerfWrite
-from storage.disk.sqlite_file import companions, sync
+from storage.disk.sqlite_file import companions
 from storage.errors import DataDirError, StorageError
+from transport.system.disk import sync
 
 BACKUP_PREFIX = "before-recovery-"
 UNDO_PREFIX = "before-undo-"

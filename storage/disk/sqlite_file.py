@@ -21,7 +21,7 @@ import sqlite3
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
-from errno import EBADF, EDQUOT, EINVAL, ENOSPC, ENOSYS, ENOTSUP
+from errno import EDQUOT, ENOSPC
 from pathlib import Path
 from struct import Struct
 from tempfile import TemporaryFile
@@ -34,7 +34,7 @@ import msgspec
 from storage.disk.wal import FilePair, check_wal, write_generation
 from storage.errors import CorruptFile, FileGone, FullAtSync, StorageError, SyncError, WriteError
 from transport.frozen_texts import SQLITE_BAD_HEADER
-from transport.system.disk import full_sync, needs_full_sync
+from transport.system.disk import full_sync, needs_full_sync, sync
 from transport.telemetry.logs import logger
 from transport.util.forks import cover_files, keep_for_ever, tell_forks
 
@@ -441,21 +441,6 @@ def _rename_draft(draft: Path, path: Path) -> None:
     draft.chmod(0o600)
     sync(draft)
     draft.replace(path)
-
-
-def sync(path: Path) -> None:
-    """Put a file, or the names in a directory, on the disk.
-
-    Some file systems, such as network shares, have no sync for directories. That is no error: nothing more can be done.
-    """
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        full_sync(descriptor)
-    except OSError as error:
-        if error.errno not in (EINVAL, ENOTSUP, ENOSYS, EBADF) or not path.is_dir():
-            raise
-    finally:
-        os.close(descriptor)
 
 
 # --- free space -------------------------------------------------------------------------------------------------------

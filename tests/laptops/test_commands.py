@@ -28,7 +28,7 @@ for line in sys.argv[1:]:
 def test_the_commands_of_clients_work(system: str, shared: Cluster, tmp_path: Path) -> None:
     asking = [
         f"kv put {system} laptop",
-        *("status", "members", "raft peers", "lease grant 60", "event hello", "top", "page --for 0.1"),
+        *("status", "members", "raft peers", "lease grant 60", "event send hello", "top", "page --for 0.1"),
         f"debug bundle {tmp_path}/bundle.tgz",
         f"backup {tmp_path}/one",
         f"backup {tmp_path}/many --keep 2",
@@ -41,7 +41,7 @@ def test_the_commands_of_clients_work(system: str, shared: Cluster, tmp_path: Pa
     quiet = "import sys\nsys.stderr = sys.stdout" + LINES
     printed = program(system, quiet, *lines)
     assert all(f"\n  {name} " in printed for name in COMMANDS)
-    assert printed.endswith("laptop\n")
+    assert printed.endswith("\nlaptop")
 
 
 @pytest.mark.parametrize("system", SYSTEMS)

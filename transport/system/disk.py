@@ -7,7 +7,10 @@ import os
 import struct
 from contextlib import suppress
 from functools import cache
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, BinaryIO, Final, cast
+
+from transport.system import IS_WINDOWS
 
 fcntl: Any = None
 with suppress(ImportError):
@@ -36,6 +39,30 @@ def full_sync(descriptor: int) -> None:
         else:
             return
     os.fsync(descriptor)
+
+
+def sync(path: Path) -> None:
+    """Put a file, or the names in a directory, on the disk.
+
+    Some file systems, such as network shares, have no sync for directories. That is no error: nothing more can be done.
+    """
+    if IS_WINDOWS and path.is_dir():  # It cannot even open one.
+        return
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        full_sync(descriptor)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF) or not path.is_dir():
+            raise
+    finally:
+        os.close(descriptor)
+
+
+def temporary_file() -> BinaryIO:
+    """An empty file that is gone once it is closed.  On Windows it is a wrapper with the same methods."""
+    from tempfile import TemporaryFile
+
+    return cast("BinaryIO", TemporaryFile())
 
 
 @cache
@@ -107,7 +134,7 @@ def is_byte_shared(descriptor: int, at: int) -> bool:
 
 def _control(descriptor: int, kind: int, at: int, *, is_test: bool = False) -> int:
     """Set or test a lock; a test returns the type of the lock that is in its way."""
-    if os.uname().sysname == "Darwin":
+    if hasattr(os, "uname") and os.uname().sysname == "Darwin":
         request = _DARWIN_FLOCK.pack(at, 1, 0, kind, os.SEEK_SET)
         return int(_DARWIN_FLOCK.unpack(fcntl.fcntl(descriptor, _DARWIN_GET if is_test else _DARWIN_SET, request))[3])
     request = _LINUX_FLOCK.pack(kind, os.SEEK_SET, at, 1, 0)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import os
 from contextlib import suppress
+from importlib import import_module
 from math import inf
 from tempfile import mkstemp
 from typing import Final
@@ -17,16 +18,14 @@ _OPEN_MAX: Final = 10_240
 
 def open_file_limits() -> tuple[float, float]:
     """The soft and the hard limit of open files, or infinity."""
-    import resource
-
+    resource = import_module("resource")
     soft, hard = (inf if one == resource.RLIM_INFINITY else one for one in resource.getrlimit(resource.RLIMIT_NOFILE))
     return soft, hard
 
 
 def allow_open_files(wanted: int) -> None:
     """Raise the soft limit to `wanted`, or as near as the system allows."""
-    import resource
-
+    resource = import_module("resource")
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
@@ -38,7 +37,7 @@ def secret_file(content: bytes) -> str:
     """The path of a file that lasts as long as this process, and is for its user alone.  On Linux it is on no disk."""
     if create := getattr(os, "memfd_create", None):
         descriptor = create("key")
-        os.fchmod(descriptor, 0o600)
+        os.chmod(descriptor, 0o600)
         os.write(descriptor, content)
         return f"/proc/{os.getpid()}/fd/{descriptor}"
     descriptor, path = mkstemp(prefix="quorate-key-")

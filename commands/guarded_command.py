@@ -1,0 +1,76 @@
+"""Starts and ends the command of `lock` or `elect`, by way of its guardian.  Windows cannot import this module."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from commands import lock_guardian
+from transport.errors import QuorateError
+from transport.system.processes import ISOLATED_PYTHON
+
+if TYPE_CHECKING:
+    from quorate.lock import Lock
+
+END_WAIT_S: Final = 5.0
+"""After a lost lock the command and all its processes get SIGTERM, and SIGKILL so much later."""
+
+
+class CommandError(QuorateError):
+    """The command under the lock cannot be run."""
+
+    exit_code = 2
+
+
+async def run_guarded(name: str, held: Lock, command: Sequence[str], ttl_s: float) -> int:
+    """Run the command under its guardian; returns its exit code."""
+    variables = {"QUORATE_LOCK_NAME": name, "QUORATE_LOCK_KEY": held.key, "QUORATE_LOCK_TOKEN": str(held.token)}
+    errno_out, errno_in = os.pipe()
+    try:
+        try:
+            process = _start_guardian(command, variables, ttl_s, errno_in)
+        finally:
+            os.close(errno_in)
+        try:
+            code = await asyncio.to_thread(process.wait)
+        except asyncio.CancelledError:
+            await _end(process)
+            raise
+        if error := os.read(errno_out, lock_guardian.ERRNO_BYTES_MAX):
+            raise CommandError(f"cannot run {command[0]}: {os.strerror(int(error))}")
+    finally:
+        os.close(errno_out)
+    return code if code >= 0 else 128 - code
+
+
+def _start_guardian(
+    command: Sequence[str], variables: Mapping[str, str], ttl_s: float, errno_fd: int
+) -> subprocess.Popen[bytes]:
+    # If this process is killed, the lease lasts at least two thirds of its time: it is renewed after each third.
+    orphan_s = min(END_WAIT_S, ttl_s / 2)
+    settings = (os.getpid(), errno_fd, END_WAIT_S, orphan_s)
+    guardian = [sys.executable, *ISOLATED_PYTHON, lock_guardian.__file__, *map(str, settings)]
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, lock_guardian.HEARD)
+    try:
+        # Not asyncio's subprocess: it warns when Ctrl-C has ended the process before `terminate` is called.
+        return subprocess.Popen([*guardian, *command], env=os.environ | variables, pass_fds=[errno_fd])
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+async def _end(process: subprocess.Popen[bytes]) -> None:
+    process.terminate()
+    # Ctrl-Z may have stopped it.
+    process.send_signal(signal.SIGCONT)
+    try:
+        await asyncio.to_thread(process.wait)
+    except asyncio.CancelledError:
+        # A second Ctrl-C.
+        process.send_signal(lock_guardian.AT_ONCE)
+        await asyncio.to_thread(process.wait)
+        raise

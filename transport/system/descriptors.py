@@ -41,11 +41,11 @@ def socket_of(descriptor: int) -> net.SocketType:
     """An object for a socket, which goes on blocking if it does.  Detach it after use.  Raises OSError."""
     # It may be any socket of the program. gevent's class, or a default timeout without this flag, would unblock it.
     flag = getattr(net, "SOCK_NONBLOCK", 0)
-    if flag or net.getdefaulttimeout() is None or not (hasattr(os, "get_blocking") and hasattr(os, "set_blocking")):
+    if flag or net.getdefaulttimeout() is None or not hasattr(os, "get_blocking"):
         return net.SocketType(net.AF_INET, net.SOCK_STREAM | flag, 0, descriptor)
     is_blocking = os.get_blocking(descriptor)
     found = net.SocketType(net.AF_INET, net.SOCK_STREAM, 0, descriptor)
-    if is_blocking:
+    if is_blocking and hasattr(os, "set_blocking"):
         os.set_blocking(descriptor, True)
     return found
 

@@ -22,7 +22,7 @@ from storage.kv.protocol import Changes
 from transport.client.blocking import CLOSED, ClientThread
 from transport.client.errors import Unreachable
 from transport.client.own_server import OWN
-from transport.util.forks import notice_fork
+from transport.system.forks import notice_fork
 
 T = TypeVar("T")
 

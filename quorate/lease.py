@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 from quorate.errors import LeaseLost
 from transport.client.errors import ClientError, ClusterReplaced, NotFound, TurnedAway
-from transport.util.clock import boot_time
+from transport.system.clock import boot_time
 
 if TYPE_CHECKING:
     from collections.abc import Callable

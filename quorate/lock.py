@@ -30,7 +30,7 @@ from transport.client.errors import (
     TurnedAway,
     Unreachable,
 )
-from transport.util.clock import boot_time
+from transport.system.clock import boot_time
 from transport.util.text import shortened
 
 if TYPE_CHECKING:

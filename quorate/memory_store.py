@@ -18,8 +18,8 @@ from storage.kv.protocol import delete
 from storage.kv.records import deadline_of, revision_of, value_of
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
-from transport.util.forks import tell_forks
-from transport.util.greenlets import original
+from transport.system.forks import tell_forks
+from transport.system.greenlets import original
 
 _LOOK_S: Final = 0.001
 _STEP_MS: Final = 10

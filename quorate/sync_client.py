@@ -27,7 +27,7 @@ from transport.client.client import DEFAULT_ADDRESS
 from transport.client.one_server import OneServerClient
 from transport.keys import ClusterKey, load
 from transport.protocol import Stale
-from transport.util.greenlets import run_apart
+from transport.system.greenlets import run_apart
 
 T = TypeVar("T")
 H = TypeVar("H", Lease, Lock)

@@ -15,7 +15,7 @@ import zmq
 
 from transport.address import Address
 from transport.host_names import Answer, NoAnswer, addresses_of, probe
-from transport.util.greenlets import original
+from transport.system.greenlets import original
 
 _LOOK_S: Final = 1.0
 _PAUSE_S: Final = 0.1

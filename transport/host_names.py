@@ -17,9 +17,9 @@ from msgspec import Struct
 
 from transport.address import Address
 from transport.frozen_texts import CONNECTION_REFUSED
+from transport.system.greenlets import original
 from transport.system.selecting import wait_for_sockets
 from transport.system.tcp import CONNECTING, socket_error_text
-from transport.util.greenlets import original
 
 Targets = dict[Address, tuple[int, Any]]
 """Addresses, each with its family and what `connect` takes."""

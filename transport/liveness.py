@@ -15,8 +15,8 @@ import zmq
 from attrs import define
 
 from transport.address import is_loopback
+from transport.system.forks import MARK_PROBES
 from transport.system.tcp import bytes_moved, keep_alive
-from transport.util.forks import MARK_PROBES
 
 CALLER_SILENCE_MS: Final = 60_000
 """How long a server keeps the connection of a host that is silent."""
@@ -38,7 +38,7 @@ _HEARTBEATS_BYTES: Final = 1_024
 def notice_silence(socket: zmq.SyncSocket, silence_ms: int) -> None:
     """Have the kernel end a connection to a host that is silent for `silence_ms`, whatever is under way.
 
-    Every ZeroMQ socket with connections of TCP needs it: it also marks them for forks (util/forks.py).
+    Every ZeroMQ socket with connections of TCP needs it: it also marks them for forks (system/forks.py).
     """
     probe_s = _between_probes_s(silence_ms)
     socket.setsockopt(zmq.TCP_KEEPALIVE, 1)

@@ -19,8 +19,8 @@ from actors.gateway.data.messages import OperatorRequest
 from actors.runtime.actor import Actor, Context
 from transport.errors import QuorateError
 from transport.protocol import Code, Response, decode_payload, encode_payload
+from transport.system.forks import mark_ports
 from transport.telemetry.logs import logger
-from transport.util.forks import mark_ports
 from transport.util.program_name import PROGRAM
 
 if TYPE_CHECKING:

@@ -29,9 +29,9 @@ from actors.http.port import why_not_served
 from actors.http.watch import ended_stream, is_event_source
 from actors.runtime.actor import Actor, Context, Sender, handles
 from transport.address import parse_address
+from transport.system.forks import mark
 from transport.system.resources import open_file_limits
 from transport.telemetry.logs import logger
-from transport.util.forks import mark
 from transport.wire import Json
 
 if TYPE_CHECKING:

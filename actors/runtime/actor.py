@@ -375,7 +375,7 @@ class Context:
         self.now: Callable[[], float] = life.system.clock
         """Seconds on the monotonic clock, which stands still while the machine sleeps."""
         self.boot_now: Callable[[], float] = life.system.boot_clock
-        """Seconds on a clock that goes on meanwhile, for promises to other servers (transport/util/clock.py)."""
+        """Seconds on a clock that goes on meanwhile, for promises to other servers (transport/system/clock.py)."""
 
     @property
     def me(self) -> Ref:

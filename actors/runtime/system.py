@@ -27,8 +27,8 @@ from actors.runtime.frames import PREFIX_BYTES, Head, Route, origin_of, read_hea
 from actors.runtime.stalls import HandlerWatch, LoopLag
 from transport.links.sockets import IO_THREADS
 from transport.mailbox import Mailbox
+from transport.system.clock import boot_time
 from transport.telemetry.logs import describe_error, logger
-from transport.util.clock import boot_time
 from transport.util.decoding import UNDECODABLE, Decode
 from transport.wire import (
     NO_ACTOR,
@@ -731,7 +731,7 @@ class System:
     """The actors of one server, and the way of a message from one to another.
 
     server_id, address: of this server; functions, since both may be known only once its files are open.
-    clock, boot_clock: monotonic seconds; boot_clock goes on while the machine sleeps (transport/util/clock.py).
+    clock, boot_clock: monotonic seconds; boot_clock goes on while the machine sleeps (transport/system/clock.py).
     wall_clock: seconds since the epoch, for people only.
     rng: seeds each incarnation's random numbers.
     """

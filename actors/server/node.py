@@ -53,10 +53,10 @@ from transport.links.links import check_free
 from transport.own_address import OwnAddressError, find_own_address
 from transport.protocol import Stale, age_s
 from transport.system import require_posix
+from transport.system.clock import boot_time
+from transport.system.forked_loop import drop_tasks, part
+from transport.system.forks import tell_forks
 from transport.telemetry.logs import logger
-from transport.util.clock import boot_time
-from transport.util.forked_loop import drop_tasks, part
-from transport.util.forks import tell_forks
 from transport.util.public import public
 
 if TYPE_CHECKING:

@@ -41,8 +41,8 @@ from storage.kv.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Changed, Compa
 from storage.kv.timers import EXPIRY_MAX_MS, moves
 from transport.client.errors import BadRequest, NotFound, Refused, RequestFailed
 from transport.protocol import ForStore
+from transport.system.clock import boot_time
 from transport.system.disk import temporary_file
-from transport.util.clock import boot_time
 
 if TYPE_CHECKING:
     from quorate.client import Client

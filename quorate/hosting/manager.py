@@ -15,8 +15,8 @@ import sys
 from contextlib import suppress
 from typing import Final
 
+from transport.system.forks import is_uwsgi_master
 from transport.system.processes import facts_of, is_forked, own_listeners, sockets_of
-from transport.util.forks import is_uwsgi_master
 
 _RELOADERS: Final = ("RUN_MAIN", "WERKZEUG_RUN_MAIN")
 """The development servers of Django and Flask set these variables for their worker."""

@@ -27,10 +27,10 @@ from storage.errors import DataDirError
 from transport.errors import QuorateError
 from transport.frozen_texts import HOSTED_SERVER_LEFT
 from transport.system import IS_WINDOWS
+from transport.system.forks import in_uwsgi_workers, is_uwsgi_master, notice_fork, tell_forks
+from transport.system.greenlets import original
 from transport.system.processes import DESCRIPTORS, IS_FORK_SAFE
 from transport.telemetry.logs import logger
-from transport.util.forks import in_uwsgi_workers, is_uwsgi_master, notice_fork, tell_forks
-from transport.util.greenlets import original
 
 _POLL_S: Final = 0.02
 _WATCH_S: Final = 0.25

@@ -17,8 +17,8 @@ from quorate.internals import async_client, loop_of
 from quorate.replicated.client_loop import call_soon, wait_for
 from quorate.sync_client import SyncClient
 from transport.client.errors import Unreachable
+from transport.system.forks import is_uwsgi_master
 from transport.telemetry.logs import logger
-from transport.util.forks import is_uwsgi_master
 
 
 class Background(ABC):

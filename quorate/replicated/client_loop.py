@@ -15,7 +15,7 @@ from quorate.internals import loop_of, spawn
 from transport.client.blocking import CLOSED
 from transport.client.entered_loop import RestingLoop, rest_loops
 from transport.client.errors import Unreachable
-from transport.util.greenlets import make_signal, original
+from transport.system.greenlets import make_signal, original
 
 T = TypeVar("T")
 

@@ -28,7 +28,7 @@ from quorate.watch import is_transient
 from storage.kv.claim_protocol import Claim, Claimed, Ending
 from storage.kv.claims import Name, state_prefix
 from transport.client.errors import ClientError
-from transport.util.greenlets import hub_of_caller, thread_starter
+from transport.system.greenlets import hub_of_caller, thread_starter
 
 Result: TypeAlias = tuple[Any, BaseException | None]
 """What a call has returned, or what it has raised."""

@@ -26,7 +26,7 @@ from storage.kv.protocol import LIST_BYTES_MAX, ChangesIn, Failed, encode, watch
 from transport.client.errors import ClientError
 from transport.client.requests import TIMEOUT_MAX_S, WATCH
 from transport.protocol import ForStore
-from transport.util.clock import boot_time
+from transport.system.clock import boot_time
 from transport.util.decoding import Decode, decoder
 
 COPIES_MAX: Final = 256

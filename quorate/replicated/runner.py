@@ -29,7 +29,7 @@ from quorate.replicated.links import BlockingLink, LoopLink, StoreLink, ThreadLi
 from quorate.replicated.transaction import Transaction
 from quorate.sync_client import SyncClient, run_at_once
 from storage.kv.store import KeyValueStore
-from transport.util.greenlets import hub_of_caller
+from transport.system.greenlets import hub_of_caller
 from transport.util.interrupts import has_interrupted
 
 T = TypeVar("T")

@@ -41,7 +41,7 @@ from quorate.replicated.values import SCALARS, field_names
 from quorate.watch import is_transient
 from transport.client.entered_loop import rest_loops
 from transport.client.errors import ClientError
-from transport.util.greenlets import original
+from transport.system.greenlets import original
 
 RETRY_S: Final = 0.1
 

@@ -25,8 +25,8 @@ from quorate.replicated.client_loop import call_soon, submit, wait_for
 from quorate.replicated.fence import FENCE, ClaimFence, Fence
 from quorate.sync_client import SyncClient
 from transport.client.errors import ClientError, Unreachable
+from transport.system.greenlets import hub_of_caller, thread_starter
 from transport.telemetry.logs import logger
-from transport.util.greenlets import hub_of_caller, thread_starter
 
 P = ParamSpec("P")
 R = TypeVar("R")

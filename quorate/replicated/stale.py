@@ -30,7 +30,7 @@ from storage.kv.keys import key_bytes
 from storage.kv.protocol import encode
 from transport.client.errors import BadRequest, ClientError, Refused
 from transport.protocol import ForStore, Stale
-from transport.util.clock import boot_time
+from transport.system.clock import boot_time
 
 R = TypeVar("R")
 

@@ -32,9 +32,9 @@ from storage.disk.serf_db import SerfDb, SerfState
 from storage.disk.sqlite_file import can_give_back, rewrite
 from storage.errors import CorruptFile, DataDirError, InUseError, OtherAppError, StorageError
 from transport.system.disk import lock_file, sync, unlock_file
+from transport.system.forks import cover, tell_forks
 from transport.system.processes import is_another_users, lock_holders
 from transport.telemetry.logs import logger
-from transport.util.forks import cover, tell_forks
 
 # --- the lock ---------------------------------------------------------------------------------------------------------
 

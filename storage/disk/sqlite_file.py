@@ -35,8 +35,8 @@ from storage.disk.wal import FilePair, check_wal, write_generation
 from storage.errors import CorruptFile, FileGone, FullAtSync, StorageError, SyncError, WriteError
 from transport.frozen_texts import SQLITE_BAD_HEADER
 from transport.system.disk import full_sync, needs_full_sync, sync
+from transport.system.forks import cover_files, keep_for_ever, tell_forks
 from transport.telemetry.logs import logger
-from transport.util.forks import cover_files, keep_for_ever, tell_forks
 
 # --- checksums --------------------------------------------------------------------------------------------------------
 #

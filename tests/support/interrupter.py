@@ -30,10 +30,10 @@ from typing import Any
 from uuid import uuid4
 
 from quorate import Client, OutcomeUnknown, Replicated, SyncClient, Table, command, query
-from transport.util.greenlets import original
+from transport.system.greenlets import original
 
 RUNNER = ("/quorate/replicated/",)
-CLIENT = (*RUNNER, "/transport/client/", "/transport/util/greenlets.py")
+CLIENT = (*RUNNER, "/transport/client/", "/transport/system/greenlets.py")
 TIMEOUT_S = 20
 
 

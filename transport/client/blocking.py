@@ -22,7 +22,7 @@ from transport.client.entered_loop import EnteredLoop, RestingLoop
 from transport.client.errors import Unreachable
 from transport.client.requests import Call
 from transport.protocol import LINEARIZABLE, STALE, Stale
-from transport.util.forks import is_uwsgi_master, keep_for_ever, notice_fork, tell_forks
+from transport.system.forks import is_uwsgi_master, keep_for_ever, notice_fork, tell_forks
 
 C = TypeVar("C", bound=Client)
 T = TypeVar("T")

@@ -61,9 +61,9 @@ from transport.protocol import (
     Response,
     Stale,
 )
+from transport.system.forked_loop import part
+from transport.system.forks import tell_forks
 from transport.telemetry import tracing
-from transport.util.forked_loop import part
-from transport.util.forks import tell_forks
 from transport.wire import CLIENT
 
 if TYPE_CHECKING:

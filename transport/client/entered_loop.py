@@ -20,10 +20,10 @@ from types import SimpleNamespace
 from typing import Any, Final, TypeVar, TypeVarTuple
 from weakref import WeakSet
 
+from transport.system.forks import in_uwsgi_workers, is_uwsgi_master, tell_forks
+from transport.system.greenlets import hub_of_caller, make_signal, original
 from transport.system.loops import epoll_selector, portable_selector
 from transport.system.threads import watch_this_thread
-from transport.util.forks import in_uwsgi_workers, is_uwsgi_master, tell_forks
-from transport.util.greenlets import hub_of_caller, make_signal, original
 from transport.util.interrupts import has_interrupted
 
 T = TypeVar("T")
@@ -178,7 +178,7 @@ class SocketlessLoop(EnteredLoop):
 
 
 class RestingLoop(EnteredLoop):
-    """The loop in uWSGI's master, which must have no thread when it forks (transport/util/forks.py).
+    """The loop in uWSGI's master, which must have no thread when it forks (transport/system/forks.py).
 
     It has one only while a caller waits for a signal or a future, or while `is_busy()`, as for a lock's renewals.
     """

@@ -23,11 +23,11 @@ from transport.limits import LinkLimits
 from transport.links.unread import Connection, borrowed, inode_of
 from transport.system.descriptors import open_descriptors
 from transport.system.filters import DISCARD_ALL, DISCARD_RESETS, HAS_FILTERS, Filter, set_filter
+from transport.system.forks import MARK_PROBES
+from transport.system.greenlets import original
 from transport.system.memory import resident_bytes
 from transport.system.tcp import bytes_read
 from transport.telemetry.logs import logger
-from transport.util.forks import MARK_PROBES
-from transport.util.greenlets import original
 
 _CHECK_S: Final = 0.1
 _BEHIND_AFTER_CHECKS: Final = 2

@@ -16,7 +16,7 @@ from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_fixed
 from transport.address import Address, parse_address
 from transport.errors import LinkError
 from transport.liveness import notice_silent_callers
-from transport.util.forks import mark
+from transport.system.forks import mark
 
 if TYPE_CHECKING:
     from asyncio import BaseTransport

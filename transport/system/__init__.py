@@ -1,4 +1,4 @@
-"""All that differs between Linux, macOS and Windows.
+"""All that differs between Linux, macOS and Windows, and what forks and gevent change.
 
 No other module names `sys.platform`, /proc or a call that only Linux has.  These modules ask for a feature rather than
 for a system's name where they can, and fall back on what the standard library has everywhere.
@@ -6,7 +6,9 @@ for a system's name where they can, and fall back on what the standard library h
 - descriptors.py: which descriptors are open, and what is behind them
 - tcp.py: options and counts of TCP connections
 - loops.py: what event loops can wait for; selecting.py: waiting for sockets without one
-- threads.py: waiting for locks and for the end of a thread, and the clock that counts sleep
+- threads.py: waiting for locks and for the end of a thread
+- clock.py: a clock that runs on while the machine sleeps
+- forks.py, forked_loop.py, greenlets.py: working in programs that fork or use gevent
 - interfaces.py: the addresses of this host
 - memory.py: how much memory this process takes, and may take
 - open_files.py: the limit of open files

@@ -45,8 +45,8 @@ def socket_of(descriptor: int) -> net.SocketType:
         return net.SocketType(net.AF_INET, net.SOCK_STREAM | flag, 0, descriptor)
     is_blocking = os.get_blocking(descriptor)
     found = net.SocketType(net.AF_INET, net.SOCK_STREAM, 0, descriptor)
-    if is_blocking and hasattr(os, "set_blocking"):
-        os.set_blocking(descriptor, True)
+    if is_blocking:
+        found.setblocking(True)
     return found
 
 

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from transport.system.greenlets import original
 from transport.system.selecting import find_original, wait_for_sockets
-from transport.util.greenlets import original
 
 _LOOK_S: Final = 1.0
 """How often a reader thread looks whether its loop was closed."""

@@ -6,7 +6,7 @@ import select
 from collections.abc import Collection
 from typing import Any
 
-from transport.util.greenlets import original
+from transport.system.greenlets import original
 
 
 def find_original(module: str, name: str) -> Any:

@@ -1,11 +1,9 @@
-"""Waiting for locks and for the end of a thread, and the clock that counts sleep."""
+"""Waiting for locks and for the end of a thread."""
 
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
-from functools import partial
 from threading import Lock
 from typing import Any, Final
 
@@ -15,15 +13,6 @@ _THREAD_POLL_S: Final = 0.0002
 _THREAD_END_S: Final = 0.02
 """The time that a thread gets to end where the system does not tell."""
 _CTRL_C_S: Final = 0.1
-
-
-def boot_clock() -> Callable[[], float]:
-    """A monotonic clock that goes on while the machine sleeps."""
-    # Python's own counts the sleep on Windows; on macOS the system's CLOCK_MONOTONIC does.
-    for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC"):
-        if hasattr(time, "clock_gettime") and hasattr(time, name):
-            return partial(time.clock_gettime, getattr(time, name))
-    return time.monotonic
 
 
 def watch_this_thread(sleep: Callable[[float], object]) -> Callable[[], None]:

@@ -1,8 +1,6 @@
 """Helpers for all packages. They know nothing of clusters.
 
 - text.py, paths.py, decoding.py: text, paths and MessagePack from outside
-- clock.py: a clock that runs on while the machine sleeps
-- forks.py, forked_loop.py, greenlets.py: working in programs that fork or use gevent
 - interrupts.py: tells what a signal's handler did from what the interrupted code did
 - public.py: public classes show as `quorate.NAME`
 - program_name.py: the name of this program in lines that a user can paste

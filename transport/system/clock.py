@@ -14,9 +14,19 @@ The timers of an event loop stand still in sleep. So the next callback that runs
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
-from transport.system.threads import boot_clock
 
-boot_time: Final = boot_clock()
+def _boot_clock() -> Callable[[], float]:
+    # Python's own counts the sleep on Windows; on macOS the system's CLOCK_MONOTONIC does.
+    for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC"):
+        if hasattr(time, "clock_gettime") and hasattr(time, name):
+            return partial(time.clock_gettime, getattr(time, name))
+    return time.monotonic
+
+
+boot_time: Final = _boot_clock()
 """Seconds since the machine was started."""

@@ -26,7 +26,7 @@ from socket import AF_INET, AF_INET6, IPPROTO_TCP, SOCK_STREAM, TCP_KEEPCNT, soc
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from transport.system.descriptors import descriptors_of, is_socket, open_descriptors
-from transport.util.greenlets import original
+from transport.system.greenlets import original
 
 if TYPE_CHECKING:
     from asyncio.trsock import TransportSocket

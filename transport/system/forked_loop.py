@@ -18,8 +18,8 @@ from socket import socketpair
 from typing import Any
 
 from transport.system.descriptors import is_null, may_be_zmq_signal
+from transport.system.forks import keep_for_ever
 from transport.system.loops import portable_selector, renew_epoll
-from transport.util.forks import keep_for_ever
 
 
 def part(loop: Any) -> None:

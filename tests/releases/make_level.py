@@ -249,6 +249,22 @@ def with_claims(run: Callable[[int, Plain], Plain]) -> None:
         run(300, ["claim", queue, 1_000, [f"t{number}"], [[f"t{number - 2}", "give_back"]], [f"t{number - 1}"]])
 
 
+def with_instances(run: Callable[[int, Plain], Plain]) -> None:
+    """A loser that reserves rows in two instances, and a commit that meets an instance while it is deleted in steps."""
+    one, other = "replicated/d/1/", "replicated/d/2/"
+    revision = run(0, ["put_many", [one + "n", other + "n"], [b"1", b"1"]])[1]
+    run(0, ["put_many", [one + "n", other + "n"], [b"2", b"2"]])
+    ticket = [one + "~turns", 1, 100, 1, [other + "~turns"]]
+    run(0, ["commit_timed", revision, [one + "n", other + "n"], [], [], [], {other + "n": b"3"}, [], ticket])
+    for passed_ms in (1, 1_000):
+        run(passed_ms, ["commit_txn", 0, [], [], [], [], {other + "n": 1}, [], [other + "~turns", 2, 0]])
+    for first in range(0, 25_000, 5_000):
+        run(0, ["commit_txn", 0, [], [], [], [], {f"{one}t/{first + row}": b"" for row in range(5_000)}])
+    run(0, ["e.delete", one.encode(), one[:-1].encode() + b"0"])
+    for _ in range(8):
+        run(1, ["commit_txn", 0, [], [], [], [], {one + "t/9": b"1"}])
+
+
 def with_indexes(run: Callable[[int, Plain], Plain]) -> None:
     """Lookups while an index is built and after it, of values of each type. The last build is left unfinished."""
     table = "replicated/c/i/t/"
@@ -321,6 +337,7 @@ def main(level: int, folder: Path) -> None:
         at_level_4(run)
         with_deadlines(run)
         with_claims(run)
+        with_instances(run)
         with_indexes(run)
     kept = encode((steps, b"".join(machine.snapshot())))
     (folder / f"level-{level}.xz").write_bytes(lzma.compress(kept, preset=9))

@@ -21,8 +21,8 @@ if __name__ == "__main__":
     _top = os.path.abspath(os.path.join(__file__, "..", ".."))
     sys.path.append(os.path.dirname(_top) if os.path.exists(os.path.join(_top, "__init__.py")) else _top)
 
+from transport.system.clock import boot_time
 from transport.system.processes import Descendants, keep_blocked_signals, next_signal, signal_at_parents_end
-from transport.system.threads import boot_clock
 
 AT_ONCE: Final = signal.SIGQUIT
 """Makes the guardian kill at once.  The other signals leave the command time to end."""
@@ -39,9 +39,6 @@ _KILL_S: Final = 2.0
 _LOOK_AGAIN_S: Final = 0.05
 _LOOK_S: Final = 0.5
 """How often the clock is read during a wait: the kernel's timeouts stand still while the machine sleeps."""
-
-_now: Final = boot_clock()
-"""It runs on while the machine sleeps, since others can get the lock then."""
 
 
 class Guardian:
@@ -93,9 +90,9 @@ class Guardian:
         while os.getppid() == self._lock:
             if got := next_signal(self._heard, _LOOK_AGAIN_S):
                 return got.number
-            if _now() >= looked_at + self._below.look_s:
+            if boot_time() >= looked_at + self._below.look_s:
                 self._below.look()
-                looked_at = _now()
+                looked_at = boot_time()
         return signal.SIGTERM
 
     def _processes(self) -> list[int]:
@@ -105,22 +102,22 @@ class Guardian:
     def _end(self, *, at_once: bool) -> None:
         if not at_once:
             is_orphan = os.getppid() != self._lock
-            until = _now() + (self._orphan_s if is_orphan else self._end_s)
+            until = boot_time() + (self._orphan_s if is_orphan else self._end_s)
             for process in self._processes():
                 _send(process, signal.SIGTERM)
                 _send(process, signal.SIGCONT)
             self._wait(until)
-        killed_until = _now() + _KILL_S
-        while self._reap() and _now() < killed_until:
+        killed_until = boot_time() + _KILL_S
+        while self._reap() and boot_time() < killed_until:
             for process in self._processes():
                 _send(process, signal.SIGKILL)
-            self._wait(_now() + _LOOK_AGAIN_S)
+            self._wait(boot_time() + _LOOK_AGAIN_S)
         for process in self._processes():
             print(f"warning: process {process} cannot be ended, and goes on without the lock", file=sys.stderr)
 
     def _wait(self, until: float) -> None:
         """Wait until all processes have ended, the time is over, or AT_ONCE arrives."""
-        while self._reap() and (left_s := until - _now()) > 0:
+        while self._reap() and (left_s := until - boot_time()) > 0:
             look_s = _LOOK_S if self._below.are_children else _LOOK_AGAIN_S
             heard = next_signal({signal.SIGCHLD, AT_ONCE}, min(left_s, look_s))
             if heard is not None and heard.number == AT_ONCE:

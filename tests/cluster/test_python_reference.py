@@ -10,7 +10,8 @@ import re
 import pytest
 
 import quorate
-from quorate import Client, SyncClient
+from quorate import Client, Queue, Replicated, SyncClient, command
+from quorate.testing import MemoryClient
 from tests.ports import free_ports
 from tests.support.cluster import Cluster
 from tests.support.command import PATIENCE_S, run
@@ -20,6 +21,14 @@ pytestmark = pytest.mark.cluster
 
 IS_STUB = re.compile(r": \.\.\.$|\A(class \w+(\(.+\))?:\n    (#|\w+: )(?!Table)|\w+: .+\n\Z|Op = )")
 EXAMPLES = [block.text for block in blocks("docs/reference-python.md") if not IS_STUB.search(block.text)]
+
+
+class Site(Replicated, name="site"):
+    outbox: Queue[str]
+
+    @command
+    def log_in(self, who: str) -> None:
+        self.outbox.append(who)
 
 
 class PrintedError(Exception):
@@ -53,7 +62,7 @@ async def test_every_example_runs(cluster: Cluster, tmp_path, monkeypatch) -> No
     options = {"key": cluster.key, "timeout_s": PATIENCE_S}
     mail_sent = asyncio.Event()
 
-    async def send_mail() -> None:
+    async def send_mail(*_: str) -> None:
         mail_sent.set()
 
     assert all(any(f"kv.{call}(" in one for one in EXAMPLES) for call in ("cas", "delete", "put_many", "watch"))
@@ -67,6 +76,10 @@ async def test_every_example_runs(cluster: Cluster, tmp_path, monkeypatch) -> No
             with SyncClient(server.address, **options) as blocking:
                 names = {name: getattr(quorate, name) for name in quorate.__all__}
                 names |= {"print": leave_loop, "send_mail": send_mail, "serve": mail_sent.wait}
+                names |= {"MemoryClient": MemoryClient, "Site": Site, "site": Site.on(client)}
+                mail_sent.clear()
+                if "consume(" in example:
+                    await Site.on(client).log_in.aio("ann")
                 names["client"] = client if re.search(r"\b(async|await) ", example) else blocking
                 running = asyncio.create_task(run_example(example, names))
                 if ".watch(" in example:

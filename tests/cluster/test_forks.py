@@ -108,21 +108,22 @@ blocking.close()
 """
 
 CONNECTIONS = """
-import json, socket
+import contextlib, json, socket, stat
 
 def tcp():
     \"""Of each TCP socket: who is at its ends, and whether the kernel notices that the other host is gone.\"""
     found = []
-    for name in os.listdir("/proc/self/fd"):
+    for name in os.listdir("/dev/fd"):
         try:
-            if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
+            if not stat.S_ISSOCK(os.fstat(int(name)).st_mode):
                 continue
         except OSError:
             continue
         with socket.socket(fileno=os.dup(int(name))) as one:
             if one.family == socket.AF_INET and one.type == socket.SOCK_STREAM:
-                listens = one.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
-                ends = [one.getsockname()[1], 0 if listens else one.getpeername()[1]]
+                ends = [one.getsockname()[1], 0]
+                with contextlib.suppress(OSError):  # it listens
+                    ends[1] = one.getpeername()[1]
                 found.append([*ends, one.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)])
     return found
 

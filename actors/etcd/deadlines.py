@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Final
 
 from actors.etcd import errors
 from actors.etcd.errors import EtcdError
+from actors.etcd.grpc.limits import TIMEOUT_UNITS_S
 from transport.util.text import shortened
 
 if TYPE_CHECKING:
     from actors.etcd.auth import Caller
 
-TIMEOUT_UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 MARGIN_S: Final = 0.1
 """No lock is granted this close to a deadline, or in the last tenth of a shorter time-out.  The client's own deadline
 is earlier than the server's, and the answer has yet to travel."""

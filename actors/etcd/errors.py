@@ -2,19 +2,20 @@
 
 from typing import Final
 
+from actors.etcd.grpc.status import DEADLINE_EXCEEDED as DEADLINE_EXCEEDED
+from actors.etcd.grpc.status import INTERNAL as INTERNAL
+from actors.etcd.grpc.status import PAST_DEADLINE as PAST_DEADLINE
+from actors.etcd.grpc.status import UNIMPLEMENTED as UNIMPLEMENTED
+from actors.etcd.grpc.status import UNKNOWN as UNKNOWN
 from storage.kv.etcd_protocol import INVALID_ARGUMENT as INVALID_ARGUMENT
 from storage.kv.etcd_protocol import RESOURCE_EXHAUSTED as RESOURCE_EXHAUSTED
 from storage.kv.etcd_protocol import EtcdError as EtcdError
 from transport import frozen_texts
 
-UNKNOWN: Final = 2
-DEADLINE_EXCEEDED: Final = 4
 NOT_FOUND: Final = 5
 PERMISSION_DENIED: Final = 7
 FAILED_PRECONDITION: Final = 9
 OUT_OF_RANGE: Final = 11
-UNIMPLEMENTED: Final = 12
-INTERNAL: Final = 13
 UNAVAILABLE: Final = 14
 UNAUTHENTICATED: Final = 16
 
@@ -25,8 +26,6 @@ TOO_MANY_REQUESTS: Final = RESOURCE_EXHAUSTED, frozen_texts.ETCD_TOO_MANY_REQUES
 
 TIMED_OUT: Final = UNAVAILABLE, frozen_texts.ETCD_TIMED_OUT
 """A write may or may not have been made."""
-PAST_DEADLINE: Final = DEADLINE_EXCEEDED, "context deadline exceeded"
-"""The client's own deadline, in etcd's words.  It leaves a write open too."""
 
 BAD_TRANSFEREE: Final = FAILED_PRECONDITION, frozen_texts.ETCD_BAD_TRANSFEREE
 

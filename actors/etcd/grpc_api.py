@@ -21,7 +21,7 @@ from actors.etcd.grpc import limits
 from actors.etcd.grpc.connection import PREFIX_BYTES, Call, GrpcConnection
 from actors.etcd.grpc_codec import Codec
 from actors.etcd.grpc_direct import METHOD_NAMES, DirectCalls
-from actors.etcd.json_api import LATE, PAIRS_PER_YIELD, SHORT_BYTES_MAX, JsonApi, metadata, reply_to
+from actors.etcd.json_api import PAIRS_PER_YIELD, SHORT_BYTES_MAX, JsonApi, LateBodyError, metadata, reply_to
 from actors.etcd.json_http2 import Http2Exchange
 from actors.etcd.methods import METHODS, Kind, Method, Needs
 from actors.etcd.services import WAITING, Services
@@ -238,7 +238,7 @@ async def _in_time(reading: Awaitable[bytes]) -> bytes:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             return await reading
     except TimeoutError:
-        raise EtcdError(*LATE) from None
+        raise LateBodyError from None
 
 
 async def _send_in_parts(call: Call, caller: Caller, codec: Codec, found: LongRange) -> None:

@@ -63,7 +63,6 @@ _STATUS: Final = {
     errors.UNAVAILABLE: 503,
     errors.UNAUTHENTICATED: 401,
 }
-LATE: Final = errors.DEADLINE_EXCEEDED, f"quorate: the body did not arrive within {BODY_TIMEOUT_S:g} s"
 _DECODERS: Final = {method.request: partial(decode, method.request) for method in METHODS}
 _BRACES: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|[{}]', re.DOTALL)
 """Finds braces, and strings, in which braces do not count."""
@@ -210,6 +209,13 @@ def metadata(request: Request) -> tuple[str, bool]:
     return get("Authorization") or get("Grpc-Metadata-Token", ""), get("Grpc-Metadata-Hasleader") == "true"
 
 
+class LateBodyError(EtcdError):
+    """A request's body has not arrived in time. That is the client's fault, unlike other missed deadlines."""
+
+    def __init__(self) -> None:
+        super().__init__(errors.DEADLINE_EXCEEDED, f"quorate: the body did not arrive within {BODY_TIMEOUT_S:g} s")
+
+
 def reply_to(error: EtcdError) -> Reply:
     """An error as etcd's gateway sends it."""
     is_busy = (error.code, error.message) == errors.TOO_MANY_REQUESTS
@@ -217,7 +223,7 @@ def reply_to(error: EtcdError) -> Reply:
 
 
 def _status_of(error: EtcdError) -> int:
-    return 408 if (error.code, error.message) == LATE else _STATUS.get(error.code, 500)
+    return 408 if isinstance(error, LateBodyError) else _STATUS.get(error.code, 500)
 
 
 def _error(status: int, code: int, message: str, headers: dict[str, str] | None = None) -> Reply:
@@ -266,7 +272,7 @@ async def _body(exchange: Exchange, caller: Caller, bytes_max: int) -> bytes:
                 while len(body) <= size and (more := await exchange.read(PART_BYTES)):
                     body += more
         except TimeoutError:
-            raise EtcdError(*LATE) from None
+            raise LateBodyError from None
     if len(body) > size:
         raise EtcdError(*TOO_LARGE)
     if size > len(body):
@@ -284,7 +290,7 @@ async def _requests(method: Method, exchange: Exchange, caller: Caller) -> Async
             async with asyncio.timeout_at(deadline):
                 more = await exchange.read(SHORT_BYTES_MAX)
         except TimeoutError:
-            raise EtcdError(*LATE) from None
+            raise LateBodyError from None
         if not more:
             break
         *whole, rest = await caller.decode(lambda text: [*_split(text)], rest + more)

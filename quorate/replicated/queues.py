@@ -58,7 +58,7 @@ class Queue(Container, Generic[V]):  # noqa: PLW1641 - unhashable, like a list
     def append(self, item: V, *, delay_s: float = 0) -> None:
         """Add an item at the end, without reading the queue.
 
-        delay_s: the item joins the queue so long after the commit, in real time.  Until then nothing shows it.
+        delay_s: the item joins the queue so long after the commit, in real time.  Until then no method sees it.
         A time that has passed, and so is negative, counts as 0.
         """
         if type(delay_s) in (int, float) and delay_s <= 0:

@@ -1,7 +1,7 @@
-"""gRPC below the services of etcd.  All but port.py, frames.py and limits.py needs the extra `grpc`.
+"""gRPC below the services of etcd.  All but port.py, frames.py, limits.py and status.py needs the extra `grpc`.
 
 - port.py: tells HTTP/2 from HTTP/1 on their common port, and answers where the extra is missing
-- connection.py: a connection and its calls
+- connection.py: a connection and its calls; status.py: the codes with which it ends them
 - http2.py: streams and flow control, as a pure core; frames.py, headers.py: their bytes
 - proto/, schema.py: the messages
 """

@@ -13,11 +13,11 @@ from time import thread_time
 from typing import Final, cast
 from urllib.parse import quote
 
-from actors.etcd.errors import INTERNAL, PAST_DEADLINE, UNIMPLEMENTED
 from actors.etcd.grpc.frames import HEAD_BYTES, PAYLOAD_BYTES_MAX, ProtocolError, Reason
 from actors.etcd.grpc.headers import BAD_TIMEOUT, GRPC_TYPE, header_block
 from actors.etcd.grpc.http2 import Http2, Stream
 from actors.etcd.grpc.limits import CALLS_PER_CONNECTION_MAX, CONTROL_FRAMES_PER_S
+from actors.etcd.grpc.status import INTERNAL, PAST_DEADLINE, UNIMPLEMENTED, UNKNOWN
 from actors.gateway.admission.memory import Reservation
 from actors.gateway.admission.pacing import SHARE_PERCENT, UNPACED_BYTES_MAX, DecodeThrottle
 from actors.http.checks import request_log
@@ -42,7 +42,6 @@ _CALL_S: Final = 0.001
 """What the frames of one read may cost, and each call that they begin.  Ordinary clients stay far below."""
 _CONTROL_FRAME_S: Final = SHARE_PERCENT / 100 / CONTROL_FRAMES_PER_S
 
-_UNKNOWN: Final = 2
 _GRPC: Final = {":status": "200", "content-type": "application/grpc"}
 _BEGIN: Final = header_block(_GRPC)
 _OK: Final = header_block({"grpc-status": "0"})
@@ -276,7 +275,7 @@ class Call:
             self.end(error.code, error.message)
         else:
             log.error("a call of gRPC has failed", exc_info=error)
-            self.end(_UNKNOWN, "quorate: the call has failed: see the server's log")
+            self.end(UNKNOWN, "quorate: the call has failed: see the server's log")
 
     def _ended(self, _task: object) -> None:
         self.task = None  # a cancelled one holds its frames, and they hold this call

@@ -18,9 +18,8 @@ from attrs import frozen
 from hpack import Decoder, Encoder, HPACKError, OversizedHeaderListError
 from hpack.huffman_table import decode_huffman
 
-from actors.etcd.deadlines import TIMEOUT_UNITS_S
 from actors.etcd.grpc.frames import ProtocolError, Reason
-from actors.etcd.grpc.limits import HEADER_BYTES_MAX
+from actors.etcd.grpc.limits import HEADER_BYTES_MAX, TIMEOUT_UNITS_S
 from transport.telemetry.logs import logger
 
 Headers: TypeAlias = Mapping[bytes, bytes]

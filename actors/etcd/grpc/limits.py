@@ -24,3 +24,5 @@ WAITING_CALLS_MAX: Final = 8_192
 """The limit on watches, locks and elections, which leaves room for other calls."""
 HEALTH_CALLS_MAX: Final = 2_048
 """Checks and watches of grpc.health.v1, besides the other calls."""
+TIMEOUT_UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+"""The units of the header `grpc-timeout`."""

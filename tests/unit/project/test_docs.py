@@ -32,6 +32,7 @@ LINES = [
 OPTIONS_OF_OTHERS = {
     "--initial-cluster",
     "--parallel",
+    "--platform",
     "--preload",
     "--scale",
     "--threads",

@@ -29,6 +29,7 @@ from transport.protocol import LINEARIZABLE, LOCAL
 _HOT_QUESTIONS: Final = 32
 _COMMITS_NOTED: Final = 16
 _SKIPS_MAX: Final = 63
+_REMEMBERED_BATCHES: Final = 32
 
 
 class OwnServerNotes:
@@ -37,8 +38,8 @@ class OwnServerNotes:
     def __init__(self) -> None:
         self._commits: deque[tuple[int, list[str], set[str]]] = deque(maxlen=_COMMITS_NOTED)
         """The client's latest commits: the revision, the keys in order, and the prefixes that were appended to."""
-        self._fetches_again: dict[str, bool] = {}
-        """For each method that was called, whether it has ever needed a second fetch."""
+        self._fetches_again: dict[str, int] = {}
+        """For each method that was called, in how many more batches it is expected to need a second fetch."""
         self._penalty = self._skips = 0
 
     def is_worth_trying(self) -> bool:
@@ -66,16 +67,16 @@ class OwnServerNotes:
         return False
 
     def may_fetch_again(self, calls: list[Call]) -> bool:
-        """Whether one of these calls is the first of its method, or of a method that needs several fetches."""
-        known = self._fetches_again
-        may = any(known.get(call.label, True) for call in calls)
-        for call in calls:
-            known.setdefault(call.label, False)
+        """Whether one of these calls is the first of its method, or of one that has lately needed several fetches."""
+        left, may = self._fetches_again, False
+        for label in {call.label for call in calls}:
+            batches = left.get(label, 1)
+            left[label], may = max(0, batches - 1), may or batches > 0
         return may
 
     def note_fetch_again(self, calls: list[Call]) -> None:
         """These calls need a second fetch."""
-        self._fetches_again.update((call.label, True) for call in calls)
+        self._fetches_again.update((call.label, _REMEMBERED_BATCHES) for call in calls)
 
 
 class Cache:

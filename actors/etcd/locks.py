@@ -5,7 +5,7 @@ contender watches the key right before its own.
 
 A call that fails gives its key up.  But calls with one lease share a key, also at different servers, and another may
 have won with it.  So a call that finds the key writes it again, and a key that is first goes only with the call that
-created it, and only if it has not been written since.  Servers mark keys like this from level 4 on.
+created it, and only if it has not been written since.  Below level 4 it stays: servers of 0.3.0 mark no keys.
 """
 
 from __future__ import annotations
@@ -153,16 +153,17 @@ class Locks:
 
     async def _join(self, name: bytes, lease: int, value: bytes | None, caller: Caller) -> _Place:
         """Create or find the lease's key."""
-        key, marks = b"%s/%x" % (name, lease), self._backend.level >= 4
+        key, all_mark = b"%s/%x" % (name, lease), self._backend.level >= 4
         put = kv.RequestOp(request_put=kv.PutRequest(key, value or b"", lease))
         get = kv.RequestOp(kv.RangeRequest(key, keys_only=True))
         mark = kv.RequestOp(request_put=kv.PutRequest(key, lease=lease, ignore_value=True))
         update = kv.RequestOp(request_txn=kv.TxnRequest([_leased(key, lease)], [mark if value is None else put]))
-        join = kv.TxnRequest([_created(key, 0)], [put, get], [update, get] if marks or value is not None else [get])
+        # At any level: this server may not know yet that the cluster has reached level 4, while others rely on it.
+        join = kv.TxnRequest([_created(key, 0)], [put, get], [update, get])
         joined = await self._store.call(join, caller.lease_rights())
         (found,) = _last_read(joined)
         own = m.LeaderKey(name, key, found.create_revision, found.lease)
-        return _Place(own, joined.header.revision, marks and joined.succeeded)
+        return _Place(own, joined.header.revision, all_mark and joined.succeeded)
 
     async def _wait(self, own: m.LeaderKey, caller: Caller) -> kv.ResponseHeader:
         before = _first(own.name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket as net
 import stat
+from _socket import SocketType  # gevent replaces the one in `socket`.
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -37,14 +38,17 @@ def is_socket(descriptor: int) -> bool:
         return False
 
 
-def socket_of(descriptor: int) -> net.SocketType:
-    """An object for a socket, which goes on blocking if it does.  Detach it after use.  Raises OSError."""
+def socket_of(descriptor: int, family: int = net.AF_INET) -> SocketType:
+    """An object for a socket, which goes on blocking if it does.  Detach it after use.  Raises OSError.
+
+    family: -1 to ask the system.
+    """
     # It may be any socket of the program. gevent's class, or a default timeout without this flag, would unblock it.
     flag = getattr(net, "SOCK_NONBLOCK", 0)
     if flag or net.getdefaulttimeout() is None or not hasattr(os, "get_blocking"):
-        return net.SocketType(net.AF_INET, net.SOCK_STREAM | flag, 0, descriptor)
+        return SocketType(family, net.SOCK_STREAM | flag, 0, descriptor)
     is_blocking = os.get_blocking(descriptor)
-    found = net.SocketType(net.AF_INET, net.SOCK_STREAM, 0, descriptor)
+    found = SocketType(family, net.SOCK_STREAM, 0, descriptor)
     if is_blocking:
         found.setblocking(True)
     return found

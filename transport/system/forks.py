@@ -22,10 +22,10 @@ import weakref
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from socket import AF_INET, AF_INET6, IPPROTO_TCP, SOCK_STREAM, TCP_KEEPCNT, socket
+from socket import AF_INET, AF_INET6, IPPROTO_TCP, SO_TYPE, SOCK_STREAM, SOL_SOCKET, TCP_KEEPCNT, SocketType
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
-from transport.system.descriptors import descriptors_of, is_socket, open_descriptors
+from transport.system.descriptors import descriptors_of, is_socket, open_descriptors, socket_of
 from transport.system.greenlets import original
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ def cover_files(path: Path) -> None:
     cover(descriptors_of(path))
 
 
-def mark(listening: socket | TransportSocket) -> None:
+def mark(listening: SocketType | TransportSocket) -> None:
     """Mark a listening socket, and so every connection that it accepts from now on."""
     listening.setsockopt(IPPROTO_TCP, TCP_KEEPCNT, MARK_PROBES)
 
@@ -138,14 +138,15 @@ def _cover_marked() -> None:
 
 
 @contextmanager
-def _tcp(descriptor: int) -> Iterator[socket | None]:
+def _tcp(descriptor: int) -> Iterator[SocketType | None]:
     """The TCP socket behind a descriptor, or None if it is something else."""
     if not is_socket(descriptor):
         yield None
         return
-    found = socket(fileno=descriptor)
+    found = socket_of(descriptor, family=-1)
     try:
-        yield found if found.family in (AF_INET, AF_INET6) and found.type == SOCK_STREAM else None
+        is_tcp = found.family in (AF_INET, AF_INET6) and found.getsockopt(SOL_SOCKET, SO_TYPE) == SOCK_STREAM
+        yield found if is_tcp else None
     finally:
         found.detach()
 

@@ -191,17 +191,20 @@ def own_listeners() -> set[str]:
     """Those of `sockets_of` this process that listen."""
     if not IS_LINUX:
         return sockets_of(os.getpid())
-    import _socket  # gevent leaves this one alone.
+    from socket import SO_ACCEPTCONN, SOL_SOCKET
+
+    from transport.system.descriptors import socket_of
 
     found = set()
     for name, descriptor in _open_files(os.getpid()).items():
         if name.startswith("socket:"):
-            socket = _socket.socket(fileno=descriptor)
-            try:
-                if socket.getsockopt(_socket.SOL_SOCKET, _socket.SO_ACCEPTCONN):
-                    found.add(name)
-            finally:
-                socket.detach()
+            with suppress(OSError):  # Another thread has closed it.
+                socket = socket_of(descriptor)
+                try:
+                    if socket.getsockopt(SOL_SOCKET, SO_ACCEPTCONN):
+                        found.add(name)
+                finally:
+                    socket.detach()
     return found
 
 

@@ -4,11 +4,14 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from transport.system import IS_LINUX, IS_WINDOWS
+
+resource: Any = None
+with suppress(ImportError):  # A statement, so that tools which freeze a program find it.
+    import resource
 
 
 def resident_bytes() -> int:
@@ -34,7 +37,6 @@ def memory_limit(root: Path = Path("/")) -> int | None:
     """The lowest limit that a container, a systemd unit or `ulimit` sets for this process; None if there is none."""
     if IS_WINDOWS:
         return None
-    resource = import_module("resource")
     limits: list[int] = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_DATA, resource.RLIMIT_AS)]
     for file in _cgroup_files(root):
         with suppress(OSError, ValueError):  # "max" is no limit

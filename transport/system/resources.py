@@ -5,12 +5,15 @@ from __future__ import annotations
 import atexit
 import os
 from contextlib import suppress
-from importlib import import_module
 from math import inf
 from tempfile import mkstemp
-from typing import Final
+from typing import Any, Final
 
 from transport.telemetry.logs import logger
+
+resource: Any = None
+with suppress(ImportError):  # A statement, so that tools which freeze a program find it.
+    import resource
 
 _OPEN_MAX: Final = 10_240
 """macOS calls its hard limit unlimited, and may yet refuse more than this."""
@@ -18,14 +21,12 @@ _OPEN_MAX: Final = 10_240
 
 def open_file_limits() -> tuple[float, float]:
     """The soft and the hard limit of open files, or infinity."""
-    resource = import_module("resource")
     soft, hard = (inf if one == resource.RLIM_INFINITY else one for one in resource.getrlimit(resource.RLIMIT_NOFILE))
     return soft, hard
 
 
 def allow_open_files(wanted: int) -> None:
     """Raise the soft limit to `wanted`, or as near as the system allows."""
-    resource = import_module("resource")
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

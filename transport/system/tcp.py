@@ -10,10 +10,16 @@ import errno
 import os
 import socket as net
 import struct
-from importlib import import_module
-from typing import Final
+from contextlib import suppress
+from typing import Any, Final
 
 from transport.system import IS_LINUX
+
+fcntl: Any = None
+termios: Any = None
+with suppress(ImportError):  # Windows has neither.  Statements, so that tools which freeze a program find them.
+    import fcntl
+    import termios
 
 HAS_BYTE_COUNTS: Final = IS_LINUX and hasattr(net, "TCP_INFO")
 """Whether the functions below that count bytes know anything."""
@@ -75,10 +81,6 @@ def _length_of(fd: int, queue: str) -> int:
     if not HAS_BYTE_COUNTS:
         return 0
     try:
-        return int(struct.unpack("i", _fcntl.ioctl(fd, getattr(_termios, queue), bytes(4)))[0])
+        return int(struct.unpack("i", fcntl.ioctl(fd, getattr(termios, queue), bytes(4)))[0])
     except (OSError, ValueError):
         return 0
-
-
-if HAS_BYTE_COUNTS:  # Windows has neither module.
-    _fcntl, _termios = import_module("fcntl"), import_module("termios")

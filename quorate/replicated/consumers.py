@@ -234,7 +234,12 @@ class _Consumer:
             tokens, count, sent = [self._new_token()], len(waiting), monotonic()
             done, claimed = await self._handle(waiting, tokens[0])
             if claimed is None:
-                if all(job.ending and job.ending.how == "done" for job in done):
+                if self._is_stopping:
+                    # The token is left for `_give_back`: a commit without an answer may have taken an item with it.
+                    await self._finish(done, [])
+                    return
+                # Retries come in crowds, and each would give back what was taken with it.
+                if all(job.ending and job.ending.how == "done" and not job.item_name.failures for job in done):
                     tokens += [self._new_token() for _ in range(self._ahead(count, monotonic() - sent))]
                 sent = monotonic()
                 claimed = await self._finish(done, tokens)
@@ -283,7 +288,7 @@ class _Consumer:
         for job in jobs:
             job.ending = job.ending or Ending(job.claim, "give_back")
             endings.append(job.ending)
-        claimed = await self._insist(self._claim([] if self._is_stopping else tokens, endings))
+        claimed = await self._insist(self._claim(tokens, endings))
         if any(job.claim in claimed.lost and not job.may_have_committed for job in jobs):
             _log.warning("a consumer of %s has lost an item that it was handling", self._queue)
         for job in jobs:

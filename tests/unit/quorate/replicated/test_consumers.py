@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
@@ -28,6 +28,7 @@ from quorate import (
     query,
 )
 from quorate.replicated import consumers
+from quorate.replicated.handlers import Job
 from quorate.testing import MemoryClient, Servers
 from storage.kv.claim_protocol import Claim
 from storage.kv.claims import state_prefix
@@ -158,6 +159,18 @@ def test_an_item_that_has_failed_before_is_the_only_one_that_its_consumer_holds(
     assert (held[4], held[5]) == (4, 1)
 
 
+def test_a_backlog_of_retries_is_not_taken_ahead_only_to_be_given_back(
+    client: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consumers, "_AHEAD_S", 1_000)
+    work, seen = Work.on(client, "retries"), list[int]()
+    for job in range(20):
+        client.kv.put(f"replicated/work/retries/jobs/{job:024}~failures=1", str(job))
+    with patch.object(consumers, "Job", wraps=Job) as taken, consume(work.jobs, seen.append):
+        wait_until("all are done", lambda: len(seen) == 20)
+    assert taken.call_count == 20
+
+
 def test_a_consumer_holds_no_more_than_its_concurrency_and_a_stop_gives_items_back(
     client: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -245,6 +258,28 @@ async def test_a_command_takes_effect_once_when_answers_are_lost(
             await until(lambda: Work.on(client, name + " too").state()[1] >= 222)
         assert isinstance(decode_command(sent[0]), Claim)
         assert (await work.state.aio(), await other.state.aio(), await work.failed.aio()) == (([], 0), ([], 222), [])
+
+
+async def test_a_stop_gives_back_the_item_that_a_commit_without_an_answer_has_taken(
+    quorate_servers: Servers, client: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(consumers, "STOP_S", 30)
+    Work.on(client, "unanswered").add(1, 10)
+    async with Client(*quorate_servers.addresses, timeout_s=30) as own:
+        propose, is_lost = own.propose, asyncio.Event()
+
+        async def lose_commit(command: bytes, **options: Any) -> bytes:
+            answer = await propose(command, **options)
+            if not is_lost.is_set() and not isinstance(decode_command(command), Claim):
+                is_lost.set()
+                raise OutcomeUnknown("lost")
+            return answer
+
+        monkeypatch.setattr(own, "propose", lose_commit)
+        work = Work.on(own, "unanswered")
+        async with consume(work.jobs, work.count, ttl_s=600):
+            await is_lost.wait()
+        assert await work.state.aio() == ([10], 1)
 
 
 def test_a_delayed_item_is_unseen_until_its_time_and_keeps_its_order(memory: MemoryClient) -> None:

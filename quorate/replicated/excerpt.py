@@ -16,7 +16,7 @@ from typing import Final
 from quorate.replicated.index_reads import StoredIndex
 from quorate.replicated.transaction import prefix_end
 from storage.kv.commit_protocol import PageRequest, Rows
-from storage.kv.history import KeyChange
+from storage.kv.history import LEFT_OUT, KeyChange
 from storage.kv.keys import ALL_KEYS, Span, key_bytes, key_text
 from storage.kv.records import deadline_of, value_of
 from storage.kv.sorted_map import SortedMap
@@ -156,7 +156,7 @@ class Excerpt:
                 continue
             if self._knows(change.key):
                 self.set_row(change.key, None if change.after is None else value_of(change.after))
-            if change.after is None and deadline_of(change.before):
+            if change.after is None and (change.before == LEFT_OUT or deadline_of(change.before)):
                 # In a mass expiry, reads pass over a row before it is deleted. So a count may lack it already.
                 self._counts = {span: n for span, n in self._counts.items() if not span[0] <= change.key < span[1]}
             elif change.before is None or change.after is None:

@@ -18,7 +18,7 @@ from quorate import Client, Replicated, Table, command, query
 from quorate.replicated.excerpt import Excerpt, Miss
 from quorate.testing import MemoryClient, Servers, quorate_servers
 from storage.kv.etcd_protocol import DeadlinesRequest
-from storage.kv.history import KeyChange
+from storage.kv.history import LEFT_OUT, KeyChange
 from storage.kv.protocol import encode
 from storage.kv.records import first_head, with_deadline
 from tests.support.pages import blocks
@@ -181,12 +181,13 @@ def test_the_shortest_ttl_is_not_taken_for_none_and_a_query_sets_nothing(client:
     assert site.keys() == []
 
 
-def test_a_stale_count_does_not_lose_an_expired_row_twice() -> None:
+@pytest.mark.parametrize("before", [with_deadline(first_head(1), 99), LEFT_OUT], ids=["whole", "left out"])
+def test_a_stale_count_does_not_lose_an_expired_row_twice(before: bytes) -> None:
     """It was fetched while the row was overdue, and not yet deleted."""
     excerpt = Excerpt(5)
     excerpt.set_count((b"a", b"b"), 0)
     excerpt.set_count((b"b", b"c"), 7)
-    excerpt.advance([KeyChange(6, b"a1", with_deadline(first_head(1), 99), None)], 6)
+    excerpt.advance([KeyChange(6, b"a1", before, None)], 6)
     assert excerpt.count("b", "c") == 7
     with pytest.raises(Miss):
         excerpt.count("a", "b")

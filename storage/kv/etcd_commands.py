@@ -13,10 +13,9 @@ from typing import Any, Final
 
 from storage.kv import etcd_protocol as etcd
 from storage.kv import etcd_rules as rules
-from storage.kv.catalog_protocol import ROOT
 from storage.kv.etcd_protocol import EtcdError, KeyValue, ResponseHeader
 from storage.kv.etcd_txn import DELETED_KEY_WEIGHT, Transaction, check_lease, check_revision, value_and_lease
-from storage.kv.keys import Span, is_one_key, prefix_span, span_of
+from storage.kv.keys import Span, span_of
 from storage.kv.keyspace import Keyspace, Sweep
 from storage.kv.leases import LEASES_MAX, Lease
 from storage.kv.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
@@ -28,7 +27,6 @@ SWEEPS_MAX = 1_024
 SWEPT_KEYS_MAX: Final = 2_048
 """The keys in each of those steps, from level 4 on.  Every entry of the log takes one, and its commands wait for it."""
 LISTED_LEASE_KEYS_MAX = 131_072
-_INSTANCES: Final = prefix_span(ROOT.encode())
 _CHOSEN_IDS_FROM: Final = 1 << 52
 """Where generated lease ids start: far above those that users choose, yet exact in JavaScript."""
 
@@ -107,9 +105,8 @@ class EtcdKv:
         for key in doomed:
             keys.remove(revision, key)
         deleted = len(doomed)
-        may_have_items = max(start, _INSTANCES[0]) < min(end, _INSTANCES[1]) and not is_one_key(span)
-        if may_have_items and keys.has_items_due and len(keys.sweeps) < SWEEPS_MAX:
-            following = start  # No step sees those items, and only a sweep keeps them from returning to their queues.
+        if keys.may_have_items_due(span) and len(keys.sweeps) < SWEEPS_MAX:
+            following = start
         if following and keys.finishes_steps and len(keys.sweeps) < SWEEPS_MAX:
             # The caller goes on with the empty range at the end, which has a next step until the sweep is over.
             keys.sweeps.append(Sweep(following, end, keys.revision))
@@ -141,7 +138,7 @@ class EtcdKv:
         return visited, b""
 
     def _txn(self, request: etcd.TxnRequest) -> etcd.Result:
-        return Transaction(self.keys).run(request)
+        return Transaction(self.keys, SWEEPS_MAX).run(request)
 
     def _compact(self, request: etcd.CompactionRequest) -> etcd.Result:
         if request.revision <= self.keys.compacted:

@@ -17,7 +17,7 @@ from storage.kv import etcd_protocol as etcd
 from storage.kv import etcd_rules as rules
 from storage.kv.etcd_protocol import EtcdError, KeyValue, ResponseHeader, ResponseOp
 from storage.kv.keys import span_of
-from storage.kv.keyspace import Keyspace
+from storage.kv.keyspace import Keyspace, Sweep
 from storage.kv.protocol import TXN_ANSWER_BYTES_MAX
 from storage.kv.records import next_record
 from transport import frozen_texts
@@ -59,8 +59,9 @@ def value_and_lease(put: etcd.PutRequest, before: KeyValue | None) -> tuple[byte
 class Transaction:
     """A transaction in progress.  It changes records at once; revision, history and leases follow at its commit."""
 
-    def __init__(self, keys: Keyspace) -> None:
-        self._keys = keys
+    def __init__(self, keys: Keyspace, sweeps_max: int) -> None:
+        self._keys, self._sweeps_max = keys, sweeps_max
+        self._sweeps: list[Sweep] = []
         self._changes: list[tuple[bytes, bytes | None, bytes | None, int]] = []
         """(key, the record before, the record after, lease)."""
         self._visits = 0
@@ -152,6 +153,8 @@ class Transaction:
         kvs = [*self._read(request, with_values=request.prev_kv)]
         self._spend(0, (DELETED_KEY_WEIGHT - 1) * sum(len(kv.key) for kv in kvs))
         self._changes += [(kv.key, self._keys.records.delete(kv.key), None, 0) for kv in kvs]
+        if self._keys.may_have_items_due(span := span_of(request.key, request.range_end)):
+            self._sweeps.append(Sweep(*span, self._keys.revision))
         return etcd.DeleteRangeResponse(self._header(), len(kvs), kvs if request.prev_kv else [])
 
     def _read(
@@ -187,6 +190,8 @@ class Transaction:
     def _commit(self) -> None:
         keys = self._keys
         keys.revision += bool(self._changes)
+        if self._sweeps:
+            keys.sweeps += self._sweeps[: max(0, self._sweeps_max - len(keys.sweeps))]
         for key, before, after, lease in self._changes:
             keys.history.add(keys.revision, key, before, after)
             keys.leases.attach(key, lease)

@@ -11,11 +11,12 @@ from typing import Final, NamedTuple
 
 from attrs import define, field
 
+from storage.kv.catalog_protocol import ROOT
 from storage.kv.claims import make_ready
 from storage.kv.etcd_protocol import KeyValue
 from storage.kv.history import History, KeyChange
 from storage.kv.indexes import DEFINITION_MARK, Indexes
-from storage.kv.keys import Span, is_one_key, is_text
+from storage.kv.keys import Span, is_one_key, is_text, prefix_span
 from storage.kv.leases import Lease, Leases
 from storage.kv.protocol import OLD_VALUE_BYTES_MAX
 from storage.kv.read_views import CALL_VIEWS_MAX, UNDONE_CHANGES_MAX
@@ -40,6 +41,7 @@ PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
 LOST_REVISIONS_MAX: Final = 1 << 32
 """How far a lost epoch is taken to have gone on, if the clock cannot tell."""
 _STEPS_NOTED: Final = 1_024
+_INSTANCES: Final = prefix_span(ROOT.encode())
 
 
 class Sweep(NamedTuple):
@@ -98,6 +100,11 @@ class Keyspace:
     def has_items_due(self) -> bool:
         """Whether overdue items are left over that have yet to return to their queues."""
         return bool(self.overdue_ms) and any(map(moves, self.records.due(self.overdue_ms, 1)))
+
+    def may_have_items_due(self, span: Span) -> bool:
+        """Whether such items may be in a range. A delete does not see them, and only a sweep keeps them away."""
+        is_of_instances = max(span[0], _INSTANCES[0]) < min(span[1], _INSTANCES[1])
+        return self.has_items_due and is_of_instances and not is_one_key(span)
 
     @property
     def size(self) -> int:

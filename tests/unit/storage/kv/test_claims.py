@@ -148,6 +148,19 @@ def test_a_delete_that_waits_for_due_items_spares_the_next_write() -> None:
     assert values(store, "replicated/c/other/") == [b"kept"]
 
 
+@pytest.mark.parametrize("is_in_txn", [False, True])
+def test_no_due_item_returns_to_an_instance_that_was_deleted(is_in_txn: bool) -> None:
+    store = new_store()
+    writes: Any = {f"{state_prefix(QUEUE, 'delayed')}{number}/": b"1" for number in range(EXPIRED_KEYS_MAX + 1)}
+    apply(store, TimedCommit(writes=writes, expiries=dict.fromkeys(writes, 1)))
+    store.advance_wall(1_001)
+    delete = etcd.DeleteRangeRequest(*prefix_span(b"replicated/c/i/"))
+    store.apply(encode(etcd.TxnRequest(success=[etcd.RequestOp(request_delete_range=delete)]) if is_in_txn else delete))
+    apply(store, Put(QUEUE + "new", b"kept"))
+    finish_steps(store)
+    assert values(store, "replicated/") == [b"kept"]
+
+
 def test_an_item_that_a_large_delete_spares_becomes_ready(monkeypatch: pytest.MonkeyPatch) -> None:
     store, delayed = new_store(), state_prefix(QUEUE, "delayed")
     writes: Any = {delayed + "a/": b"1", delayed + "b/": b"2", delayed + "c/": b"3"}

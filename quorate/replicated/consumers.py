@@ -230,7 +230,7 @@ class _Consumer:
     async def _work(self, first: Job) -> None:
         """Handle one item after another, until none is ready."""
         waiting = deque([first])
-        while waiting and not self._is_stopping:
+        while waiting:
             tokens, count, sent = [self._new_token()], len(waiting), monotonic()
             done, claimed = await self._handle(waiting, tokens[0])
             if claimed is None:

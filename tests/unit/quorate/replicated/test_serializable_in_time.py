@@ -66,7 +66,7 @@ MUTANTS = {
     "a free value is not validated": Mutant("indexes", commits._changed, "if not holds(", "if one[2] and not holds("),
     "a lost claim commits": Mutant("consumers", Call._check_guard, "held = guard.key", "held = ''", "twice|two claims"),
     "a lapsed claim is dropped": Mutant(
-        "consumers", claims.make_ready, "if keys.sweeps and", "if found[3] == b'claimed' or", "never handled"
+        "consumers", claims.make_ready, "if any(", "if found[3] == b'claimed' or any(", "never handled"
     ),
     "a delay is cut short": Mutant("consumers", Queue.append, "expire(key, delay_ms)", "expire(key, 1)", "of its time"),
     "another instance is not validated": Mutant(

@@ -525,7 +525,7 @@ class KeyValueStore(StateMachine):
             return error
         changes: list[KeyChange] = []
         size = replaced = 0
-        for one in islice(self._keys.history.within(query.span, query.after), max(0, query.skip), None):
+        for one in islice(self._keys.history.within(query.span, query.after), min(max(0, query.skip), maxsize), None):
             if (size >= LIST_BYTES_MAX or replaced >= LIST_BYTES_MAX) and one.revision != changes[-1].revision:
                 return KeyChanges(changes, changes[-1].revision)
             size += CHANGE_BYTES + len(one.key) + len(one.after or b"")

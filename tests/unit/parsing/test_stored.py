@@ -242,7 +242,7 @@ def test_any_record_of_a_local_cluster(tmp_path: Path, seed: int) -> None:
 
 def test_any_mark_of_who_has_a_directory(tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of a server that cannot be seen, in another container say: it is in use, whatever stands in the lock."""
-    monkeypatch.setattr(dir_lock, "_holders", lambda _: {})
+    monkeypatch.setattr(dir_lock, "lock_holders", lambda _: {})
     rng = Random(seed)
     lock = dir_lock.DirLock(tmp_path)
     for mark in (b"", b"\0" * 9, b"../self", *(damaged(b"12345\n", rng) for _ in range(100))):

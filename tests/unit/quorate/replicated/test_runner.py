@@ -249,6 +249,7 @@ async def test_a_drained_range_shows_a_row_that_is_put_back() -> None:
         return [key for key, _ in tx.scan(*TABLE)]
 
     client = Direct()
+    client.store.at_cluster_level(4)  # Below it, a commit that ends the deadline of t/7 is refused first.
     client.set(*(f"t/{number}" for number in range(1_000)))
     assert await client.run(drain) == ["t/7"]
     assert (client.commits, len(client.store)) == (1, 1)

@@ -64,7 +64,7 @@ def test_no_method_route_or_offline_command_changes_anything_unaudited():
     """A new method, route or command without a server has to be audited, or to be listed here."""
     of_operators = {one for one in methods.METHODS if not one.name.startswith(("KV", "Watch", "Lease", "Lock", "Elec"))}
     assert {one.name.partition("/")[2] for one in of_operators - methods.CHANGES} == {
-        *("MemberList", "Status", "Hash", "HashKV", "Snapshot", "Alarm"),
+        *("MemberList", "Status", "Hash", "HashKV", "Snapshot", "Alarm", "Deadlines"),
         *("Authenticate", "AuthStatus", "UserList", "UserGet", "RoleList", "RoleGet"),
     }
     writing = {path.split("/")[2] for path, verbs in PATHS.items() if verbs.keys() & {"put", "post", "patch", "delete"}}

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from actors.gateway.data.requests import PROPOSE
 from actors.raft.apply.comparison import STATE_S
-from storage.kv.protocol import put
+from storage.kv.protocol import PutMany, encode, put
 from storage.kv.records import value_of
 from tests.simulation.availability import why_votes_are_wrong
 from tests.simulation.guarded import NOBODY, GuardedProcess
@@ -66,6 +66,7 @@ class BadMemory:
         self._run = run
         self._rng = rng
         self._group = run._group
+        self._is_given_up = False
 
     def strike(self) -> None:
         """Of three servers one is replaced, one is damaged, and one has the only good copy."""
@@ -93,7 +94,9 @@ class BadMemory:
         self._decide_for(good)
 
     def _guard(self, good: GuardedProcess) -> None:
-        """Watch over a good copy to the end of the run."""
+        """Watch over a good copy to the end of the run, unless the operator gives it up."""
+        if self._is_given_up:
+            return
         if good.server.disk.quarantine or balance_of(good) == FLIPPED:
             violated(Invariant.GOOD_COPY, f"{good.id} had the good copy, and a damaged one replaces it")
         self._run.clock.later(LOOK_EVERY_S, lambda: self._guard(good))
@@ -123,7 +126,19 @@ class BadMemory:
         """Act as an operator does, until all stores are right."""
 
         def is_mended() -> bool:
-            if not good.leads:
+            leader = self._leader()
+            # In a dispute it gets no snapshot, so it cannot lead. docs/recovery.md says what to do then.
+            self._is_given_up |= (
+                good.server.core.state.journal.last_index < leader.server.core.state.journal.anchor_index
+            )
+            if self._is_given_up:
+                if leader.server.core.state.dispute and leader.server.comparison:
+                    leader.server.comparison.keep(f"name-{leader.id}", lambda _: None)
+                elif balance_of(leader) != GOOD:
+                    # Another command than the first put, which the ledger would take for a repeat.
+                    again = encode(PutMany([KEY.decode()], [GOOD]))
+                    leader.request(NOBODY, Request(1, PROPOSE, encode_payload([again]), 2_000))
+            elif not good.leads:
                 for leader in self._run.leaders():
                     leader.transfer(good.id)
             elif good.server.core.state.dispute and good.server.comparison:

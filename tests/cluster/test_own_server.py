@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -169,9 +170,11 @@ def test_calls_do_without_a_server_that_is_cut_off_paused_or_dead(cluster: Clust
     """Their results are those of the present, and the server is used again when it is back."""
     shop, reads = Shop.on(client), async_client(client)._own_reads
     own = next(server for server in cluster.servers if server.address == reads.address)
+    seats = count()
 
     def is_used() -> bool:
-        shop.follow(1, 3)
+        # Only a call that wants the own server tries it again. A query of cached rows asks the leader alone.
+        shop.book(f"new {next(seats)}")
         return reads.address == own.address and reads._probe_at is None
 
     with SyncClient(cluster.leader().address, key=cluster.key, timeout_s=80) as other:

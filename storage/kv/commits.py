@@ -61,6 +61,8 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | U
     lookups = Lookups(keys, revision, view) if type(query) is IndexFetch else None
     if view is None and revision in (keys.revision, 0):
         view = keys.visible if revision else SortedMap()  # to the keyspace, 0 means the present
+    elif view is None and revision in keys.history.views:
+        view = keys.history.views.read(revision)  # the history may have dropped this revision
     answer = Fetched([], [], [], revision)
     for start, end in query.counts if view is not None else query.counts[:_PAST_COUNTS]:
         span = key_bytes(start), key_bytes(end)
@@ -91,7 +93,7 @@ def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | U
 def _stored_pairs(
     keys: Keyspace, span: Span, revision: int, view: View | None, *, reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
-    return keys.page_pairs(span, revision, reverse=reverse) if view is None else view.pairs(*span, reverse=reverse)
+    return keys.pairs(span, revision, reverse=reverse) if view is None else view.pairs(*span, reverse=reverse)
 
 
 def _page(pairs: Iterator[tuple[bytes, bytes]], limit: int, room: int) -> tuple[Rows, int]:

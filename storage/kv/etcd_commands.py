@@ -211,7 +211,11 @@ class EtcdKv:
         if len(request.keys) > LIST_LIMIT_MAX:
             raise EtcdError(etcd.INVALID_ARGUMENT, f"quorate: ask for the deadlines of {LIST_LIMIT_MAX} keys at most")
         self._check_read(b"\0", request.revision, has_begun=True)
-        deadlines = [deadline_of(keys.record(key, max(request.revision, 0))) for key in request.keys]
+        if request.revision in keys.history.views:  # the history may have dropped this revision
+            records = keys.history.views.read(request.revision).get_all(request.keys)
+        else:
+            records = [keys.record(key, max(request.revision, 0)) for key in request.keys]
+        deadlines = [*map(deadline_of, records)]
         has_overdue = bool(keys.cuts.at(request.revision) if request.revision > 0 else keys.overdue_ms)
         return etcd.DeadlinesResponse(self._header(), deadlines, keys.records.timed_count, keys.wall_ms, has_overdue)
 

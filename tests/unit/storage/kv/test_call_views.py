@@ -6,10 +6,12 @@ import random
 
 import pytest
 
+from actors.etcd.store_client import result_of
 from actors.gateway.admission.permissions import keys_in
 from storage.kv import history, keyspace, sorted_map
 from storage.kv import protocol as kv
-from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, Retry, ViewFetch
+from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, Retry, TimedCommit, ViewFetch
+from storage.kv.etcd_protocol import DeadlinesRequest
 from storage.kv.read_views import CALL_VIEWS_MAX, UNREAD_MS
 from storage.kv.store import KeyValueStore
 
@@ -150,3 +152,21 @@ def test_a_large_answer_ends_with_the_row_that_fills_it(store: KeyValueStore, li
     assert (len(rows.rows), rows.pages) == (2, [])
     assert isinstance(pages, Fetched)
     assert [(len(found), more) for found, more in pages.pages] == [(2, True)]
+
+
+def test_a_fetch_shows_its_revision_if_only_the_view_of_a_list_still_has_that(store: KeyValueStore) -> None:
+    """A list in pages keeps its revision readable beyond the history, also for other clients."""
+    store.at_cluster_level(4)
+    store.advance_wall(1_000)
+    store.apply(kv.put_many({f"u/{number}": b"" for number in range(50)}))
+    store.apply(kv.encode(TimedCommit(writes={"t/a": b"1"}, expiries={"t/a": 500})))
+    query = Fetch(["t/a", "t/c"], [(*ALL, False, 10)], [ALL], store.revision)
+    deadlines = kv.encode(DeadlinesRequest([b"t/a"], store.revision))
+    first = ask(store, query)
+    store.read(kv.list_keys("u/", limit=40))
+    store.apply(kv.put_many({"t/c": b"", "t/d": b""}))
+    store.apply(kv.delete("t/a"))
+    flood(store)
+
+    assert ask(store, query) == first
+    assert result_of(store.read(deadlines)).deadlines == [1_500]

@@ -27,9 +27,10 @@ from commands.common.printing import is_terminal, overwrite, say
 from commands.common.remote import Remote
 from commands.kv import answer_of
 from storage.backup.file_format import BackupError, BackupPage, BackupWriter, Head, Staleness, StatePage
+from storage.kv.commit_protocol import BEING_DELETED, Fetch
 from storage.kv.etcd_protocol import LEVEL_TOO_LOW, DeadlinesRequest, EtcdError
-from storage.kv.keys import all_key_bytes
-from storage.kv.protocol import Page, decode_result, encode, list_keys
+from storage.kv.keys import all_key_bytes, key_text
+from storage.kv.protocol import Failed, Page, decode_result, encode, list_keys
 from transport.address import parse_addresses
 from transport.client.errors import BadRequest, ClientError, NoLeader, NotFound, Refused, TurnedAway
 from transport.protocol import STALE, age_s
@@ -40,6 +41,7 @@ if TYPE_CHECKING:
     from transport.client.one_server import OneServerClient
 
 PROGRESS_LINES_S: Final = 10.0
+_AFTER_KEYS: Final = key_text(b"\xff" * 8)
 
 
 class Progress:
@@ -80,6 +82,7 @@ class Source:
         self._addresses = self._given = [*map(str, parse_addresses(remote.address))]
         self._writer: BackupWriter | None = None
         self._next = ""
+        self._is_amid_delete = False
 
     def write(self, file: BinaryIO, *, is_pipe: bool = False) -> BackupWriter:
         """Write a backup.  It fails once every server was tried, and --timeout has passed since the first failure."""
@@ -155,6 +158,7 @@ class Source:
         if self._writer is None:
             self.knows_leases = True
             page = self._first_page(client, view)
+            self._is_amid_delete = self._has_large_delete(client, page.revision)
             head = Head(page.revision, cluster_id, time.time(), __version__, stale=stale, doubt=doubt)
             self._writer = BackupWriter(file, head)
         elif cluster_id != self._writer.head.cluster_id:
@@ -162,6 +166,8 @@ class Source:
         else:
             self.knows_leases = False
             page = self._listed(client, self._next, self._writer.head.revision)
+        if self._is_amid_delete and not self.knows_leases:  # a list has the keys that the delete has yet to remove
+            raise BackupError("the server failed during a large delete: run it again, or back up to a file")
         writer = self._writer
         while True:
             writer.add(page.pairs, page.ttls_ms, page.heads, None if page.heads else self._deadlines(client, page))
@@ -185,6 +191,12 @@ class Source:
         if page.revision < acknowledged:
             raise NotFound("the server is behind its cluster: back up from another one")
         return page
+
+    def _has_large_delete(self, client: OneServerClient, revision: int) -> bool:
+        """Whether one is under way at a revision.  A server that has started since does not know."""
+        query = Fetch([], [("", _AFTER_KEYS, False, 1)], [], revision)
+        answer = decode_result(self._read(client, encode(query)))
+        return isinstance(answer, Failed) and (answer.code, answer.revision) == ("compacted", BEING_DELETED)
 
     def _listed(self, client: OneServerClient, start: str, revision: int) -> BackupPage:
         page = decode_result(self._read(client, list_keys(start=start, revision=revision)))

@@ -2,18 +2,36 @@
 
 from __future__ import annotations
 
+from io import BytesIO
 from itertools import starmap
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
+from msgspec import to_builtins
 
+from actors.raft.apply import backups
 from commands.backups import backup_source, restore_batches
 from commands.backups.backup_source import Progress
 from commands.backups.restore_batches import BATCH_BYTES_MAX
 from commands.common.remote import Remote
 from storage.backup.file_format import MAGIC, BackupError, Pair
-from storage.kv.protocol import KEY_BYTES_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX, Compare, Failed, Put, encode, put_if, txn
+from storage.kv import etcd_protocol as etcd
+from storage.kv.protocol import (
+    KEY_BYTES_MAX,
+    TXN_OPS_MAX,
+    VALUE_BYTES_MAX,
+    Compare,
+    Failed,
+    Put,
+    encode,
+    put_if,
+    put_many,
+    txn,
+)
+from storage.kv.store import KeyValueStore
 from tests.unit.commands.fakes import Play
+from transport.client.errors import Unreachable
 from transport.limits import COMMAND_BYTES_MAX
 
 
@@ -22,6 +40,39 @@ def test_a_revision_that_is_forgotten_is_one_line() -> None:
     forgetful = SimpleNamespace(read=lambda _: encode(Failed("compacted", "", 70_000)))
     with pytest.raises(BackupError, match="revision 7 is so many changes ago"):
         backup_source.Source(Remote("server:1", None, 1, "table"))._listed(forgetful, "k", 7)
+
+
+@pytest.mark.parametrize("is_deleting", [False, True])
+def test_a_backup_that_loses_its_view_holds_no_half_of_a_large_delete(
+    is_deleting: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The view leaves out the keys that the delete has yet to remove. A list of the same revision shows them."""
+    monkeypatch.setattr(etcd, "VISITS_MAX", 5 if is_deleting else 10)
+    monkeypatch.setattr(backups, "PAGE_KEYS", 2)
+    store = KeyValueStore()
+    store.at_cluster_level(4)
+    store.apply(put_many({f"{prefix}{number}": b"" for prefix in "ab" for number in range(10)}))
+    store.apply(encode(etcd.DeleteRangeRequest(b"b", b"c")))
+
+    def call(op: str, asked: Any = None) -> object:
+        if op != "backup":
+            return {"members": [], "status": {"cluster_id": "c"}}[op]
+        if asked["start"]:
+            raise Unreachable("the server has died")
+        return to_builtins(backups.View(store.keyspace).page(""), builtin_types=[bytes])
+
+    client: Any = SimpleNamespace(call=call, read=store.read)
+    source, pipe = backup_source.Source(Remote("server:1", None, 1, "table")), BytesIO()
+    with pytest.raises(Unreachable):
+        source._copy(client, pipe, Progress("read"))
+    store.advance(1)
+    store.restore(store.snapshot())  # the next server does not know of the delete's steps
+
+    if is_deleting:
+        with pytest.raises(BackupError, match="large delete"):
+            source._copy(client, pipe, Progress("read"))
+    else:
+        assert source._copy(client, pipe, Progress("read")).keys == 10
 
 
 @pytest.mark.parametrize("force", [False, True])

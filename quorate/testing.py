@@ -35,6 +35,7 @@ from quorate.machine_check import check_state_machine as check_state_machine
 from quorate.memory import MemoryClient as MemoryClient
 from quorate.replicated.costs import RequestCount as RequestCount
 from quorate.replicated.costs import count_requests as count_requests
+from storage.levels import LEVEL
 from storage.state_machine import StateMachine
 from transport.system import require_posix
 from transport.system.open_files import raise_open_files
@@ -52,7 +53,7 @@ _OPEN_FILES: Final = 1024
 class Servers:
     """A cluster of `count` servers, on a thread of their own: `with Servers(3) as servers`.
 
-    Entering waits until every server votes.  The data is temporary.
+    Entering waits until every server votes and every feature works.  The data is temporary.
 
     machine: the class of your own state machine, in place of the key-value store.
     addresses: an attribute with the servers' addresses, for `SyncClient(*servers.addresses)`.
@@ -105,6 +106,9 @@ class Servers:
             await asyncio.gather(*(node.start() for node in nodes))
             async with asyncio.timeout(READY_S), Client(*self.addresses, timeout_s=READY_S) as client:
                 while sum(row["voter"] for row in await client.call("raft.peers")) < len(nodes):  # noqa: ASYNC110
+                    await asyncio.sleep(LOOK_S)
+                # The level rises once the last founder has answered the leader, and calls below it are refused.
+                while (await client.call("status"))["level"] < LEVEL:  # noqa: ASYNC110
                     await asyncio.sleep(LOOK_S)
             ready.set_result(None)
             await asyncio.wrap_future(self._end)

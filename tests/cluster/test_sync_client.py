@@ -14,9 +14,11 @@ from types import FrameType
 
 import pytest
 
+from actors.raft.core.membership_changes import MembershipChanges
 from quorate import Found, LeaseLost, LockBusy, Put, SyncClient, Unreachable
 from quorate.testing import Servers, quorate_servers
 from storage.kv.protocol import decode_result, get
+from storage.levels import LEVEL
 from tests.support.command import environment
 from tests.support.waiting import wait_until
 
@@ -36,6 +38,15 @@ def test_servers_of_a_test_have_their_votes(client: SyncClient) -> None:
     """From the beginning: what a test says of a majority would otherwise depend on luck."""
     assert [row["voter"] for row in client.call("raft.peers")] == [True] * 3
     assert client.kv.put("a", "1") > 0
+
+
+@pytest.mark.slow
+def test_servers_of_a_test_wait_for_the_level(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A founder that answers late keeps it at 1, where replicated calls are refused."""
+    raise_level, ticks = MembershipChanges.raise_level, count()
+    monkeypatch.setattr(MembershipChanges, "raise_level", lambda changes: next(ticks) > 5 and raise_level(changes))
+    with Servers(2) as servers, SyncClient(*servers.addresses, timeout_s=60) as client:
+        assert client.status()["level"] == LEVEL
 
 
 @pytest.mark.parametrize("quorate_servers", [3], indirect=True)

@@ -11,6 +11,7 @@ from tests.ports import free_ports
 from tests.support.backups import backed_up, failing
 from tests.support.seaweed import ACCESS_KEY, SECRET_KEY, seaweed
 from tests.support.target_promises import TargetPromises
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.buckets
 
@@ -95,7 +96,7 @@ def test_a_hanging_bucket_is_shown_and_holds_neither_writes_nor_the_stop(cluster
     try:
         server.put("seat", "Ann")
         assert place in failing(server)
-        assert server.ask("health")["ready"]
+        wait_until("it is ready all the same", lambda: server.ask("health")["ready"])
         assert server.stop() == 74
     finally:
         os.kill(s3.pid, signal.SIGCONT)

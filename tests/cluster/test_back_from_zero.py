@@ -22,7 +22,7 @@ from tests.support.guests import APP
 from tests.support.server import Server
 from tests.support.waiting import wait_until
 from transport import keys as key_files
-from transport.client.errors import ClientError, NoLeader
+from transport.client.errors import ClientError
 
 pytestmark = pytest.mark.cluster
 
@@ -174,8 +174,7 @@ def test_a_damaged_backup_keeps_every_port_closed_across_leaders_and_restarts(cl
     for server in servers:
         wait_alarm(server, "is damaged")
         check_serves_nobody(server)
-    with servers[0].client(2.0) as client, pytest.raises(NoLeader, match="until it has restored"):
-        client.read(get("seat"))
+    servers[0].has_no_leader_for("until it has restored", lambda client: client.read(get("seat")))
     for server in servers:
         server.kill()
     for server in servers[1:]:

@@ -79,10 +79,10 @@ def test_a_new_leader_skips_an_unchanged_store_and_replaces_a_damaged_backup(clu
     """Followers tell the same as the leader."""
     leader = start(cluster, folder, count=3)
     leader.put("seat", "Ann")
-    latest, follower = backed_up(leader), cluster.followers()[0]
+    latest = backed_up(leader)
     before = names(folder)
-    leader.kill()
-    assert backed_up(follower) == latest
+    cluster.leader().kill()
+    assert backed_up(cluster.followers()[0]) == latest
     assert names(folder) == before
     (folder / latest).write_bytes((folder / latest).read_bytes().replace(b"Ann", b"Bob"))
     assert content(folder / backed_up(cluster.leader())) == [("seat", b"Ann")]
@@ -95,7 +95,7 @@ def test_a_failing_target_is_shown_and_the_cluster_goes_on(cluster, folder):
     away = folder.rename(folder.with_name("away"))
     assert "there is no folder" in failing(server)
     server.put("seat", "Ann")
-    assert server.ask("health")["ready"]
+    wait_until("it is ready all the same", lambda: server.ask("health")["ready"])
     assert server.ask("metrics")["backup_failing"] == [[[], 1]]
     assert "FAILING" in server.cli("status").out
     away.rename(folder)

@@ -19,7 +19,6 @@ from tests.support.cluster import Cluster
 from tests.support.command import run
 from tests.support.server import Server
 from tests.support.waiting import pass_time, wait_until
-from transport.client.errors import NoLeader
 from transport.errors import QuorateError
 
 pytestmark = pytest.mark.cluster
@@ -157,8 +156,7 @@ def test_a_restart_that_ends_the_quorum_seals_the_cluster_until_it_is_back(clust
     assert second.stop() == 0
     assert latest(cluster).endswith("-final.backup")
     assert get(third, "/ready")[0] == 503
-    with pytest.raises(NoLeader, match="sealed"), third.client(1.0) as client:
-        client.propose(put("during", b"1"))
+    third.has_no_leader_for("sealed", lambda client: client.propose(put("during", b"1")))
     new = cluster.add(join=third)
     new.start()
     new.wait_log("its cluster is sealed")
@@ -195,10 +193,8 @@ def test_old_disks_serve_nobody_once_another_cluster_has_had_the_target(cluster:
     old.start()
     old.wait_log("stays sealed.*belongs to cluster")
     assert not old.ask("health")["ready"]
-    with pytest.raises(NoLeader, match="sealed"), old.client(1.0) as client:
-        client.propose(put("seat", b"bob"))
-    with pytest.raises(NoLeader, match="sealed"), old.client(1.0) as client:
-        client.read(get_key("seat"))
+    old.has_no_leader_for("sealed", lambda client: client.propose(put("seat", b"bob")))
+    old.has_no_leader_for("sealed", lambda client: client.read(get_key("seat")))
     stale = old.get_stale("seat")
     assert (stale.answer, stale.age_s) == (b"free", None)
     assert old.cli("backup", str(cluster.folder / "rescued.backup"), "--consistency", "stale").code == 0
@@ -221,8 +217,7 @@ def test_no_server_confirms_a_read_while_the_target_cannot_say_who_has_served_si
         server.start()
     wait_until("the leader has tried the target", lambda: any("stays sealed" in one.log_text() for one in servers))
     for server in servers:
-        with pytest.raises(NoLeader, match="sealed"), server.client(1.0) as client:
-            client.read(get_key("seat"))
+        server.has_no_leader_for("sealed", lambda client: client.read(get_key("seat")))
     away.rename(cluster.folder / "backups")
     wait_until("all are ready", lambda: all(server.ask("health")["ready"] for server in servers))
     assert [server.get("seat") for server in servers] == [b"free"] * 2

@@ -67,11 +67,15 @@ async def test_the_server_of_hosted_makes_a_final_backup_after_its_last_worker(t
     """A new host with an empty disk has the last write."""
     (target := tmp_path / "backups").mkdir()
     old, new = Host(tmp_path / "old"), Host(tmp_path / "new")
-    async with hosted(NodeConfig(old.data_dir, bind=old.address, http="off", backup_to=str(target))) as client:
+
+    def backed_up(host: Host) -> NodeConfig:
+        return NodeConfig(host.data_dir, bind=host.address, http="off", backup_to=str(target), stop_timeout=30)
+
+    async with hosted(backed_up(old), timeout_s=DEADLINE_S) as client:
         await client.kv.put("seat", "ann")
     wait_until("the server has ended", lambda: not old.has_server())
     assert len([*target.glob("*-final.backup")]) == 1
 
-    async with hosted(NodeConfig(new.data_dir, bind=new.address, http="off", backup_to=str(target))) as client:
+    async with hosted(backed_up(new), timeout_s=DEADLINE_S) as client:
         assert await client.kv.get("seat") is not None
     wait_until("the server has ended", lambda: not new.has_server())

@@ -122,7 +122,9 @@ def test_further_starts_use_nothing_up(host: Host) -> None:
         while not server.is_ready():
             client.kv.get("clicked")
         before, clicks = used(), [click() for _ in range(20)]
-        assert used() == before and clicks[-1][0].is_ready()
+        assert used() == before
+        while not clicks[-1][0].is_ready():
+            client.kv.get("clicked")
         for _ in range(2):
             client.close()
         clicks[0][1].kv.get("clicked")

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from quorate import Node, NodeConfig, QuorateError
+from tests.ports import free_ports
 from transport import own_address
 
 pytestmark = pytest.mark.cluster
@@ -49,9 +50,7 @@ def test_five_replicas_found_one_cluster_once_a_dead_address_has_left_the_name(
     tmp_path: Path, records: list[str], has_target: bool
 ) -> None:
     """Three are expected. Until then `health` names the address."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_ports(1)
     *hosts, dead = records[:] = [f"127.0.0.{last}" for last in range(2, 8)]
     (tmp_path / "backups").mkdir()
 

@@ -6,16 +6,18 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import count
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
 from quorate import Client, Replicated, SyncClient, Table, command, query
 from quorate.internals import async_client, has_own_server
+from quorate.replicated import lanes
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
+from tests.support.patient import PATIENT
 from tests.support.waiting import wait_until
 from transport.client import own_server, quorum_reads
 from transport.client.requests import SESSION_COMMANDS, Call
@@ -101,8 +103,10 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.fixture
-def patient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A busy machine does not pass for a silent server."""
+def patient(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy machine does not pass for a silent server, a lost leader or a batch that hangs."""
+    cluster.program = PATIENT
+    monkeypatch.setattr(lanes, "LEASE_MAX_S", 20)
     monkeypatch.setattr(own_server, "PATIENCE_S", 20)
     monkeypatch.setattr(quorum_reads, "PATIENCE_S", 20)
 
@@ -125,6 +129,7 @@ def client(cluster: Cluster, tmp_path: Path) -> Iterator[SyncClient]:
 def test_one_request_of_a_call_leaves_the_host(cluster: Cluster, client: SyncClient, sent: list[str]) -> None:
     """That is the commit of a command that writes, and else one read."""
     shop = Shop.on(client)
+    wait_used(client, async_client(client)._own_reads.address)
 
     def leaving(call: Callable[..., Any], *arguments: Any) -> list[str]:
         applied_everywhere(cluster)
@@ -159,6 +164,18 @@ def test_one_request_of_a_call_leaves_the_host(cluster: Cluster, client: SyncCli
     assert leaving(shop.transfer, "ann", "bob") == [SESSION_COMMANDS]
 
 
+def wait_used(client: SyncClient, address: str) -> None:
+    """Wait until the client reads at this server."""
+    shop, reads = Shop.on(client), async_client(client)._own_reads
+
+    def is_used() -> bool:
+        # Only a call that wants the own server tries it again. A query of cached rows asks the leader alone.
+        shop.book(uuid4().hex)
+        return reads.address == address and reads._probe_at is None
+
+    wait_until("the own server is used", is_used)
+
+
 def applied_everywhere(cluster: Cluster) -> None:
     """Wait until no server is behind."""
     wait_until(
@@ -170,13 +187,6 @@ def test_calls_do_without_a_server_that_is_cut_off_paused_or_dead(cluster: Clust
     """Their results are those of the present, and the server is used again when it is back."""
     shop, reads = Shop.on(client), async_client(client)._own_reads
     own = next(server for server in cluster.servers if server.address == reads.address)
-    seats = count()
-
-    def is_used() -> bool:
-        # Only a call that wants the own server tries it again. A query of cached rows asks the leader alone.
-        shop.book(f"new {next(seats)}")
-        return reads.address == own.address and reads._probe_at is None
-
     with SyncClient(cluster.leader().address, key=cluster.key, timeout_s=80) as other:
         faults = (lambda: cluster.isolate(own), cluster.heal), (own.pause, own.resume), (own.kill, own.start)
         for number, (fail, mend) in enumerate(faults):
@@ -194,7 +204,7 @@ def test_calls_do_without_a_server_that_is_cut_off_paused_or_dead(cluster: Clust
             assert shop.owner(f"taken {number}") == "ann"
 
             mend()
-            wait_until("the own server is used again", is_used)
+            wait_used(client, own.address)
 
 
 @pytest.mark.long

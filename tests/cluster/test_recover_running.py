@@ -6,9 +6,10 @@ import asyncio
 import re
 import shutil
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -45,6 +46,11 @@ def lose(*servers: Server) -> None:
         shutil.rmtree(server.data_dir)
 
 
+def is_leaderless(status: Mapping[str, Any]) -> bool:
+    """A survivor that has led goes on leading for a moment, and would still add a server."""
+    return not status["quorum"] and status["role"] != "leader"
+
+
 def refusal(server: Server, words: str) -> None:
     """Wait until a server refuses its recovery for this reason.  It must not agree meanwhile."""
 
@@ -75,14 +81,16 @@ def test_a_running_survivor_is_recovered_and_its_replacements_join(keyed: Cluste
     keyed.same_state()
     old = survivor.status()["cluster_id"]
     lose(*replaced)
+    survivor.wait_status("it cannot give its data to a replacement", is_leaderless)
     for server in replaced:
         server.start()
     for server in replaced:
         wait_empty(server)
     pids = [server.pid for server in keyed.servers]
-    for words in ("status",), ("health",), ("kv", "get", "seat", "--timeout", "1"):
-        waiting = replaced[0].cli(*words)
-        assert "s1 has no data yet, and waits for a leader" in waiting.out + waiting.err
+    empty, why = replaced[0], "s1 has no data yet, and waits for a leader"
+    wait_until("it names the survivor", lambda: f"s0 at {survivor.address}" in empty.status()["why_no_quorum"])
+    for waiting in empty.cli("status"), empty.cli("health"), empty.fails_with(why, "kv", "get", "seat"):
+        assert why in waiting.out + waiting.err
         assert f"s0 at {survivor.address}" in waiting.out + waiting.err
     survivor.wait_status("it explains", lambda status: status["why_no_quorum"].count("replaced by a new server") == 2)
     assert "recover --address" in survivor.cli("health").out
@@ -138,6 +146,7 @@ def test_only_the_best_of_two_survivors_is_recovered(cluster: Cluster) -> None:
         server.pause()
     with suppress(ClientError), best.client() as client:
         client.propose(put("stored", b"2"), timeout_s=0.5)
+    best.wait_status("it has stored the entry", lambda said: said["durable_index"] > said["commit_index"])
     lose(*lost)
     refusal(behind, f"{best.name} has a later log")
 
@@ -223,13 +232,14 @@ def test_hosted_programs_go_on_with_their_clients(cluster: Cluster) -> None:
             return client.kv.put(seat, "bob") > 0
         return False
 
-    host = hosted(NodeConfig(data_dir=cluster.folder / "a", name="a", bind=first, peers=(lost.address,)))
-    spare = hosted(NodeConfig(data_dir=cluster.folder / "b", name="b", bind=second, peers=(first,)))
+    host = hosted(NodeConfig(cluster.folder / "a", name="a", bind=first, peers=(lost.address,)), timeout_s=60)
+    spare = hosted(NodeConfig(cluster.folder / "b", name="b", bind=second, peers=(first,)), timeout_s=60)
     with host as client:
         wait_until("it votes", host.is_ready)
         client.kv.put("A7", "ann")
         lease = client.kv.grant(600)
         lose(lost)
+        wait_until("it cannot give its data to a replacement", lambda: is_leaderless(client.status()))
         with spare as waiting:
             wait_until("it has joined", lambda: waiting.status()["cluster_id"])
             assert recover(first).code == 0

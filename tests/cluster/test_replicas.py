@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -44,7 +45,7 @@ def with_bad_memory(
 def add_from_snapshot(cluster: Cluster, source: Server, *options: str) -> Server:
     """Start a server that gets this one's copy."""
     for number in range(1100):  # more than the log keeps
-        source.put("other", str(number))
+        wait_until("a put is acknowledged", partial(source.put, "other", str(number)))
     wait_until("it leads", lambda: cluster.leader() is source or not source.cli("raft", "transfer", source.name))
     source.ask("raft.snapshot")
     heir = cluster.add(*options)

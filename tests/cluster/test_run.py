@@ -153,10 +153,9 @@ def test_a_dead_server_is_restarted_and_processes_beside_run_use_it(
         with (server := hosted(timeout_s=60)) as client:
             wait_until("the server is ready", server.is_ready)
             client.kv.put("seat", "ann")
-            for restart in ("restarting it\n", "restarting it in 1 s\n"):
+            for kills, restart in enumerate(("restarting it\n", "restarting it in 1 s\n"), 1):
                 os.kill(host.server_pid, signal.SIGKILL)
-                _logged(host, "restarting it", host.log.count("serving as"))
-                _logged(host, "serving as", host.log.count("restarting it") + 1)
+                _logged(host, "serving as", kills + 1)
                 assert restart in host.log
             wait_until("the server is ready again", server.is_ready)
             assert client.kv.get("seat").value == b"ann"

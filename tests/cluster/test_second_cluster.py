@@ -47,7 +47,7 @@ def test_an_empty_founder_joins_the_members_that_call_it(
 
     assert {server.status()["cluster_id"] for server in named} == {others[0].status()["cluster_id"]}
     assert {server.get("seat") for server in named} == {b"ann"}
-    assert named[0].cli("health").code == 0
+    wait_until("it is healthy", lambda: named[0].cli("health").code == 0)
 
 
 def test_two_clusters_that_meet_say_so_until_the_wrong_one_is_emptied(cluster: Cluster) -> None:

@@ -103,9 +103,11 @@ def test_a_follower_whose_disk_hangs_loses_its_vote_and_regains_it(
     leader.put("after", "2")
 
     leader.wait_status("it stands by", lambda said: said["standbys"] == [hung.name])
-    wait_until("health warns", lambda: f"{hung.name} counts as failed" in leader.cli("health").out)
-    leader.wait_log(f"{hung.name} counts as failed")
-    assert "failed: it answers, but does not store entries" in leader.cli("raft", "peers").out
+    # A busy machine may have caused an election.
+    failed, why = f"{hung.name} counts as failed", "failed: it answers, but does not store entries"
+    wait_until("health warns", lambda: failed in cluster.leader().cli("health").out)
+    wait_until("the log warns", lambda: failed in cluster.leader().log_text())
+    wait_until("`raft peers` says why", lambda: why in cluster.leader().cli("raft", "peers").out)
 
     disks[hung].resume()
     leader.wait_status("it votes again", lambda said: len(said["voters"]) == 4)

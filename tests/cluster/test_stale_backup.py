@@ -25,7 +25,7 @@ def lose(lost: Server, survivor: Server) -> None:
     """Kill one of two voters, and delete its disk."""
     lost.kill()
     shutil.rmtree(lost.data_dir)
-    survivor.wait_status("it has no quorum", lambda status: not status["quorum"])
+    survivor.wait_status("it has no quorum", lambda status: not status["quorum"] and status["role"] != "leader")
 
 
 @pytest.mark.slow
@@ -39,10 +39,10 @@ def test_a_survivor_is_saved_and_its_empty_replacement_is_not(cluster: Cluster, 
     lost.start()
     lost.wait_status("it has joined", lambda status: bool(status["cluster_id"]))
 
-    refused = survivor.refuses(4, "backup", file, "--timeout", "1").error
-    assert "a quorum takes 2" in refused
-    assert "--consistency stale" in refused
-    assert "s1 has no data" in lost.cli("backup", file, *STALE, "--timeout", "1").error
+    # The command asks both servers, and gives the reason of the last one.
+    refused = survivor.fails_with("a quorum takes 2", "backup", file)
+    assert (refused.code, "--consistency stale" in refused.error) == (4, True)
+    lost.fails_with("s1 has no data", "backup", file, *STALE)
     assert not Path(file).exists()
     made = run("backup", file, *STALE, "--address", f"{lost.address},{survivor.address}")
     assert made.code == 0, made
@@ -69,6 +69,7 @@ def test_a_programs_own_state_is_saved_without_its_unapplied_entries(cluster: Cl
         lost.pause()
         with pytest.raises(OutcomeUnknown):
             client.propose(b"bob", timeout_s=0.5)
+    survivor.wait_status("it has stored the command", lambda said: said["durable_index"] > said["commit_index"])
     lose(lost, survivor)
 
     assert "that it had not applied" in survivor.cli("backup", str(file), *STALE).err

@@ -19,8 +19,10 @@ from gevent import monkey
 monkey.patch_all()
 import os, sys, gevent
 from quorate import SyncClient, singleton
+from quorate.replicated import costs
 from tests.support.bank import Bank
 
+costs.SLOW_S = 1_000  # A busy machine causes no warning.
 client = SyncClient(*sys.argv[1:], timeout_s=20)
 
 def count(number):

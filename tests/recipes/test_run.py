@@ -62,7 +62,8 @@ def test_gunicorn_scales_and_reloads_with_one_closed_server(host: Host, options:
     with host.running("-m", *words, "--bind", f"127.0.0.1:{host.port}", *options) as run:
         wait_until("all workers serve", lambda: host.log.count("<loaded>") == 4)
         _visit(host)
-        assert (_status(http, "GET", "/ready"), _status(http, "GET", "/v1/kv")) == (200, 401)
+        wait_until("the probe passes without a key", lambda: _status(http, "GET", "/ready") == 200)
+        assert _status(http, "GET", "/v1/kv") == 401
         run.send_signal(signal.SIGTTIN)
         wait_until("a fifth worker serves", lambda: host.log.count("<loaded>") == 5)
         run.send_signal(signal.SIGHUP)

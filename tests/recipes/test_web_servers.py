@@ -89,8 +89,8 @@ Site.on(client).visit()
 report()
 Site.on(client).count.stale()
 report()
-with client.lock("migration", ttl_s=2) as lock:
-    threading.Event().wait(3)
+with client.lock("migration", ttl_s=4) as lock:
+    threading.Event().wait(5)
     print("held:", lock.is_held)
 report()
 SyncClient(os.environ["QUORATE_BIND"], timeout_s=60).kv.put("dropped", "client")

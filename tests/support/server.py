@@ -13,7 +13,7 @@ from typing import Any
 from storage.kv.protocol import Changed, Found, Page, decode_result, delete, get, list_keys, put
 from tests.support.command import PROGRAM, Outcome, environment, run
 from tests.support.waiting import DEADLINE_S, wait_until
-from transport.client.errors import NotFound, OutcomeUnknown
+from transport.client.errors import NoLeader, NotFound, OutcomeUnknown
 from transport.client.one_server import OneServerClient
 from transport.errors import QuorateError
 from transport.keys import load
@@ -23,6 +23,7 @@ HOST = "127.0.0.1"
 ASK_TIMEOUT_S = 30.0
 LOOK_TIMEOUT_S = 2.0
 CRASH_TIMEOUT_S = 5.0
+REFUSAL_TIMEOUT_S = 1.0
 PAGE = 1_000
 LEADER_LINE = re.compile(r"quorate\.raft: term (\d+): (\S+) leads")
 
@@ -176,6 +177,32 @@ class Server:
             return outcome if outcome.code == code else None
 
         return wait_until(f"{self} refuses {' '.join(arguments)} with {code}", refused)
+
+    def fails_with(self, words: str, *arguments: str) -> Outcome:
+        """Type a command with a short timeout until its error has these words.  It must not succeed meanwhile."""
+
+        def refused() -> Outcome | None:
+            outcome = self.cli(*arguments, "--timeout", f"{REFUSAL_TIMEOUT_S:g}")
+            assert outcome.code != 0, outcome
+            return outcome if words in outcome.error else None
+
+        return wait_until(f"{' '.join(arguments)} at {self} fails with {words!r}", refused)
+
+    def has_no_leader_for(self, words: str, call: Callable[[OneServerClient], object]) -> None:
+        """Make a call until it raises NoLeader with these words.  It must not succeed meanwhile.
+
+        The reason comes at the call's deadline, so a busy server may give it too late.
+        """
+
+        def refused() -> bool:
+            try:
+                with self.client(REFUSAL_TIMEOUT_S) as client:
+                    call(client)
+            except NoLeader as error:
+                return words in str(error)
+            raise AssertionError(f"{self} has served a call")
+
+        wait_until(f"{self} refuses a call with {words!r}", refused)
 
     def log_text(self) -> str:
         """Everything the process has printed."""

@@ -542,12 +542,14 @@ class Client:
     def _learn(self, rows: Sequence[Mapping[str, Any]]) -> bool:
         live = [row for row in rows if row["status"] in _REACHABLE]
         known = {row["address"] for row in live} | {str(seed) for seed in self._seeds}
-        for address in [address for address in self._links if address not in known]:
-            self._close_link(address)
+        leaders = [str(row["address"]) for row in live if row["role"] == "leader"]
+        for address, link in [*self._links.items()]:
+            # A server without a leader may be cut off. The servers that it calls failed are then the cluster.
+            if address not in known and (leaders or not link.is_up):
+                self._close_link(address)
         for row in live:
             with contextlib.suppress(AddressError):
                 self._open_link(parse_address(row["address"]))
-        leaders = [str(row["address"]) for row in live if row["role"] == "leader"]
         self._followers = [row["address"] for row in live if row["role"] == "follower"]
         if leaders:
             self._leader = leaders[0]

@@ -180,6 +180,27 @@ async def test_no_leader_is_tried_again_elsewhere() -> None:
         assert (count(one, "write") >= 1, count(two, "write")) == (True, 1)
 
 
+async def test_a_server_that_is_cut_off_does_not_take_the_client_with_it() -> None:
+    """It calls all others failed. Only a server that has a leader makes the client drop a working connection."""
+    served = Script()
+    lonely = Script(lambda request: Response(request.id, "no_leader", b"", "no leader"), served.machine)
+    with FakeServer(lonely) as one, FakeServer(served) as two, FakeServer(served) as three:
+        lonely.rows = served.rows = [row(one, "follower"), row(two, "leader"), row(three, "follower")]
+        async with Client(one.address) as client:
+            await until(lambda: sum(link.is_up for link in client._links.values()) == 3)
+
+            lonely.rows = [
+                row(one, "follower"),
+                *(row(other, "follower") | {"status": "failed"} for other in (two, three)),
+            ]
+            assert not client._learn(lonely.rows)
+            assert await client.kv.put("a", "1") == 1
+
+            served.rows = served.rows[:2]
+            assert client._learn(served.rows)
+            assert set(client._links) == {one.address, two.address}
+
+
 async def test_a_server_that_has_diverged_is_left_alone() -> None:
     """It answers no read from its store; another one does."""
     served = Script()

@@ -228,7 +228,8 @@ def _release(lock: threading.Lock) -> None:
 
 
 def _resolve(future: asyncio.Future[None]) -> None:
-    if not future.done():
+    # A signal's handler can cancel the future at any line, also right after a test of `done()`.
+    with suppress(asyncio.InvalidStateError):
         future.set_result(None)
 
 

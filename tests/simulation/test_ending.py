@@ -14,7 +14,7 @@ from tests.simulation.invariants import Violation
     [
         range(10),
         pytest.param(range(10, 70), marks=pytest.mark.slow),
-        pytest.param(range(70, 600), marks=pytest.mark.long),
+        *(pytest.param(range(first, first + 106), marks=pytest.mark.long) for first in range(70, 600, 106)),
     ],
     ids=str,
 )

@@ -97,20 +97,27 @@ def test_a_follower_whose_disk_hangs_loses_its_vote_and_regains_it(
         hung.cli("raft", "transfer", leader.name)
         return cluster.leader() is leader
 
-    wait_until("this release leads", leads)
-    cluster.agree()
-    disks[hung].stall()
-    leader.put("after", "2")
+    def reports_of_one_term() -> tuple[str, str] | None:
+        """Nothing after an election, as on a busy machine: a server that cannot store the new term is just silent."""
+        wait_until("this release leads", leads)
+        cluster.agree()
+        before = leader.status()
+        disks[hung].stall()
+        wait_until("a put is acknowledged", lambda: leader.put("after", "2"))
+        leader.wait_status("it stands by", lambda said: hung.name in said["standbys"])
+        reports = leader.cli("health").out, leader.cli("raft", "peers").out
+        after = leader.status()
+        disks[hung].resume()
+        leader.wait_status("it votes again", lambda said: len(said["voters"]) == 4)
+        if (before["role"], after["role"], before["term"]) != ("leader", "leader", after["term"]):
+            return None
+        assert after["standbys"] == [hung.name]
+        return reports
 
-    leader.wait_status("it stands by", lambda said: said["standbys"] == [hung.name])
-    # A busy machine may have caused an election.
-    failed, why = f"{hung.name} counts as failed", "failed: it answers, but does not store entries"
-    wait_until("health warns", lambda: failed in cluster.leader().cli("health").out)
-    wait_until("the log warns", lambda: failed in cluster.leader().log_text())
-    wait_until("`raft peers` says why", lambda: why in cluster.leader().cli("raft", "peers").out)
-
-    disks[hung].resume()
-    leader.wait_status("it votes again", lambda said: len(said["voters"]) == 4)
+    health, peers = wait_until("one leader sees it all", reports_of_one_term, timeout_s=10)
+    assert f"{hung.name} counts as failed" in health
+    assert "failed: it answers, but does not store entries" in peers
+    leader.wait_log(f"{hung.name} counts as failed")
 
 
 @pytest.mark.slow

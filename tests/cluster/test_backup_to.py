@@ -93,7 +93,8 @@ def test_a_failing_target_is_shown_and_the_cluster_goes_on(cluster, folder):
     """The warning ends when the folder is back."""
     server = start(cluster, folder)
     away = folder.rename(folder.with_name("away"))
-    assert "there is no folder" in failing(server)
+    # A write that was under way fails with other words.
+    wait_until("the warning names the cause", lambda: "there is no folder" in failing(server))
     server.put("seat", "Ann")
     wait_until("it is ready all the same", lambda: server.ask("health")["ready"])
     assert server.ask("metrics")["backup_failing"] == [[[], 1]]

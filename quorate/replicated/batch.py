@@ -3,6 +3,8 @@
 Each call sees the writes of those before it. A call that lacks a row is stopped, and runs again after one fetch for
 the whole batch. A snapshot is *fresh* if it was fetched after all calls of the batch began. An answer or an exception
 reaches its caller only if it rests on a fresh snapshot alone, or if the commit has validated what it read.
+
+Calls may overtake each other, except for *followers*. Each is committed after the call that it follows, or is dropped.
 """
 
 from __future__ import annotations
@@ -13,7 +15,7 @@ from time import monotonic
 from typing import Final
 
 from quorate.errors import Compacted, StoreFull
-from quorate.replicated.call import Call
+from quorate.replicated.call import Call, Leave
 from quorate.replicated.contention import Contention
 from quorate.replicated.costs import traced_for
 from quorate.replicated.fetcher import Cache, Fetcher
@@ -37,6 +39,8 @@ class Batch:
     """Calls of one instance on their way to an answer."""
 
     def __init__(self, link: Link, cache: Cache, calls: list[Call]) -> None:
+        if any(call.followers for call in calls):
+            calls = [one for call in calls for one in call.with_followers()]
         self._link, self._cache, self._snapshot, self._calls = link, cache, cache.snapshot, calls
         self._fetcher, self._contention = Fetcher(link, cache), Contention(link, cache.contender, cache.snapshot)
         self._must_refresh = False
@@ -80,10 +84,12 @@ class Batch:
         return [call for call in self._calls if not call.is_over]
 
     def _calls_in_time(self) -> list[Call]:
-        """End the calls that are late."""
+        """End the calls that are late, and the followers that were left behind."""
         for call in self._calls:
             if not call.is_over and call.time_to_try <= 0:
                 call.end_as_late()
+            elif call.follows and call.follows.is_over:
+                call.end(error=Leave.ALONE)
         return self._open_calls()
 
     def _fail(self, error: ClientError) -> None:
@@ -154,8 +160,11 @@ class Batch:
 
     def _next_calls(self) -> list[Call]:
         """The calls of this attempt. Those that have lost only because of others go first, and without them."""
-        calls = self._open_calls()
-        return [call for call in calls if not call.contested] or calls
+        calls, free = self._open_calls(), dict[Call, None]()
+        for call in calls:
+            if not call.contested and (call.follows is None or call.follows in free):
+                free[call] = None
+        return [*free] or calls
 
     async def _run_all(self, calls: list[Call]) -> list[Call]:
         """Run the calls, and answer those that only read; returns those that are ready for a commit."""
@@ -186,12 +195,18 @@ class Batch:
         # A call that is alone makes only the requests that its method asks for, so no refusal is due to a forecast.
         may_foresee = len(self._calls) > 1
         for call in calls:
+            if (ahead := call.follows) and not (ahead in stopped or (ahead in done and ahead.transaction.writes)):
+                call.end(error=Leave.ALONE)
+                continue
             if may_foresee and call.foresee(self._snapshot, pending):
                 stopped[call] = None
                 continue
             if not call.is_over and self._run(call, pending):
-                call.transaction.keep()
-                done.append(call)
+                if ahead in stopped:  # It has run only so that one fetch brings the rows of both.
+                    stopped[call] = None
+                else:
+                    call.transaction.keep()
+                    done.append(call)
                 continue
             if self._fetch_error:
                 raise self._fetch_error

@@ -7,7 +7,7 @@ reads `is_over`. So a caller never leaves in the belief that nothing was written
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar, copy_context
 from copy import copy
 from dataclasses import dataclass, field
@@ -56,6 +56,8 @@ class Invocation(Generic[T]):
     habits: Habits = field(default_factory=Habits)
     scope: str = ""
     arguments: tuple[Any, ...] = ()
+    followers: Sequence[tuple[Invocation[Any], Guard]] = ()
+    """Calls that its commit may take along, in this order. Nobody waits for them: its writes show which it took."""
 
     def __call__(self, transaction: Transaction) -> T:
         """Run the method once."""
@@ -131,6 +133,10 @@ class Call:
     span: Span | None = None
     contested = ""
     """A key over which it lost, if that is known."""
+    followers: Sequence[tuple[Invocation[Any], Guard]] = ()
+    """Those of its invocation, until a batch takes them."""
+    follows: Call | None = None
+    """The call after which it has to come, in the same commit."""
     _foreseen: tuple[Opening | OpeningLookup, str | PageRequest] | None = None
 
     def __init__(
@@ -140,7 +146,7 @@ class Call:
         self._run = method
         if isinstance(method, Invocation):
             self.label, self.is_query = method.label, method.is_query
-            self._run = method.run
+            self._run, self.followers = method.run, method.followers
         self.began = monotonic()
         self._clock, self._limit = clock, clock.now() + timeout_s
         self.trail = Trail()
@@ -172,6 +178,15 @@ class Call:
         return shown(self.contested) if self.contested else "its rows"
 
     # --- for its batch ------------------------------------------------------------------------------------------------
+
+    def with_followers(self) -> list[Call]:
+        """The call, and for its first batch also its followers."""
+        calls, followers, self.followers = [self], self.followers, ()
+        for method, guard in followers:
+            call = Call(method, guard, self.time_left, self._clock)
+            call.context, call.follows = self.context, calls[-1]
+            calls.append(call)
+        return calls
 
     def foresee(self, snapshot: Snapshot, pending: Pending) -> bool:
         """Before the first run: miss the row at which that run would stop. False if it has to run."""

@@ -1,8 +1,8 @@
 """`consume`, which works off the items of a queue in every process that runs it.
 
-All requests are made on the client's loop. A *slot* there handles one item after another, and ends each claim in the
-request that takes the next. When the queue is empty its slots end, and one watch waits for an item. What the store
-does: storage/kv/claims.py. Where handlers run: handlers.py.
+All requests are made on the client's loop. A *slot* there handles one item after another, and ends its claims in the
+request that takes the next items. For a command, that request is the commit. When the queue is empty its slots end, and
+one watch waits for an item. What the store does: storage/kv/claims.py. Where handlers run: handlers.py.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import takewhile
 from math import ceil
 from time import monotonic
 from traceback import format_exception_only
@@ -31,9 +32,10 @@ from quorate.key_value import check_ttl, result_of
 from quorate.memory import AsyncMemoryClient, note_consumer
 from quorate.replicated.background import Background
 from quorate.replicated.client_loop import submit
-from quorate.replicated.handlers import Handler, Job, Workers
+from quorate.replicated.handlers import HELD_S, Handler, Job, Workers
 from quorate.replicated.links import is_unknown_command
 from quorate.replicated.queues import Queue, QueueReference, delay_ms_of
+from quorate.replicated.transaction import Pending
 from quorate.watch import Watch, is_transient
 from storage.kv.claim_protocol import CLAIMS_MAX, ERROR_CHARS_MAX, Claim, Claimed, Ending
 from storage.kv.protocol import encode
@@ -47,7 +49,6 @@ CONCURRENCY_MAX: Final = CLAIMS_MAX // 2
 TAKEN_MAX: Final = 16
 """A slot takes up to so many items in one request, as long as its handler gets through them in `_AHEAD_S`."""
 _AHEAD_S: Final = 0.01
-_HELD_S: Final = 0.05
 PAUSE_MAX_S: Final = 3_600.0
 """Pauses between retries grow up to this, or `retry_s` if that is more."""
 STOP_S: Final = 1.0
@@ -137,9 +138,9 @@ class _Consumer:
         self._tokens: dict[str, Job | None] = {}
         """The tokens that have an item, or may have one because a request with them is under way."""
         self._slots: set[asyncio.Task[None]] = set()
-        self._letting_go: set[asyncio.Task[Claimed]] = set()
-        # A command ends its claim in its own commit, a test must not depend on time, and a crash costs an attempt.
-        takes_one = settings.handler.is_command or isinstance(client, AsyncMemoryClient) or settings.attempts < 3
+        self._letting_go: set[asyncio.Task[list[Job]]] = set()
+        # A test must not depend on time, and a crash costs an attempt.
+        takes_one = isinstance(client, AsyncMemoryClient) or settings.attempts < 3
         self._taken_max = 1 if takes_one else min(TAKEN_MAX, CONCURRENCY_MAX // settings.concurrency)
         self._has_room = asyncio.Event()
         self._empty_at: int | None = None
@@ -229,29 +230,13 @@ class _Consumer:
 
     async def _work(self, first: Job) -> None:
         """Handle one item after another, until none is ready."""
-        waiting = deque([first])
-        while waiting:
-            tokens, count, sent = [self._new_token()], len(waiting), monotonic()
-            done, claimed = await self._handle(waiting, tokens[0])
-            if claimed is None:
-                if self._is_stopping:
-                    # The token is left for `_give_back`: a commit without an answer may have taken an item with it.
-                    await self._finish(done, [])
-                    return
-                # Retries come in crowds, and each would give back what was taken with it.
-                if all(job.ending and job.ending.how == "done" and not job.item_name.failures for job in done):
-                    tokens += [self._new_token() for _ in range(self._ahead(count, monotonic() - sent))]
-                sent = monotonic()
-                claimed = await self._finish(done, tokens)
-            waiting += self._accept(claimed, tokens, sent)
+        jobs, handle = [first], self._commit if self._settings.handler.is_command else self._call
+        while jobs:
+            jobs = await handle(jobs)
 
-    def _ahead(self, count: int, took_s: float) -> int:
-        """How many items to take beside the next one, after so many have taken so long."""
-        return max(0, min(2 * count, self._taken_max, int(count * _AHEAD_S / max(took_s, 1e-6))) - 1)
-
-    async def _handle(self, waiting: deque[Job], token: str) -> tuple[list[Job], Claimed | None]:
-        """Handle these items in order. Returns those whose claims have yet to be ended, or a command's answer."""
-        done: list[Job] = []
+    async def _call(self, jobs: list[Job]) -> list[Job]:
+        """Call a function or a coroutine for these items in order; returns the next ones."""
+        done, waiting, began = list[Job](), deque(jobs), monotonic()
 
         def others() -> list[Job]:
             jobs = [*done, *waiting]
@@ -260,59 +245,103 @@ class _Consumer:
             return jobs
 
         def let_go() -> None:
-            self._letting_go.add(task := spawn(self._client, self._finish(others(), [])))
+            self._letting_go.add(task := spawn(self._client, self._finish(others())))
             task.add_done_callback(self._letting_go.discard)
 
         # A slow item must not hold up those that were taken with it.
-        timer = loop_of(self._client).call_later(_HELD_S, let_go) if len(waiting) > 1 else None
+        timer = loop_of(self._client).call_later(HELD_S, let_go) if len(waiting) > 1 else None
         try:
             while waiting and not self._is_stopping:
                 job = waiting.popleft()
                 if job.item_name.failures and (done or waiting):
-                    await self._finish(others(), [])  # it may be the one that kills its process
-                result = await self._attempt(job, token)
+                    await self._finish(others())  # it may be the one that kills its process
+                if await self._open(job):
+                    error = await self._settings.handler.call(self._workers, job)
+                    job.ending = Ending(job.claim, "done") if error is None else self._after_error(job, error)
                 job.end()
-                if not isinstance(result, Ending):
-                    del self._tokens[job.token]
-                    return [], result
-                job.ending = result
                 done.append(job)
         finally:
             if timer:
                 timer.cancel()
-        return others(), None
+        # Retries come in crowds, and each would give back what was taken with it.
+        went_well = all(job.ending and job.ending.how == "done" and not job.item_name.failures for job in done)
+        return await self._finish(others(), self._new_tokens(len(jobs) * went_well, (monotonic() - began) / len(jobs)))
 
-    async def _finish(self, jobs: list[Job], tokens: list[str]) -> Claimed:
+    async def _commit(self, jobs: list[Job]) -> list[Job]:
+        """Run a command for as many of these items as can share a commit; returns the next ones."""
+        handler, first = self._settings.handler, jobs[0]
+        if first.item_name.failures and len(jobs) > 1:
+            await self._finish(jobs[1:])  # it may be the one that kills its process
+            jobs = [first]
+        if self._is_stopping or not await self._open(first):
+            return await self._finish(jobs, self._new_tokens())
+        group = [first, *takewhile(self._may_follow, jobs[1:])]
+        tokens, sent = self._new_tokens(0 if first.item_name.failures else len(group), handler.command_s), monotonic()
+        result = await handler.commit(self._workers, group, self._claim(tokens) if group == jobs else None)
+        if isinstance(result, Pending):
+            for job in group:
+                if job.guard.key in result.writes:
+                    jobs.remove(job)
+                    del self._tokens[job.token]
+            if not jobs:
+                assert result.claimed
+                return self._accept(result.claimed, tokens, sent)
+            if handler.command_s * len(group) <= HELD_S:
+                for token in tokens:
+                    del self._tokens[token]
+                return jobs
+        elif len(group) == 1:  # Only an item that was alone can be blamed.
+            first.ending = self._after_error(first, result)
+        # It goes on with one item. A commit without an answer may have taken items with all of these tokens.
+        return await self._finish(jobs, tokens[:1], unused=tokens[1:])
+
+    def _new_tokens(self, handled: int = 0, each_s: float = 0) -> list[str]:
+        """Tokens for a slot's next items, after it has handled so many in so long a time each."""
+        count = min(2 * handled, self._taken_max, int(_AHEAD_S / max(each_s, 1e-6)))
+        return [self._new_token() for _ in range(max(1, count))]
+
+    async def _finish(self, jobs: list[Job], tokens: Sequence[str] = (), unused: Sequence[str] = ()) -> list[Job]:
         """End these claims, and take an item for each token. An item that was not handled is given back."""
-        endings = []
+        if self._is_stopping:
+            tokens = ()  # They are left for `_give_back`.
+        endings = [Ending(token, "give_back") for token in unused]
         for job in jobs:
             job.ending = job.ending or Ending(job.claim, "give_back")
             endings.append(job.ending)
+        sent = monotonic()
         claimed = await self._insist(self._claim(tokens, endings))
         if any(job.claim in claimed.lost and not job.may_have_committed for job in jobs):
             _log.warning("a consumer of %s has lost an item that it was handling", self._queue)
-        for job in jobs:
-            del self._tokens[job.token]
-        return claimed
+        for token in (*unused, *(job.token for job in jobs)):
+            del self._tokens[token]
+        return self._accept(claimed, tokens, sent) if tokens else []
 
-    async def _attempt(self, job: Job, token: str) -> Ending | Claimed:
-        """Run the handler. A command ends the claim itself, and takes the next item with this token."""
-        settings = self._settings
+    async def _open(self, job: Job) -> bool:
+        """Decode an item for the handler. If it cannot be handled, give it its ending instead."""
         if not await self._still_has(job):
-            return Ending(job.claim, "give_back")
-        if job.item_name.is_lost:
-            return self._failure(job, _LOST)
-        try:
-            item = settings.queue.codec.decode(job.value, self._queue + job.item_name.place)
-        except Exception as error:
+            job.ending = Ending(job.claim, "give_back")
+        elif job.item_name.is_lost:
+            job.ending = self._failure(job, _LOST)
+        elif error := self._decode(job):
             _log.error("an item of %s does not fit its type, and is set aside", self._queue)
-            return Ending(job.claim, "set_aside", error=_text_of(error))
-        claimed, raised = await settings.handler.run(self._workers, job, item, self._claim([token]))
-        if raised is None:
-            return claimed or Ending(job.claim, "done")
-        if job.is_over or (settings.handler.is_command and isinstance(raised, LeaseLost) and job.may_have_committed):
+            job.ending = Ending(job.claim, "set_aside", error=error)
+        return job.ending is None
+
+    def _may_follow(self, job: Job) -> bool:
+        return not (job.is_over or job.item_name.failures or job.item_name.is_lost or self._decode(job))
+
+    def _decode(self, job: Job) -> str:
+        """Returns the text of the error, if there is one."""
+        try:
+            job.item = self._settings.queue.codec.decode(job.value, self._queue + job.item_name.place)
+        except Exception as error:
+            return _text_of(error)
+        return ""
+
+    def _after_error(self, job: Job, error: BaseException) -> Ending:
+        if job.is_over or (isinstance(error, LeaseLost) and job.may_have_committed):
             return Ending(job.claim, "give_back")
-        return self._failure(job, raised)
+        return self._failure(job, error)
 
     async def _still_has(self, job: Job) -> bool:
         if (now := monotonic()) > job.renewed_at + self._ttl_s / 2:  # the answer with the item was held up
@@ -339,7 +368,7 @@ class _Consumer:
         self._tokens[token] = None
         return token
 
-    def _accept(self, claimed: Claimed, tokens: list[str], sent: float) -> list[Job]:
+    def _accept(self, claimed: Claimed, tokens: Sequence[str], sent: float) -> list[Job]:
         """The items that these tokens have got, from a request that was not sent before this time."""
         self._empty_at = claimed.revision if self._queue in claimed.drained else None
         jobs = []

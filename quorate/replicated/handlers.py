@@ -1,4 +1,4 @@
-"""Runs a consumer's handler (consumers.py) for one item, with the item's claim as the fence of its commands.
+"""Runs a consumer's handler (consumers.py) with the item's claim as the fence of its commands.
 
 A function runs on a thread or a greenlet, and a coroutine on the program's loop. A command runs where a call of it
 would: on the loop of a Client, or on a thread with a SyncClient.
@@ -13,6 +13,7 @@ from contextlib import suppress
 from contextvars import Context
 from dataclasses import replace
 from functools import partial
+from math import inf
 from queue import SimpleQueue
 from time import monotonic
 from typing import Any, Final, TypeAlias
@@ -22,10 +23,10 @@ from quorate.replicated.call import Invocation
 from quorate.replicated.client_loop import call_soon
 from quorate.replicated.fence import FENCE, ClaimFence
 from quorate.replicated.methods import BoundMethod, BoundQuery, call_of, parts_of
-from quorate.replicated.transaction import Transaction
+from quorate.replicated.transaction import Pending, Transaction
 from quorate.sync_client import SyncClient
 from quorate.watch import is_transient
-from storage.kv.claim_protocol import Claim, Claimed, Ending
+from storage.kv.claim_protocol import Claim, Ending
 from storage.kv.claims import Name, state_prefix
 from transport.client.errors import ClientError
 from transport.system.greenlets import hub_of_caller, thread_starter
@@ -33,6 +34,8 @@ from transport.system.greenlets import hub_of_caller, thread_starter
 Result: TypeAlias = tuple[Any, BaseException | None]
 """What a call has returned, or what it has raised."""
 
+HELD_S: Final = 0.05
+"""A slow item holds up those that were taken with it for so long."""
 _REPEAT_S: Final = 0.1
 
 
@@ -43,6 +46,8 @@ class Job(ClaimFence):
         super().__init__(client, state_prefix(queue, "claimed") + claim)
         self.claim, self.value = claim, value
         self.token, self.item_name = claim.partition("/")[0], Name.of_claim(claim)
+        self.item: Any = None
+        """The value, once it is decoded."""
         self.renewed_at = monotonic()
         self.ending: Ending | None = None
         """What the store is being told about it."""
@@ -72,6 +77,8 @@ class Handler:
             inner = inner.__self__  # type: ignore[attr-defined]
         self._command = inner if isinstance(inner, BoundMethod) else None
         self.is_command = self._command is not None
+        self.command_s = inf
+        """How long the command has lately run for one item, without its requests."""
         self._is_async = inspect.iscoroutinefunction(function)
         if isinstance(inner, BoundQuery):
             raise TypeError(f"consume takes a function or a @command, and {inner!r} is a query")
@@ -82,49 +89,60 @@ class Handler:
             function = partial(method, None, *self._args, **self._kwargs)
         _check_function(function)
 
-    async def run(self, workers: Workers, job: Job, item: Any, take_next: Claim) -> Result:
-        """Handle an item. A command also commits `take_next`, and its result is the answer to that."""
-        if self._command is not None:
-            return await self._commit(workers, job, self._command, item, take_next)
-        call = partial(self._function, item)
+    async def call(self, workers: Workers, job: Job) -> BaseException | None:
+        """Call the function or the coroutine; returns what it has raised."""
+        call = partial(self._function, job.item)
         if self._is_async:
-            return None, (await workers.on_loop(job, call))[1]
+            return (await workers.on_loop(job, call))[1]
         value, error = await workers.on_thread(job, call)
         if inspect.isawaitable(value):
             _, error = await workers.on_loop(job, lambda: value)
-        return None, error
+        return error
 
-    async def _commit(
-        self, workers: Workers, job: Job, command: BoundMethod[..., Any], item: Any, take_next: Claim
-    ) -> Result:
-        """Call the command until its outcome is known. Only one call can take effect, since it ends the claim."""
-        invocation, backend = call_of(command, (*self._args, item), self._kwargs), parts_of(command)[0]
-        assert isinstance(invocation, Invocation)
-        raised: list[BaseException] = []
+    async def commit(self, workers: Workers, jobs: list[Job], take_next: Claim | None) -> Pending | BaseException:
+        """Call the command for these items in order; returns the writes of their one commit, or the first one's error.
 
-        def run(transaction: Transaction) -> None:
+        The commit may end before any item but the first. It has `take_next` only if it gets to the last. It is repeated
+        until its outcome is known: only one can take effect, since it ends the claims.
+        """
+        command, raised, spent_s = self._command, list[BaseException](), dict[Job, float]()
+        assert command is not None
+
+        def run(job: Job, invocation: Invocation[Any], transaction: Transaction) -> None:
+            if job is not jobs[0] and sum(spent_s.values()) > HELD_S:
+                return  # Other consumers may be idle.
+            began = monotonic()
             try:
                 invocation.run(transaction)
             except ClientError as error:
                 raised.append(error)  # the method's own, which is a failure and no outage
                 raise
-            transaction.end_claim(job.guard.key, take_next)
+            finally:
+                spent_s[job] = spent_s.get(job, 0) + monotonic() - began
+                self.command_s = sum(spent_s.values()) / len(spent_s)
+            transaction.end_claim(job.guard.key, take_next if job is jobs[-1] else None)
 
-        call = replace(invocation, run=run)
+        def call_for(job: Job) -> Invocation[Any]:
+            invocation = call_of(command, (*self._args, job.item), self._kwargs)
+            assert isinstance(invocation, Invocation)
+            return replace(invocation, run=partial(run, job, invocation))
+
+        call, backend = call_for(jobs[0]), parts_of(command)[0]
+        call.followers = [(call_for(job), job.guard) for job in jobs[1:]]
         while True:
             if isinstance(self._client, SyncClient):
-                outcome, error = await workers.on_thread(job, partial(backend.run, call))
+                outcome, error = await workers.on_thread(jobs[0], partial(backend.run, call))
             else:
-                outcome, error = await workers.on_loop(job, partial(backend.run_async, call), is_cancellable=False)
+                outcome, error = await workers.on_loop(jobs[0], partial(backend.run_async, call), is_cancellable=False)
             if error is None:
-                claimed: Claimed | None = outcome.transaction.pending.claimed
-                job.may_have_committed = True
-                return claimed, None
+                pending: Pending = outcome.transaction.pending
+                return pending
             if not isinstance(error, ClientError) or error in raised:
-                return None, error
-            job.may_have_committed |= not error.certainly_not_applied
+                return error
+            for job in jobs:
+                job.may_have_committed |= not error.certainly_not_applied
             if not is_transient(error):
-                return None, error
+                return error
             await asyncio.sleep(_REPEAT_S)
 
 

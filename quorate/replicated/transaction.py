@@ -388,8 +388,8 @@ class Transaction:
         self.pending.appended[key] = prefix
         return key
 
-    def end_claim(self, key: str, take_next: Claim) -> None:
-        """Remove a claimed item, and have the commit claim another."""
+    def end_claim(self, key: str, take_next: Claim | None) -> None:
+        """Remove a claimed item, and have the commit claim others."""
         self.writes[key] = None
         self.claim = take_next
 

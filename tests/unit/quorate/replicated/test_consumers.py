@@ -27,7 +27,7 @@ from quorate import (
     consume,
     query,
 )
-from quorate.replicated import consumers
+from quorate.replicated import consumers, handlers
 from quorate.replicated.handlers import Job
 from quorate.testing import MemoryClient, Servers
 from storage.kv.claim_protocol import Claim
@@ -63,6 +63,35 @@ class Work(Replicated, name="work"):
     @query
     def failed(self) -> list[FailedItem[int]]:
         return list(self.jobs.failed())
+
+
+class Ledger(Work, name="work"):
+    order: Queue[int]
+    rows: Table[int, int]
+
+    @command
+    def note(self, job: int) -> None:
+        self.order.append(job)
+        if job < 0:
+            raise ValueError(f"{job} is negative")
+
+    @command
+    def look_and_note(self, job: int) -> None:
+        for step in range(20 if job == 40 else -job % 4):  # Each needs a fetch, so later calls would finish first.
+            len([*self.rows.range(100 * job + step, 100 * job + step + 1)])
+        self.note(job)
+
+    @query
+    def noted(self) -> list[int]:
+        return list(self.order)
+
+
+@pytest.fixture
+def all_quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy machine makes no handler slow. A consumer takes 1, 1, 2, 4, 8 and then 16 items for a command."""
+    monkeypatch.setattr(consumers, "_AHEAD_S", 1_000)
+    for module in (consumers, handlers):
+        monkeypatch.setattr(module, "HELD_S", 1_000)
 
 
 @pytest.fixture
@@ -144,12 +173,130 @@ def test_a_quick_handler_takes_items_ahead_and_lets_them_go_when_one_is_slow(
     assert (work.state()[0], keys(client, "ahead", "claimed")) == ([], [])
 
 
+@pytest.mark.usefixtures("all_quick")
+def test_quick_commands_share_commits_which_also_take_the_next_items(client: SyncClient) -> None:
+    ledger = Ledger.on(client, "shared")
+    ledger.add(*range(64))
+    with patch.object(client, "propose", wraps=client.propose) as commits, consume(ledger.jobs, ledger.note):
+        wait_until("all are done", lambda: len(ledger.noted()) == 64)
+    assert (ledger.noted(), keys(client, "shared", "claimed")) == ([*range(64)], [])
+    assert commits.call_count == len([1, 1, 2, 4, 8, 16, 16, 16])
+
+
+@pytest.mark.usefixtures("all_quick")
+def test_commands_that_share_a_commit_keep_the_order_of_their_items(client: SyncClient) -> None:
+    ledger = Ledger.on(client, "ordered")
+    ledger.add(*range(48))
+    with consume(ledger.jobs, ledger.look_and_note):
+        wait_until("all are done", lambda: len(ledger.noted()) >= 48)
+    assert ledger.noted() == [*range(48)]
+
+
+@pytest.mark.usefixtures("all_quick")
+@pytest.mark.parametrize("place", [4, 6, 7], ids=["first", "middle", "last"])
+def test_an_item_that_fails_among_quick_commands_fails_alone(client: SyncClient, place: int) -> None:
+    name, jobs = f"fails-{place}", [-1 if job == place else job for job in range(12)]
+    ledger = Ledger.on(client, name)
+    ledger.add(*jobs)
+    with consume(ledger.jobs, ledger.note, retry_s=600):
+        wait_until("the others are done", lambda: len(ledger.noted()) == 11)
+    assert ledger.noted() == [job for job in jobs if job >= 0]
+    assert [key.rpartition("~")[2] for key in keys(client, name, "delayed")] == ["failures=1"]
+
+
+@pytest.mark.usefixtures("all_quick")
+def test_a_command_that_has_lost_its_item_is_left_out_of_a_shared_commit(client: SyncClient) -> None:
+    class Losing(Ledger, name="work"):
+        @command
+        def lose(self, job: int) -> None:
+            self.note(job)
+            for one in client.kv.list(state_prefix("replicated/work/left-out/jobs/", "claimed")).items:
+                if one.value == b"6":
+                    client.kv.delete(one.key)
+
+    ledger = Losing.on(client, "left-out")
+    ledger.add(*range(10))
+    with consume(ledger.jobs, ledger.lose, ttl_s=600):
+        wait_until("the last is done", lambda: 9 in ledger.noted())
+    assert ledger.noted() == [0, 1, 2, 3, 4, 5, 7, 8, 9]
+
+
+def test_commands_that_turn_slow_pass_on_the_items_that_were_taken_ahead(
+    client: SyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s, held = [0.0], dict[int, int]()
+    monkeypatch.setattr(handlers, "monotonic", lambda: now_s[0])
+
+    class Slowing(Ledger, name="work"):
+        @command
+        def slow_down(self, job: int) -> None:
+            self.note(job)
+            now_s[0] += job >= 10
+            held[job] = len(keys(client, "slowing", "claimed"))
+
+    ledger = Slowing.on(client, "slowing")
+    ledger.add(*range(16))
+    with consume(ledger.jobs, ledger.slow_down, ttl_s=600):
+        wait_until("all are done", lambda: len(ledger.noted()) == 16)
+    assert ledger.noted() == [*range(16)]
+    assert [*held.values()] == [1, 1, 2, 2, 4, 4, 4, 4, 8, 8, 8, 1, 1, 1, 1, 1]
+
+
+@pytest.mark.usefixtures("all_quick")
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("stops", [False, True])
+async def test_a_shared_commit_without_an_answer_takes_effect_once_and_leaves_no_claim(
+    quorate_servers: Servers, client: SyncClient, monkeypatch: pytest.MonkeyPatch, is_applied: bool, stops: bool
+) -> None:
+    monkeypatch.setattr(consumers, "STOP_S", 30)
+    name, is_lost = f"shared-{is_applied}-{stops}", asyncio.Event()
+    seen = Ledger.on(client, name)
+    seen.add(*range(40))
+    async with Client(*quorate_servers.addresses, timeout_s=30) as own:
+        propose = own.propose
+
+        async def lose_one(command: bytes, **options: Any) -> bytes:
+            if is_lost.is_set() or len(getattr(decode_command(command), "appends", ())) < 4:
+                return await propose(command, **options)
+            if is_applied:
+                await propose(command, **options)
+            is_lost.set()
+            raise OutcomeUnknown("lost")
+
+        monkeypatch.setattr(own, "propose", lose_one)
+        ledger = Ledger.on(own, name)
+        async with consume(ledger.jobs, ledger.note, ttl_s=600, retry_s=600), asyncio.timeout(30):
+            await is_lost.wait()
+            await until(lambda: stops or len(seen.noted()) >= 40)
+    assert seen.noted() + seen.state()[0] == [*range(40)]
+    assert keys(client, name, "claimed") == []
+
+
+@pytest.mark.usefixtures("all_quick")
+@pytest.mark.parametrize("place", [4, 6], ids=["first", "middle"])
+def test_a_command_shares_no_commit_for_an_item_that_has_failed_before(client: SyncClient, place: int) -> None:
+    name, held = f"suspect-{place}", dict[int, int]()
+
+    class Counting(Ledger, name="work"):
+        @command
+        def count_claims(self, job: int) -> None:
+            self.note(job)
+            held[job] = len(keys(client, name, "claimed"))
+
+    ledger = Counting.on(client, name)
+    for job in range(10):
+        client.kv.put(f"replicated/work/{name}/jobs/{job:024}" + "~failures=1" * (job == place), str(job))
+    with consume(ledger.jobs, ledger.count_claims):
+        wait_until("all are done", lambda: len(ledger.noted()) == 10)
+    assert (ledger.noted(), held[3], held[place]) == ([*range(10)], 2, 1)
+
+
 def test_an_item_that_has_failed_before_is_the_only_one_that_its_consumer_holds(
     client: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If it kills its process, it costs no other item a second attempt."""
     monkeypatch.setattr(consumers, "_AHEAD_S", 1_000)
-    monkeypatch.setattr(consumers, "_HELD_S", 1_000)
+    monkeypatch.setattr(consumers, "HELD_S", 1_000)
     work, held = Work.on(client, "suspect"), dict[int, int]()
     for job in range(12):
         client.kv.put(f"replicated/work/suspect/jobs/{job:024}" + "~failures=1" * (job == 5), str(job))

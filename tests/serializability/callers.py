@@ -13,6 +13,7 @@ from pathlib import Path
 from random import Random
 from time import monotonic_ns
 from typing import Any, Final
+from unittest.mock import patch
 
 import msgspec
 
@@ -107,8 +108,9 @@ async def consuming(venue: Venue, rng: Random) -> AsyncIterator[None]:
                 raise DeclinedError
 
     options: dict[str, Any] = {"concurrency": 2, "attempts": 1_000, "retry_s": 0.01, "ttl_s": CLAIM_TTL_S}
-    async with consume(venue.tasks, venue.handle, **options), consume(venue.mails, send, **options):
-        yield
+    with patch.object(consumers, "PAUSE_MAX_S", 1.0):  # An item that has met many faults must not wait for minutes.
+        async with consume(venue.tasks, venue.handle, **options), consume(venue.mails, send, **options):
+            yield
 
 
 async def call_in_every_way(addresses: list[str], seed: str, record: Callable[[Call], object], calls: int) -> None:
@@ -134,7 +136,6 @@ def read_history(path: Path) -> list[Call]:
 
 def main(seed: str, path: str, *addresses: str) -> None:
     """Write each record at once, so that a kill loses none."""
-    vars(consumers)["PAUSE_MAX_S"] = 1.0  # An item that has met many faults must not wait for minutes.
     with Path(path).open("ab", buffering=0) as file:
 
         def record(call: Call) -> None:

@@ -189,6 +189,7 @@ class LoopLane(_Lane):
                 began = self.clock.now()
                 await Batch(LoopLink(client, calls), cache, calls).settle()
                 is_busy = len(calls) == BATCH_CALLS_MAX and not isinstance(calls[-1].ending, ClientError)
+                calls.clear()  # Each call is then freed as its task makes the next, and the garbage collector rests.
                 await asyncio.sleep(0)  # lets the callers that were just answered join the next batch
                 if is_busy and self._cache is cache:
                     # The lane works at full speed. A large `gather` must not fail for its own length.

@@ -12,6 +12,7 @@ from functools import partial
 from random import Random
 from typing import Any
 from uuid import uuid4
+from weakref import WeakSet
 
 import pytest
 
@@ -79,6 +80,23 @@ async def test_waiting_calls_share_one_fetch_and_one_commit() -> None:
     assert (client.reads, client.commits) == (1, 1)
     assert await client.run(partial(bump, key="t/0")) == 3
     assert client.reads == 1, "the row was cached"
+
+
+async def test_an_answered_call_is_freed_before_its_task_makes_the_next() -> None:
+    """Two batches' objects at once would start the garbage collector for every batch."""
+    client, alive = Direct(), WeakSet[partial[int]]()
+
+    def new_method() -> partial[int]:
+        alive.add(method := partial(bump))
+        return method
+
+    async def call_twice() -> int:
+        await client.run(new_method())
+        count = len(alive)
+        await client.run(new_method())
+        return count
+
+    assert await asyncio.gather(*(call_twice() for _ in range(8))) == [7] * 8
 
 
 async def test_a_method_never_sees_rows_of_two_revisions() -> None:

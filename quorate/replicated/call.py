@@ -8,12 +8,14 @@ reads `is_over`. So a caller never leaves in the belief that nothing was written
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextvars import ContextVar, copy_context
+from contextvars import Context, ContextVar, copy_context
 from copy import copy
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from time import monotonic, perf_counter
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
+
+from msgspec import Struct
 
 from quorate.errors import Conflict, LeaseLost
 from quorate.replicated.guesses import Trail
@@ -64,7 +66,7 @@ class Invocation(Generic[T]):
         return self.run(transaction)
 
 
-class Outcome(NamedTuple, Generic[T]):
+class Outcome(Struct, Generic[T], frozen=True):
     """A method's result, the revision at which it holds, and the run that made it."""
 
     value: T
@@ -81,11 +83,11 @@ class Leave(Enum):
     """Alone, and in a thread that can wait for each row."""
 
 
-class Clock:
+class Clock(Struct, eq=False):
     """Measures waiting: it stands still while a method runs."""
 
-    stopped_at = 0.0
-    _stood_s = 0.0
+    stopped_at: float = 0.0
+    _stood_s: float = 0.0
 
     def now(self) -> float:
         """The time in seconds."""
@@ -102,36 +104,49 @@ class Clock:
         self._stood_s += self.now() - earlier
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Call:
     """One call of a method, and what its latest run came to."""
 
-    transaction: Transaction
+    method: Callable[[Transaction], Any]
+    guard: Guard | None
+    timeout_s: float
+    _clock: Clock
+    _run: Callable[[Transaction], Any] = field(init=False)
+    _limit: float = field(init=False)
+    began: float = field(init=False)
+    trail: Trail = field(init=False, default_factory=Trail)
+    context: Context = field(init=False, default_factory=copy_context)
+    transaction: Transaction = field(init=False)
     value: Any = None
     error: BaseException | None = None
     ending: Outcome[Any] | BaseException | Leave | None = None
     """What its caller gets."""
     wake: Callable[[], object] | None = None
     """Tells a caller that waits of the ending."""
-    is_over = False
+    is_over: bool = False
     """Whether no batch may run or send it any more: it has ended, or its caller is leaving."""
-    is_sent = False
+    is_sent: bool = False
     """Whether it is in a commit that may have been applied."""
-    is_alone = False
+    is_alone: bool = False
     """Whether it has left its lane, so that its waiting holds up no other call."""
-    was_turned_back = False
+    was_turned_back: bool = False
     """Whether a commit with it has lost, or has met a reservation."""
-    label = "a transaction"
-    is_query = False
+    label: str = "a transaction"
+    is_query: bool = False
     fresh_revision: int | None = None
     """A revision that the cluster had after the call began."""
-    runs = fetches = commits = losses = 0
+    runs: int = 0
+    fetches: int = 0
+    commits: int = 0
+    losses: int = 0
     """How often its method began, how many fetches and commits it waited for, and how often it lost."""
-    requests = 0
+    requests: int = 0
     """All requests of its batches."""
-    running_s = 0.0
+    running_s: float = 0.0
     """The time of all its runs, without the fetches inside them."""
     span: Span | None = None
-    contested = ""
+    contested: str = ""
     """A key over which it lost, if that is known."""
     followers: Sequence[tuple[Invocation[Any], Guard]] = ()
     """Those of its invocation, until a batch takes them."""
@@ -139,18 +154,13 @@ class Call:
     """The call after which it has to come, in the same commit."""
     _foreseen: tuple[Opening | OpeningLookup, str | PageRequest] | None = None
 
-    def __init__(
-        self, method: Callable[[Transaction], Any], guard: Guard | None, timeout_s: float, clock: Clock
-    ) -> None:
-        self.method, self.guard, self.timeout_s = method, guard, timeout_s
-        self._run = method
+    def __post_init__(self) -> None:
+        self._run = method = self.method
         if isinstance(method, Invocation):
             self.label, self.is_query = method.label, method.is_query
             self._run, self.followers = method.run, method.followers
         self.began = monotonic()
-        self._clock, self._limit = clock, clock.now() + timeout_s
-        self.trail = Trail()
-        self.context = copy_context()
+        self._limit = self._clock.now() + self.timeout_s
 
     @property
     def time_left(self) -> float:
@@ -160,7 +170,7 @@ class Call:
     @property
     def time_to_try(self) -> float:
         """How much longer a batch may try it. One that was turned back ends early, while its outcome is certain."""
-        return self.time_left - self.was_turned_back * self.timeout_s / 10
+        return self.time_left - self.timeout_s / 10 if self.was_turned_back else self.time_left
 
     @property
     def deadline(self) -> float:

@@ -14,6 +14,8 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Final, TypeAlias
 
+from msgspec import Struct
+
 from quorate.key_value import check_key
 from quorate.replicated.index_reads import StoredIndex
 from quorate.replicated.snapshot import Snapshot
@@ -150,12 +152,12 @@ class Guesses:
         return bool(wrong)
 
 
-class Trail:
+class Trail(Struct):
     """What one run of a call leaves to the next."""
 
-    is_in_vain = False
+    is_in_vain: bool = False
     """Whether the last run was stopped with no more read than the one before it."""
-    _may_guess = True
+    _may_guess: bool = True
     _last: Guesses | None = None
     _held: tuple[Transaction, Any, BaseException | None] | None = None
 

@@ -11,6 +11,8 @@ from itertools import islice
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec import Struct
+
 from quorate.replicated.alignment import has_objects
 from quorate.replicated.index_layout import IndexLayout
 from quorate.replicated.layout import KeyCodec
@@ -28,20 +30,18 @@ _QUERY_ROWS_KEPT = 10_000
 """A query keeps rows only to report a change in place, which is not worth the memory of a whole table."""
 
 
-class _Row:
+class _Row(Struct, eq=False):
+    codec: ValueCodec
+    value: Any
+    saved: bytes | None = None
+    """The value's JSON when it was last read or written; None if it has been assigned since."""
     objects: list[Any] | None = None
     """The records and collections in the value when it was read, if they were listed; None after an assignment."""
     before: Part | None = None
     """What the store has at this key, if that has unknown fields."""
     displaced: list[Any] | None = None
     """The values that the run has overwritten at this key."""
-    was_deleted = False
-
-    def __init__(self, codec: ValueCodec, value: Any, saved: bytes | None = None) -> None:
-        self.codec = codec
-        self.value = value
-        self.saved = saved
-        """The value's JSON when it was last read or written; None if it has been assigned since."""
+    was_deleted: bool = False
 
 
 class Rows:

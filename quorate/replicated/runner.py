@@ -18,6 +18,8 @@ from math import inf
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
+from msgspec import Struct
+
 from quorate.client import Client
 from quorate.internals import connection_of, timeout_of
 from quorate.replicated.batch import Batch
@@ -68,11 +70,11 @@ def runner_of(client: Client | SyncClient) -> Runner:
     return Runner(client, lanes)
 
 
-class Runner:
+class Runner(Struct):
     """Runs methods as transactions. scope: the prefix of the instance's keys."""
 
-    def __init__(self, client: Client | SyncClient, lanes: _Lanes) -> None:
-        self._client, self._lanes = client, lanes
+    _client: Client | SyncClient
+    _lanes: _Lanes
 
     def run(self, method: Callable[[Transaction], T], scope: str = "", guard: Guard | None = None) -> Outcome[T]:
         """Call a method from a thread. A call that is interrupted after its commit was sent may still take effect."""

@@ -87,26 +87,25 @@ _COPIED = "change that record in place, or remove, move and replace records in s
 _IN_PLACE = "read the row and change it in place within the command, or `del` it first to drop those fields"
 
 
-class UnknownFields:
+class UnknownFields(msgspec.Struct, eq=False):
     """The unknown fields of all rows that one run has read.
 
     lists_all: list the objects of each row, also before any unknown field is found. That is slow, and mostly in vain.
     """
 
-    def __init__(self, *, lists_all: bool) -> None:
-        self.found = False
-        self.has_skipped = False
-        """Whether it has left out the objects of a row, and so cannot `merge`."""
-        self._lists_all = lists_all
-        self._read: list[list[Any]] = []
-        """The objects of each row.  A record without unknown fields is no heir either, if it was read."""
-        self._parts: dict[int, Part] = {}
-        self._in_opaque: set[int] = set()
+    lists_all: bool
+    found: bool = False
+    has_skipped: bool = False
+    """Whether it has left out the objects of a row, and so cannot `merge`."""
+    _read: list[list[Any]] = []
+    """The objects of each row.  A record without unknown fields is no heir either, if it was read."""
+    _parts: dict[int, Part] = {}
+    _in_opaque: set[int] = set()
 
     def read(self, value: Any, stored: bytes, known: bytes) -> tuple[list[Any] | None, Part | None]:
         """Note a value before the method gets it.  Returns its objects, and its part if it has unknown fields."""
         part = None if stored == known else self.replaced(value, stored, known)
-        if not (self.found or self._lists_all):
+        if not (self.found or self.lists_all):
             self.has_skipped = True
             return None, None
         objects = parts_of(value)

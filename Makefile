@@ -15,6 +15,7 @@ PACKAGE_READY := $(VENV)/.package-ready
 DOCS_READY := $(VENV)/.docs-ready
 ACTIONLINT := $(VENV)/actionlint/bin/actionlint
 WEED := build/seaweedfs/bin/weed
+COMPOSE := build/compose/bin/docker-compose
 ROUNDS ?= 20
 SECONDS ?= 60
 SEEDS ?= 0-1999
@@ -180,7 +181,7 @@ patroni: $(PATRONI_READY) ## PostgreSQL under Patroni on Quorate, both killed: R
 	@$(RUN) -m tests.patroni.needs
 	@QUORATE_PATRONI_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/patroni -m patroni --quiet --capture=no --exitfirst
 
-deployments: $(READY) ## The unit under systemd, the image, compose and Kubernetes (root; Compose 2; Debian: debootstrap, systemd-container, buildah)
+deployments: $(READY) $(COMPOSE) ## The unit under systemd, the image, compose and Kubernetes (root; micromamba; Debian: debootstrap, systemd-container, buildah)
 	@$(INSTALL) --editable '.[deploy-tests]'
 	@$(RUN) -m pytest tests/operating/test_systemd.py tests/operating/test_containers.py tests/operating/test_replica_recipes.py -m operating
 
@@ -299,6 +300,9 @@ $(DOCS_READY): $(READY)
 
 $(WEED):
 	@micromamba create -qy -p "$(CURDIR)/build/seaweedfs" --override-channels -c conda-forge seaweedfs=4.18
+
+$(COMPOSE):
+	@micromamba create -qy -p "$(CURDIR)/build/compose" --override-channels -c conda-forge docker-compose=5.5.1
 
 $(ACTIONLINT): | $(RUN)
 	@micromamba create -qy -p "$(CURDIR)/$(VENV)/actionlint" --override-channels -c conda-forge actionlint=1.7.11

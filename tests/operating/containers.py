@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shlex
-import shutil
 import signal
 from pathlib import Path
 
@@ -13,6 +12,9 @@ from tests.operating.debian import call, debian
 from tests.operating.hosts import child_of
 from tests.support.command import ROOT
 from tests.support.waiting import wait_until
+
+COMPOSE = ROOT / "build/compose/bin/docker-compose"
+"""Where `make deployments` installs it."""
 
 
 class Image:
@@ -38,8 +40,7 @@ def volume(image, path, folder):
 
 def compose_services(folder):
     """The services of the compose file in a folder, as Compose reads them."""
-    compose = ["docker-compose"] if shutil.which("docker-compose") else ["docker", "compose"]
-    return json.loads(call(*compose, "config", "--format=json", cwd=folder))["services"]
+    return json.loads(call(COMPOSE, "config", "--format=json", cwd=folder))["services"]
 
 
 class Container:

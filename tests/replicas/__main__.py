@@ -53,7 +53,8 @@ def main(size, keep, stages):
         fleet = Fleet(folder, stack, key, variables)
         s3 = stack.enter_context(seaweed(folder / "s3", fleet.own_address))
         bucket = Bucket(s3, variables["QUORATE_BACKUP_TO"])
-        fleet.variables |= s3.environment
+        # The recipes' grace. Up to seven replicas share the processors, and gunicorn may need over 5 s to end.
+        fleet.variables |= s3.environment | {"QUORATE_GRACE": "25"}
         ledger = Ledger(fleet)
         play(Trial(fleet, ledger, bucket, size == "short"), ledger, stages or {"short": SHORT, "full": FULL}[size])
     click.echo("No second cluster has served, no seat was sold twice, and no booking is lost but by SIGKILL of all.")

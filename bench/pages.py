@@ -127,8 +127,9 @@ def _beside_postgres(results: list[CallsResult]) -> str:
     heads = "an application's calls, median", "between hosts", "Quorate", f"PostgreSQL {results[0].postgres}", "ratio"
     builds = " and ".join(dict.fromkeys(_build(result.machine) for result in results))
     notes = [
-        "A ratio below 1 is a loss for Quorate. PostgreSQL waits for one of two standbys, and gets one prepared",
-        "statement for each call. Its calls are serializable, and it takes jobs by `SKIP LOCKED`.",
+        "A ratio is the median of those of each round, and one below 1 is a loss for Quorate. PostgreSQL waits for",
+        "one of two standbys, and gets one prepared statement for each call. Its calls are serializable, and it",
+        "takes jobs by `SKIP LOCKED`.",
         f"Measured with {builds}.",
     ]
     return "\n".join([_table(heads, rows), "", *notes])

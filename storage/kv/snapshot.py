@@ -18,7 +18,10 @@ Level 1 (storage/levels.py) writes QKV3, which has each key as its text (keys.py
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from itertools import compress
+from operator import not_
 from struct import Struct
 
 import msgspec
@@ -26,14 +29,17 @@ from msgspec.structs import astuple
 
 from storage.chunk_stream import ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
+from storage.kv import etcd_protocol as etcd
+from storage.kv.etcd_txn import DELETED_KEY_WEIGHT
 from storage.kv.history import History, KeyChange, block_of
 from storage.kv.history_block import Block
 from storage.kv.history_snapshot import FrozenHistory, read_blocks
 from storage.kv.indexes import Indexes, IndexRow
-from storage.kv.keys import all_key_bytes, key_bytes, key_text
+from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text
 from storage.kv.keyspace import Keyspace, Sweep
 from storage.kv.leases import LeaseRow, Leases, OwnerRow
-from storage.kv.records import is_whole
+from storage.kv.protocol import TXN_ANSWER_BYTES_MAX
+from storage.kv.records import is_whole, revision_of
 from storage.kv.timers import Cuts, RecordMap
 from storage.kv.tombstones import Tombstones
 from transport.util.decoding import Decode, decoder
@@ -122,9 +128,28 @@ def read_snapshot(chunks: Iterable[bytes]) -> Keyspace:
     keys.history = History(blocks[0].revisions[0] - 1 if blocks else revision, blocks)
     if beginning:
         keys.history.floor, keys.history.tombstones = beginning
+    if keys.finishes_steps:
+        keys.swept.extend(_possible_steps(blocks, keys.history.floor))
     keys.loaded_bytes = keys.records.size()
     keys.leases = Leases(last_id, rows, owners)
     return keys
+
+
+def _possible_steps(blocks: list[Block], floor: int) -> list[tuple[Sweep, int]]:
+    """One step that covers each removal which may have been a step of a large delete: no snapshot has `swept`.
+
+    Such a delete begins with many removals at one revision, or before the history. It spares keys written since.
+    """
+    many = min(etcd.VISITS_MAX, TXN_ANSWER_BYTES_MAX // (DELETED_KEY_WEIGHT * KEY_BYTES_MAX))
+    began, done, bounds = floor, 0, list[bytes]()
+    for block in blocks:
+        counts = Counter(revision for _, revision in block.removals())
+        began = max([began, *(revision for revision, count in counts.items() if count >= many)])
+        removed = compress(zip(block.keys, block.revisions, block.before, strict=True), map(not_, block.after))
+        if old := [(key, revision) for key, revision, record in removed if revision_of(record) <= began]:
+            bounds += min(old)[0], max(old)[0]
+            done = old[-1][1]
+    return [(Sweep(min(bounds), max(bounds) + b"\0", floor), done)] if bounds else []
 
 
 def _pieces(

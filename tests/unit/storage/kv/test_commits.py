@@ -7,8 +7,11 @@ from msgspec.structs import replace
 
 from actors.gateway.admission.permissions import keys_in, missing_right
 from storage.envelope import RAW
+from storage.kv import etcd_protocol as etcd
 from storage.kv import protocol as kv
-from storage.kv.commit_protocol import Commit, Fetch, Fetched, Retry, Ticket
+from storage.kv.commit_protocol import BEING_DELETED, Commit, Fetch, Fetched, Retry, Ticket
+from storage.kv.history import History
+from storage.kv.keys import KEY_BYTES_MAX
 from storage.kv.store import KeyValueStore
 from storage.quota import without_additions
 
@@ -196,6 +199,56 @@ def test_an_append_after_the_last_possible_key_is_refused(store: KeyValueStore) 
     assert isinstance(result, kv.Failed)
     assert "cannot append after key 'q/" in str(result)
     assert store.revision == 2
+
+
+@pytest.mark.parametrize("level", [3, 4])
+@pytest.mark.parametrize("steps", [1, 3, 4])
+@pytest.mark.parametrize("knows_beginning", [True, False])
+def test_a_snapshot_does_not_open_the_middle_of_a_large_delete(
+    store: KeyValueStore, level: int, steps: int, knows_beginning: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A call moves to a server that has loaded a later snapshot. The last of four steps ends the delete."""
+    monkeypatch.setattr(etcd, "VISITS_MAX", 2)
+    store.at_cluster_level(level)
+    store.apply(kv.put_many({f"q/{number}": b"" for number in range(10)}))
+    store.apply(kv.encode(etcd.DeleteRangeRequest(b"q/", b"q0")))
+    middle = store.revision
+    if not knows_beginning:
+        store.keyspace.history = History(middle)
+    for time_ms in range(steps):
+        store.advance(1 + time_ms)
+    last = store.revision
+    store.apply(kv.put("t/c", b""))
+    other = KeyValueStore()
+    other.restore(store.snapshot())
+    other.at_cluster_level(level)
+
+    def fetched(key: str, revision: int) -> kv.KvResult:
+        return kv.decode_result(other.read(kv.encode(Fetch([key], [], [], revision))))
+
+    for number in range(2, 10):
+        refusal = fetched(f"q/{number}", middle)
+        assert isinstance(refusal, kv.Failed)
+        assert (refusal.code, refusal.revision) == ("compacted", BEING_DELETED)
+    assert fetched("t/a", middle) == Fetched([(b"1", 1)], [], [], middle)
+    assert fetched("q/2", last) == Fetched([(None, 0)], [], [], last)
+
+
+def test_the_last_step_of_a_large_delete_is_hidden_after_a_snapshot(store: KeyValueStore) -> None:
+    """With long keys, the first step ends at its size. The last one removes a single key."""
+    keys = [
+        f"q/{number:04}".ljust(KEY_BYTES_MAX) for number in range(kv.TXN_ANSWER_BYTES_MAX // (4 * KEY_BYTES_MAX) + 1)
+    ]
+    for key in keys:
+        store.apply(kv.put(key, b""))
+    store.apply(kv.encode(etcd.DeleteRangeRequest(b"q/", b"q0")))
+    query = kv.encode(Fetch([], [], [("q/", "q0")], store.revision))
+    assert len(store) == 3
+    store.advance(1)
+    refusal = store.read(query)
+    assert isinstance(kv.decode_result(refusal), kv.Failed)
+    store.restore(store.snapshot())
+    assert store.read(query) == refusal
 
 
 def test_each_part_needs_its_right() -> None:

@@ -123,7 +123,7 @@ class EtcdKv:
         for key, record in visited.items():
             if sweep.takes(key, record):
                 keys.remove(revision, key)
-        keys.swept.append((sweep._replace(end=following or sweep.end), keys.revision))
+        keys.note_step(sweep._replace(end=following or sweep.end))
         keys.sweeps[:1] = [sweep._replace(start=following)] if following else []
 
     def _step(self, span: Span, *, with_values: bool, most: int = maxsize) -> tuple[dict[bytes, bytes], bytes]:

@@ -79,7 +79,7 @@ class Keyspace:
     """The size limit of a value at the cluster's level."""
     sweeps: list[Sweep] = field(factory=list)
     """The large deletes in progress, the oldest first."""
-    swept: deque[tuple[Sweep, int]] = field(factory=lambda: deque(maxlen=_STEPS_NOTED), eq=False)
+    swept: deque[tuple[Sweep, int]] = field(factory=deque, eq=False)
     """The latest steps of large deletes, each with the revision after it. Only this server's reads depend on them."""
     has_spelled_keys: bool = False
     """Whether a key of level 1 is not its text (keys.py). Snapshots of that level are in the order of the texts."""
@@ -251,6 +251,14 @@ class Keyspace:
             kv.create_revision = kv.mod_revision = revision
             kv.lease = self.leases.of_key[kv.key].id  # a record of level 1 does not name it
         self.load(self.revision + len(locks), locks)
+
+    def note_step(self, step: Sweep) -> None:
+        """Note a step of a large delete. The oldest ones are joined: a frozen view may be older than all of them."""
+        self.swept.append((step, self.revision))
+        if len(self.swept) > _STEPS_NOTED:
+            (one, _), (other, done) = self.swept.popleft(), self.swept.popleft()
+            both = Sweep(min(one.start, other.start), max(one.end, other.end), min(one.revision, other.revision))
+            self.swept.appendleft((both, done))
 
     def doomed(self, revision: int) -> list[Span]:
         """The spans that large deletes had yet to get to at a revision."""

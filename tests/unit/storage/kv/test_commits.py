@@ -9,7 +9,7 @@ from actors.gateway.admission.permissions import keys_in, missing_right
 from storage.envelope import RAW
 from storage.kv import etcd_protocol as etcd
 from storage.kv import protocol as kv
-from storage.kv.commit_protocol import BEING_DELETED, Commit, Fetch, Fetched, Retry, Ticket
+from storage.kv.commit_protocol import BEING_DELETED, Commit, Fetch, Fetched, Retry, Ticket, ViewFetch
 from storage.kv.history import History
 from storage.kv.keys import KEY_BYTES_MAX
 from storage.kv.store import KeyValueStore
@@ -249,6 +249,26 @@ def test_the_last_step_of_a_large_delete_is_hidden_after_a_snapshot(store: KeyVa
     assert isinstance(kv.decode_result(refusal), kv.Failed)
     store.restore(store.snapshot())
     assert store.read(query) == refusal
+
+
+def test_a_view_does_not_open_the_middle_of_a_very_long_delete(
+    store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The delete has more steps than a server notes."""
+    monkeypatch.setattr(etcd, "VISITS_MAX", 1)
+    for number in range(1_100):
+        store.apply(kv.put(f"q/{number:04}", b""))
+    store.apply(kv.encode(etcd.DeleteRangeRequest(b"q/", b"q0")))
+    middle = store.revision
+
+    def fetched(key: str) -> kv.KvResult:
+        return kv.decode_result(store.read(kv.encode(ViewFetch([key], [], [], middle, reader=1))))
+
+    assert fetched("q/0000") == Fetched([(None, 0)], [], [], middle)
+    while store.keyspace.sweeps:
+        store.advance(store.time_ms + 1)
+    assert all(isinstance(fetched(key), kv.Failed) for key in ("q/0001", "q/0050", "q/1099"))
+    assert fetched("t/a") == Fetched([(b"1", 1)], [], [], middle)
 
 
 def test_each_part_needs_its_right() -> None:

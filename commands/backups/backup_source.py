@@ -193,7 +193,7 @@ class Source:
         return page
 
     def _has_large_delete(self, client: OneServerClient, revision: int) -> bool:
-        """Whether one is under way at a revision.  A server that has started since does not know."""
+        """Whether one is under way at a revision, or may be, as far as a server knows that has started since."""
         query = Fetch([], [("", _AFTER_KEYS, False, 1)], [], revision)
         answer = decode_result(self._read(client, encode(query)))
         return isinstance(answer, Failed) and (answer.code, answer.revision) == ("compacted", BEING_DELETED)

@@ -22,7 +22,7 @@ from actors.config import NodeConfig
 from actors.identity import Identity
 from actors.raft.core.messages import LeaderChanged, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
-from storage.backup.catalog import Backup, backups_in, name_of, next_number, surplus
+from storage.backup.catalog import Backup, backups_in, name_of, surplus
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.target import Target, TargetError, in_thread
 from transport.errors import QuorateError
@@ -170,9 +170,9 @@ class BackupsActor(Actor):
     async def _store(self, *, final: bool) -> Backup:
         if not final and await self._copy.is_held_back():
             raise BackupError("the cluster is being restored, or has been sealed for its final backup")
-        # The number is taken before the store is read, so that a higher one has a later state.
+        # The number is taken before the store is read, so that a higher one has a later state. It is the mark's alone:
+        # after a pause, the listing may show the backups of a successor.
         permit, backups = await self._ask_mark(Hold()), await self._list()
-        number = max(permit.number, next_number(backups))
         began_at, position = time.time(), await self._copy.catch_up(final=final)
         final = final and not position.doubt
         latest = backups[-1] if backups and not final else None
@@ -180,7 +180,7 @@ class BackupsActor(Actor):
             async with self._copy.spooled(position, final=final) as spool:
                 self._saved = position, spool.digest
                 if not (latest and await self._holds(latest, *self._saved)):
-                    latest = await self._upload(spool, number)
+                    latest = await self._upload(spool, permit.number)
         if not position.doubt:  # it must not silence the alert about missing backups
             self._status = replace(self._status, current_at=began_at)
         return latest

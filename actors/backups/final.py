@@ -103,6 +103,8 @@ class FinalActor(Actor):
         self._limit: asyncio.Timeout | None = None
         """The time limit of the attempt under way, by which an event ends it."""
         self._is_lifting = False
+        self._backup: tuple[int, int, asyncio.Task[str]] | None = None
+        """The final backup that was begun last, with the term and the configuration index of its seal."""
         self._said = ""
 
     async def on_start(self) -> None:
@@ -177,7 +179,7 @@ class FinalActor(Actor):
         is_saved = (await self._view()).seal == "saved"
         has_state = await self._has_state()
         if has_state and not is_saved:
-            if why_not := await self._back_up(final=True):
+            if why_not := await self._back_up_sealed():
                 return FinalProgress(why_not=why_not)
             _log.info("the final backup is stored")
         if has_state:
@@ -185,6 +187,18 @@ class FinalActor(Actor):
         if not is_saved:
             await self._set("saved")
         return FinalProgress(is_saved=True, is_over=True)
+
+    async def _back_up_sealed(self) -> str:
+        """Make the final backup, or wait for the one that an earlier attempt has begun under this very seal.
+
+        Requests may pause for longer than they hold, as while a program's `snapshot` blocks the server.
+        """
+        seal = self._term, (await self._view()).configuration_index
+        if self._backup is None or self._backup[:2] != seal:
+            self._backup = *seal, self.context.spawn(self._back_up(final=True), name="final backup")
+        if why_not := await asyncio.shield(self._backup[2]):
+            self._backup = None
+        return why_not
 
     async def _release(self) -> None:
         try:
@@ -239,7 +253,10 @@ class FinalActor(Actor):
             await asyncio.sleep(STEP_S)
 
     async def _back_up(self, *, final: bool) -> str:
-        return str((await self.context.ref("backups").ask(BackUp(final), timeout_s=BACKUP_TIMEOUT_S)).value)
+        try:
+            return str((await self.context.ref("backups").ask(BackUp(final), timeout_s=BACKUP_TIMEOUT_S)).value)
+        except AskError as error:
+            return str(error)
 
     async def _view(self) -> RaftView:
         view: RaftView = await self.context.ref("raft").ask(ViewRequest(), timeout_s=ASK_TIMEOUT_S)

@@ -35,7 +35,6 @@ from quorate.machine_check import check_state_machine as check_state_machine
 from quorate.memory import MemoryClient as MemoryClient
 from quorate.replicated.costs import RequestCount as RequestCount
 from quorate.replicated.costs import count_requests as count_requests
-from storage.levels import LEVEL
 from storage.state_machine import StateMachine
 from transport.system import require_posix
 from transport.system.open_files import raise_open_files
@@ -106,9 +105,6 @@ class Servers:
             await asyncio.gather(*(node.start() for node in nodes))
             async with asyncio.timeout(READY_S), Client(*self.addresses, timeout_s=READY_S) as client:
                 while sum(row["voter"] for row in await client.call("raft.peers")) < len(nodes):  # noqa: ASYNC110
-                    await asyncio.sleep(LOOK_S)
-                # The level rises once the last founder has answered the leader, and calls below it are refused.
-                while (await client.call("status"))["level"] < LEVEL:  # noqa: ASYNC110
                     await asyncio.sleep(LOOK_S)
             ready.set_result(None)
             await asyncio.wrap_future(self._end)

@@ -41,6 +41,7 @@ from msgspec import Struct
 from actors.gossip.context import INFO, WARNING
 from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Claim, claim_error
 from actors.gossip.messages import BootstrapStatus, FoundCluster, MayFound
+from storage.levels import LEVEL
 from transport.util.text import escaped, shortened
 
 if TYPE_CHECKING:
@@ -154,7 +155,7 @@ class Bootstrap:
         known = [address for address, place in self._places.items() if place.peer or self._answers(now, place)]
         addresses = known[:PLACES_MAX] if self._goes_by_name and self._is_on else None
         own = self._shared.roster.own
-        return BootstrapStatus(self._expect, own, self._ready, asked, is_answer, self._config.app, addresses)
+        return BootstrapStatus(self._expect, own, self._ready, asked, is_answer, self._config.app, addresses, LEVEL)
 
     # --- addresses ---
 
@@ -305,7 +306,9 @@ class Bootstrap:
         who = f"all {len(members)} servers are ready ({names})" if len(members) > 1 else f"{names} is ready"
         self._shared.note(INFO, f"{who}: starting cluster {self._ready}")
         self._shared.cluster_id = self._ready
-        self._shared.out.append(FoundCluster(self._ready, [(one.id, one.name, one.address) for one in members]))
+        # Otherwise the level would rise only once the last founder has answered the leader, after the first calls.
+        level = min([LEVEL, *(self._heard[one.id].level for one in members if one.id != self._shared.roster.own_id)])
+        self._shared.out.append(FoundCluster(self._ready, [(one.id, one.name, one.address) for one in members], level))
 
     def _set(self, now: float) -> list[Claim]:
         """This server and all at its places, by id; empty while something stands in the way."""
@@ -399,6 +402,7 @@ def _is_sound(status: BootstrapStatus) -> bool:
     return (
         not claim_error(status.claim)
         and len(status.ready) in (0, _READY_CHARS)
+        and status.level >= 1
         and len(status.asked) <= ADDRESS_CHARS_MAX
         and len(addresses) <= PLACES_MAX
         and all(0 < len(address) <= ADDRESS_CHARS_MAX and address.isprintable() for address in addresses)

@@ -338,7 +338,7 @@ class BootstrapStatus(Struct, frozen=True):
     expect: how many servers the sender expects; 0: it was started to join. ready: the cluster it is ready to found, or
     "". asked: the address that the question was sent to, in its answer too. app: what the state machine is called.
     addresses: the other founders' that the sender knows, if it goes by a name for several servers; otherwise None, as
-    from releases before 0.4.0.
+    from releases before 0.4.0. level: the highest that the sender knows; those releases do not say.
     """
 
     expect: int
@@ -348,6 +348,7 @@ class BootstrapStatus(Struct, frozen=True):
     is_answer: bool
     app: str = ""
     addresses: list[str] | None = None
+    level: int = 1
 
 
 # --- between servers: names ---
@@ -608,10 +609,12 @@ class FoundCluster(Effect, frozen=True):
     """To Raft: this server, which had no cluster, begins this one with others; see bootstrap.py.
 
     voters: all of them, as (id, name, address). Answered with Json {"ok": bool}; the same again changes nothing.
+    level: the highest that all of them have said they know.
     """
 
     cluster_id: str
     voters: list[tuple[str, str, str]]
+    level: int = 1
 
 
 @message("backups.may_found")

@@ -440,7 +440,7 @@ class RaftActor(Actor):
         if self._adopt(msg.cluster_id) and self._core.state.is_fresh:
             voters = tuple(Server(*voter, voter=True) for voter in msg.voters)
             # Earlier releases would pass over `restoring`, and serve an empty store: the level keeps them out.
-            first = Configuration(voters, LEVEL, restoring=True) if self._has_target else Configuration(voters)
+            first = Configuration(voters, LEVEL if self._has_target else msg.level, restoring=self._has_target)
             self._core.found(self.context.now(), first)
         return Json({"ok": self._identity.cluster_id == msg.cluster_id})
 

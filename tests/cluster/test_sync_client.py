@@ -41,8 +41,8 @@ def test_servers_of_a_test_have_their_votes(client: SyncClient) -> None:
 
 
 @pytest.mark.slow
-def test_servers_of_a_test_wait_for_the_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A founder that answers late keeps it at 1, where replicated calls are refused."""
+def test_servers_of_a_test_begin_at_the_highest_level(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replicated calls would be refused below it, so it does not wait for the founders' answers to their leader."""
     raise_level, ticks = MembershipChanges.raise_level, count()
     monkeypatch.setattr(MembershipChanges, "raise_level", lambda changes: next(ticks) > 5 and raise_level(changes))
     with Servers(2) as servers, SyncClient(*servers.addresses, timeout_s=60) as client:

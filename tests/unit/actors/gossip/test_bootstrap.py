@@ -7,10 +7,13 @@ import random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
+from actors.gossip.bootstrap import Bootstrap
 from actors.gossip.context import Source
 from actors.gossip.member import Claim
 from actors.gossip.messages import BootstrapStatus, FoundCluster
+from storage.levels import LEVEL
 from tests.unit.actors.gossip.simnet import Host, Net
 
 SEEDS = range(12)
@@ -64,6 +67,23 @@ def test_b1_any_number(size: int) -> None:
 
     assert net.until(lambda: net.agree(hosts), 5)
     assert len(clusters(hosts)) == 1
+
+
+@pytest.mark.parametrize(("said", "level"), [(LEVEL, LEVEL), (LEVEL + 1, LEVEL), (1, 1)])
+def test_founders_begin_at_the_level_that_all_know(said: int, level: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """So no call is refused while one of them is slow to answer the first leader. Earlier releases say no level."""
+    original = Bootstrap._status
+
+    def status(self: Bootstrap, now: float, asked: str, *, is_answer: bool) -> BootstrapStatus:
+        sent = original(self, now, asked, is_answer=is_answer)
+        return replace(sent, level=said) if sent.claim.name == "c" else sent
+
+    monkeypatch.setattr(Bootstrap, "_status", status)
+    net = Net(1)
+    hosts = equals(net, "abc")
+
+    assert net.until(lambda: net.agree(hosts), 10)
+    assert {found.level for host in hosts[:2] for found in founded(host)} == {level}
 
 
 def test_b2_a_fourth_joins_and_founds_nothing() -> None:

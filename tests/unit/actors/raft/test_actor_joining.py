@@ -13,11 +13,20 @@ from actors.gossip.actor import GossipActor
 from actors.gossip.messages import Adopt, FoundCluster, JoinPeers
 from actors.raft.actor import RaftActor
 from actors.raft.core.entries import NO_OP
-from actors.raft.core.messages import Append, Heartbeat, LeaderChanged, Propose, ViewRequest, WhoLeads
+from actors.raft.core.messages import (
+    Append,
+    Heartbeat,
+    LeaderChanged,
+    Propose,
+    RaftStatusRequest,
+    ViewRequest,
+    WhoLeads,
+)
 from actors.runtime.actor import Actor, Context, Sender, handles
 from storage.disk.data_dir import DataDir
 from storage.disk.raft_messages import RaftLoaded
 from storage.kv.store import KeyValueStore
+from storage.levels import LEVEL
 from tests.unit.actors.gossip.actor_harness import House, Server
 from tests.unit.actors.raft.actor_harness import house
 from tests.unit.actors.runtime.virtual_time import story
@@ -134,6 +143,20 @@ async def test_a_founder_among_several_writes_the_id_with_its_configuration(tmp_
 
     loaded = on_disk(tmp_path / "n1")
     assert (loaded.cluster_id, loaded.snapshot is not None) == ("c0", True)
+
+
+@pytest.mark.parametrize("level", [1, LEVEL])
+@story
+async def test_a_founder_is_at_the_founders_level_before_any_has_answered(tmp_path: Path, level: int) -> None:
+    """It is in the first configuration."""
+    async with House(tmp_path) as servers:
+        founder = await servers.start("n1")
+        await start_raft(founder, tmp_path / "n1")
+        voters = [(founder.identity.id, "n1", founder.address), ("n2", "n2", "n2:7946")]
+        await founder.ask(FoundCluster("c0", voters, level), actor="raft")
+        status = (await founder.ask(RaftStatusRequest(), actor="raft")).value
+
+    assert (status["level"], status["restoring"]) == (level, False)
 
 
 class Asker(Actor):

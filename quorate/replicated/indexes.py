@@ -32,7 +32,7 @@ _Claim: TypeAlias = tuple[str, Any, str | None, bool]
 class RunIndex:
     """One index in one run."""
 
-    __slots__ = ("_codec", "_keys", "_own", "_rows", "_rows_seen", "_settled", "_values", "layout", "stored")
+    __slots__ = ("_codec", "_keys", "_own", "_reuses", "_rows", "_rows_seen", "_settled", "_values", "layout", "stored")
 
     def __init__(self, rows: Rows, table: str, keys: KeyCodec, codec: ValueCodec, layout: IndexLayout) -> None:
         self.layout, self.stored = layout, stored_index(layout.definition, table)
@@ -43,6 +43,8 @@ class RunIndex:
         self._settled: set[str] = set()
         """The rows that were alone with their values when they were assigned. A rival that comes later is checked."""
         self._rows_seen = 0
+        self._reuses = False
+        """Whether it has checked a value that some row has had."""
 
     def items(self, span: Range, *, reverse: bool, wanted: int) -> Iterator[tuple[Any, Any]]:
         """The rows that are in a range both when the loop begins and when it gets to them."""
@@ -95,6 +97,8 @@ class RunIndex:
                     raise self._duplicate(first, value)
                 if not run.knows_before(key) or stored.entry(run.before(key)) != entry:
                     is_alone = self._check_others(key, value, entry, records)
+                if self._reuses:
+                    self._check_takers(value, entry, records)
             claims.append((key, value, entry, is_alone))
         return claims
 
@@ -104,13 +108,20 @@ class RunIndex:
         is_alone = True
         others = map(itemgetter(1), chain(self._own.between(*span), run.reads_of(self.stored).holders(run, span)))
         for other in others:
-            is_alone = False
+            is_alone, self._reuses = False, True
             is_own = rows.holds(other) or other in run.writes
             if other not in ignored and (not is_own or self._entry(self._value(other)) == entry):
                 if self.stored.entry(run.before(key)) != entry:
                     raise self._duplicate(other, value)
                 break
         return is_alone
+
+    def _check_takers(self, value: Any, entry: str, ignored: dict[str, Any]) -> None:
+        """A row may keep its stored value, but cannot take it back from a row that the run has given it to."""
+        run, stored = self._rows.reader(), self.stored
+        for _, other in self._own.between(*stored.span(entry)):
+            if other not in ignored and self._entry(self._value(other)) == entry != stored.entry(run.before(other)):
+                raise self._duplicate(other, value)
 
     def assigned(self, claims: list[_Claim]) -> None:
         """Note that the records which `check` has passed are in their rows."""

@@ -408,6 +408,28 @@ def test_rows_swap_their_values_but_a_change_in_place_makes_no_duplicate() -> No
     assert site.ask(lambda state: dict(state.users)) == people(2)
 
 
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_an_assignment_cannot_take_back_a_value_that_the_run_has_passed_on(is_deleted: bool) -> None:
+    """The method can catch that, although the store has this value in this very row."""
+
+    def pass_on_and_take_back(state: Site) -> Any:
+        if is_deleted:
+            del state.users[0]
+        else:
+            state.users[0] = User("away")
+        state.users[2] = User("0@x")
+        try:
+            state.users[0] = User("0@x")
+        except Duplicate as error:
+            return error.key
+        return None
+
+    for site in (Site.in_memory(), Site.on(Local())):
+        await site.change.aio(fill, people(2))
+        assert await site.change.aio(pass_on_and_take_back) == 2
+        assert await site.ask.aio(found, "email", "0@x") == [2]
+
+
 def test_duplicates_of_old_code_are_named_and_stay_free_to_change() -> None:
     """Only a further row is refused."""
     with MemoryClient() as client:

@@ -50,6 +50,8 @@ EXIT_SERVER_FAILED: Final = 70
 EXIT_CANNOT_RUN: Final = 126
 EXIT_NOT_FOUND: Final = 127
 
+_LEFT: Final = (0, 74)
+"""The exit codes of a server that has left; 74 if the cluster has ended with it, and has no final backup."""
 _CLEAN_ENDS: Final = (0, 128 + signal.SIGTERM, 128 + signal.SIGINT)
 """uvicorn, like any program without a handler, ends by the signal that has asked it to stop."""
 _PAUSES_S: Final = (0, 1, 2, 4, 8)
@@ -371,7 +373,7 @@ class Supervisor:
         self._server, self._channel, self._server_code, self._serves_since = 0, None, code, inf
         if not self._application:
             return
-        if code != 0:
+        if code not in _LEFT:
             pause_s = _PAUSES_S[min(self._restarts, len(_PAUSES_S) - 1)]
             self._restarts += 1
             self._restart_at = now + pause_s

@@ -238,6 +238,21 @@ def test_a_server_that_leaves_ends_the_application(host: Host, tmp_path: Path) -
 
 
 @pytest.mark.long
+def test_the_last_server_that_leaves_without_a_final_backup_is_not_restarted(host: Host) -> None:
+    """The exit code says that the backup is missing."""
+    (target := host.folder / "backups").mkdir()
+    program = (
+        "import quorate, time; quorate.hosted(timeout_s=60).start().kv.put('k', 'v'); print('put'); time.sleep(600)"
+    )
+    with host.running(*RUN, "--backup-to", str(target), "--", sys.executable, "-uc", program) as run:
+        _logged(host, "put\n")
+        target.rename(host.folder / "unmounted")
+        _typed(host, "-m", "quorate", "leave", "--address", host.address)
+        wait_until("the server has ended", lambda: "restarting" in host.log or run.poll() is not None)
+        assert run.poll() == 74
+
+
+@pytest.mark.long
 def test_a_crash_loop_leaves_no_server_in_the_cluster(host: Host, tmp_path: Path) -> None:
     """The replica comes back with its disk, and then without."""
     looping = Host(tmp_path / "looping")

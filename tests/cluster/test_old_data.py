@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import time
 import urllib.request
 from base64 import b64decode
 from collections.abc import Iterator
@@ -14,15 +15,16 @@ from typing import Any
 
 import pytest
 
-from quorate import SyncClient, __version__
+from quorate import Duplicate, SyncClient, __version__
 from storage.kv.protocol import Changed, Leased, decode_result, lease_of, revoke
 from storage.levels import LEVEL
 from tests.etcd.servers import call, endpoint, form
+from tests.releases.club import Club
 from tests.releases.shop import Shop
 from tests.support.cluster import Cluster, State
 from tests.support.command import PROGRAM, environment, run
 from tests.support.fixtures import made
-from tests.support.releases import LEVEL_2, PREVIOUS, RELEASE, VERSIONS, unpack
+from tests.support.releases import LEVEL_4, PREVIOUS, RECORDED, RELEASE, VERSIONS, unpack
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.protocol import SESSION_PROPOSE, SessionCommands
 
@@ -42,7 +44,7 @@ class Left:
         return {key: (b64decode(value), revision) for key, value, revision in self.expected["store"]["state"]}
 
 
-@pytest.fixture(params=VERSIONS)
+@pytest.fixture(params=RECORDED)
 def left(request: pytest.FixtureRequest, tmp_path: Path) -> Left:
     """A copy of this test's own."""
     return Left(tmp_path, request.param)
@@ -63,7 +65,7 @@ def test_a_cluster_goes_on_where_it_was(left: Left, store: Cluster) -> None:
     """Two were killed and have a WAL.  Keys, values and revisions, members and tags, the lease and the session: all."""
     expected = left.expected["store"]
     directories = [path.parent for path in left.folder.glob("*/*/raft.db")]
-    assert len(directories) == 6 + len(left.expected.keys() & {"etcd", "shop"})
+    assert len(directories) == 6 + len(left.expected.keys() & {"etcd", "shop", "club"})
     for directory in directories:
         checked = run("check", str(directory))
         assert (checked.code, checked.err) == (0, ""), checked
@@ -98,7 +100,7 @@ def test_a_cluster_goes_on_where_it_was(left: Left, store: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "left", [RELEASE, *(pytest.param(one, marks=pytest.mark.long) for one in (LEVEL_2, PREVIOUS))], indirect=True
+    "left", [RELEASE, *(pytest.param(one, marks=pytest.mark.long) for one in list(RECORDED)[1:])], indirect=True
 )
 def test_a_server_is_recovered_alone(left: Left, store: Cluster) -> None:
     """The other two are lost: `recover` makes a cluster of what the killed one has, and its backup can be restored."""
@@ -136,7 +138,7 @@ def test_a_state_machine_of_ones_own(left: Left) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [LEVEL_2, PREVIOUS])
+@pytest.mark.parametrize("release", list(RECORDED)[1:])
 def test_what_was_written_through_etcds_api(release: str, tmp_path: Path) -> None:
     """Versions, revisions of creation, keys that are no text, and leases are kept.  The backup has keys and TTLs."""
     expected = unpack(tmp_path, release)["etcd"]
@@ -185,6 +187,28 @@ def test_the_backups_of_a_replicated_class_are_restored(cluster: Cluster, file: 
     assert restored.code == 0, restored
     with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
         assert Shop.on(client, "Ann's").content() == expected["content"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("disks", ["club", "empty"])
+def test_a_sealed_cluster_goes_on_with_its_indexes_and_deadlines(disks: str, tmp_path: Path) -> None:
+    """On its own disk, or from its final backup.  The times of Bob and Dan have passed since it stopped."""
+    expected = unpack(tmp_path, LEVEL_4)["club"]
+    assert time.time() < expected["late_at"], "ten years have passed: the times of Cem and Eve are over too"
+    for cluster in made(tmp_path / disks):
+        server = cluster.add("--backup-to", str(tmp_path / "club.target"))
+        server.start()
+        with SyncClient(server.address, timeout_s=DEADLINE_S) as client:
+            club = Club.on(client)
+            wait_until("two mails are due", lambda club=club: len(club.content()["due"]) == 2)
+            assert club.content() == {
+                "logins": ["cem@club.example", "eve@club.example"],
+                "due": ["bob@club.example", "dan@club.example"],
+                "failed": expected["content"]["failed"],
+            }
+            assert club.team("red") == expected["red"]
+            with pytest.raises(Duplicate):
+                club.join(6, "ann@club.example", "blue", 60)
 
 
 def test_the_backup_of_a_programs_own_state_is_restored(cluster: Cluster, tmp_path: Path) -> None:

@@ -1,11 +1,11 @@
 """Makes what a release leaves on its users' disks, for the tests that open it with the code of today.
 
-Run it in a checkout of that release, with its own environment and its own code.  Modules have moved since 0.2.0: for
-that release and 0.1.0, take this file as it was before the move (`git log` finds it).
+Run it in a checkout of that release, with its own environment and its own code.  For a release before 0.4.0, take
+this file as it was when that release's archive was added (`git log` finds it).
 
-    git worktree add --detach ../old d84fc73e
+    git worktree add --detach ../old COMMIT
     cd ../old && make setup
-    PYTHONPATH=. .venv/bin/python ../quorate/tests/releases/make.py ../quorate/tests/releases/d84fc73e.tar.xz
+    PYTHONPATH=. .venv/bin/python ../quorate/tests/releases/make.py ../quorate/tests/releases/COMMIT.tar.xz
 
 Only what a user could do is done to the servers.  What they said of their content is kept beside it, in expected.json:
 so a test compares with the word of the old release, not with what today's code reads out of its files.
@@ -19,6 +19,8 @@ so a test compares with the word of the old release, not with what today's code 
 - shop/, shop.backup, shop.snapshot, from 0.3.0 on: one killed server with a replicated class (shop.py) and a restore
   behind it, and its backups by `backup` and by etcd's API.
 - counter.backup, from 0.3.0 on: a program's own state.
+- club/, club.target, from 0.4.0 on: one server with indexes, deadlines and a failed item (club.py), sealed by its stop,
+  and its backup target with the mark and the final backup.
 """
 
 from __future__ import annotations
@@ -28,13 +30,14 @@ import subprocess
 import sys
 import tarfile
 import tempfile
+import time
 from base64 import b64encode
 from functools import partial
 from pathlib import Path
 from runpy import run_path
 from typing import Any
 
-from quorate import SyncClient
+from quorate import SyncClient, consume
 from storage.kv.protocol import (
     VALUE_BYTES_MAX,
     Compare,
@@ -53,6 +56,7 @@ from storage.kv.protocol import (
 from tests.etcd.servers import call, endpoint, form
 from tests.support.cluster import Cluster
 from tests.support.command import run
+from tests.support.waiting import wait_until
 from transport.protocol import SESSION_OPEN, SESSION_PROPOSE, SessionCommands
 
 KEYS = (
@@ -75,6 +79,7 @@ KEYS = (
 TAGGED = ("--tag", "zone=a")
 """How the first server is started, now and by the test that opens its data."""
 LEASE_MS = 3_600_000
+SOON_S, LATE_S = 20, 10 * 365 * 86_400
 TOKENS = (("--name", "reader"), ("--name", "shop", "--role", "write", "--prefix", "shop/"))
 
 
@@ -251,6 +256,40 @@ def make_shop(folder: Path) -> dict[str, Any]:
         cluster.close()
 
 
+def make_club(folder: Path) -> dict[str, Any]:
+    """Deadlines that pass after the stop and in ten years, in a snapshot and in the log."""
+    club_class = run_path(str(Path(__file__).with_name("club.py")))["Club"]
+    target = folder.with_suffix(".target")
+    target.mkdir()
+
+    def refuse(mail: str) -> None:
+        raise ValueError(mail)
+
+    cluster = Cluster(folder)
+    try:
+        server = cluster.add("--backup-to", str(target))
+        server.start()
+        cluster.agree()
+        with SyncClient(server.address) as client:
+            club = club_class.on(client)
+            club.join(1, "ann@club.example", "red", 0.001)
+            with consume(club.mails, refuse, attempts=1):
+                wait_until("the mail has failed", lambda: club.content()["failed"])
+            began = time.time()
+            club.join(2, "bob@club.example", "blue", SOON_S)
+            club.join(3, "cem@club.example", "red", LATE_S)
+            server.ask("raft.snapshot")
+            club.join(4, "dan@club.example", "red", SOON_S)
+            club.join(5, "eve@club.example", "blue", LATE_S)
+            expected = {"red": club.team("red"), "content": club.content(), "late_at": began + LATE_S}
+        server.stop()
+        assert time.time() < began + SOON_S
+        assert list(target.glob("*-final.backup"))
+        return expected
+    finally:
+        cluster.close()
+
+
 def pack(folder: Path, out: Path) -> None:
     """Everything but logs and locks, as of nobody and no time."""
 
@@ -276,6 +315,7 @@ def main(out: Path) -> None:
             "keyed": make_keyed(folder / "keyed"),
             "etcd": make_etcd(folder / "etcd"),
             "shop": make_shop(folder / "shop"),
+            "club": make_club(folder / "club"),
         }
         (folder / "expected.json").write_text(json.dumps(expected, indent=1))
         pack(folder, out)

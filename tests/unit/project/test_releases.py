@@ -7,7 +7,7 @@ import re
 import pytest
 
 from tests.support.pages import CHANGELOG, PAGES, section
-from tests.support.releases import VERSIONS
+from tests.support.releases import RECORDED, VERSIONS
 from tests.unit.project.sources import ROOT
 from transport.version import __version__
 
@@ -23,9 +23,14 @@ def test_the_changelog_has_every_release_and_the_latest_first() -> None:
     assert listed == [this, *earlier] or (is_in_development and listed == earlier)
 
 
-@pytest.mark.parametrize(("commit", "version"), VERSIONS.items())
-def test_an_earlier_release_has_its_steps_and_its_commit(commit: str, version: str) -> None:
-    """Both pages name the commit that the tests upgrade from."""
+@pytest.mark.parametrize("version", VERSIONS.values())
+def test_an_earlier_release_has_its_steps(version: str) -> None:
+    """They lead to this release."""
     assert section(UPGRADES, f"Upgrade from {version}")
+
+
+@pytest.mark.parametrize(("commit", "version"), RECORDED.items())
+def test_a_release_has_its_commit(commit: str, version: str) -> None:
+    """Both pages name the commit whose files the tests open."""
     assert f"`{commit}`" in section(UPGRADES, "Levels and formats")
     assert f"`{commit}`" in section(CHANGELOG, version)

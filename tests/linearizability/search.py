@@ -151,12 +151,15 @@ class Search:
         yield from (after for after in self._next_open(node) if after.state == wanted)
 
     def _next_definite(self, node: _Node) -> Iterator[_Node]:
-        kinds = set()
+        # Chosen before the ranking, which may shuffle: a later one of a kind cannot stand in for the first.
+        firsts: dict[Hashable, int] = {}
+        for number in node.candidates:
+            if not self._is_early(self._definite[number], node.done):
+                firsts.setdefault(self._kinds[number], number)
         for number in self._ranked(node):
-            operation, done = self._definite[number], node.done | 1 << number
-            if self._kinds[number] in kinds or self._is_early(operation, node.done):
+            if firsts.get(self._kinds[number]) != number:
                 continue
-            kinds.add(self._kinds[number])
+            operation, done = self._definite[number], node.done | 1 << number
             fits, state = self._try(operation, node.state)
             if not fits or (state != node.state and self._needs.is_lost(node.state, done, node.used)):
                 continue

@@ -13,6 +13,7 @@ from tests.linearizability.problem import Problem
 from tests.linearizability.search import Search
 from tests.unit.checkers.linearizability.brute_force import explains, has_order, keeps_real_time
 from tests.unit.checkers.linearizability.small import small_histories
+from tests.unit.checkers.linearizability.stories import ok, tell
 
 BUDGET_STEPS = 1_000_000
 MANY = settings(max_examples=150)
@@ -66,3 +67,25 @@ def test_a_search_in_short_rounds_gives_the_same_verdicts(monkeypatch: pytest.Mo
         assert (found is not None) == has_order(operations, Register())
 
     holds()
+
+
+@pytest.mark.parametrize("round_steps", [5, 20, search.ROUND_STEPS])
+def test_a_search_by_chance_keeps_the_later_of_two_alike_writes_for_later(
+    monkeypatch: pytest.MonkeyPatch, round_steps: int
+) -> None:
+    """Nobody reads "early" or "late", so they are alike. Only "late" can be why the compare-and-set loses."""
+    monkeypatch.setattr(search, "ROUND_STEPS", round_steps)
+
+    def story(at: int) -> list[Operation]:
+        return [
+            ok("a", (at, at + 3), "write", "early"),
+            ok("b", (at + 1, at + 5), "write", "seen"),
+            ok("c", (at + 2, at + 9), "write", "late"),
+            ok("d", (at + 4, at + 6), "read", gives="seen"),
+            ok("d", (at + 7, at + 8), "cas", "seen", "never", gives=False),
+        ]
+
+    history = tell(*(operation for at in range(0, 5_000, 10) for operation in story(at)))
+
+    assert has_order(list(tell(*story(0))), Register())
+    assert judge(list(history), Register(), BUDGET_STEPS).answer is Answer.YES

@@ -34,6 +34,9 @@ LEADER_SHARE = 0.6
 ONE_WAY_SHARE = 0.4
 """How often a link loses only what goes one way."""
 
+TRANSFER_TIMEOUT_S = 2.0
+"""A server that is cut off waits for a leader until its time is up, and no fault strikes or ends meanwhile."""
+
 
 @define(order=False)
 class _Mend:
@@ -174,7 +177,7 @@ class Nemesis:
         if awake:
             through, target = self._rng.choice(awake), self._rng.choice(self._cluster.servers)
             with self._trying(f"hand the lead to {target}"):
-                through.ask("raft.transfer", {"name": target.name})
+                through.ask("raft.transfer", {"name": target.name}, timeout_s=TRANSFER_TIMEOUT_S)
                 self.strikes["transfers"] += 1
 
     def _snapshot(self) -> None:

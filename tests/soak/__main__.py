@@ -56,9 +56,11 @@ SESSIONS_AT_ONCE: Final = 4_096
 """What servers remember at most is filled before anything is measured: whatever grows then grows for ever."""
 
 MIB: Final = 2**20
-GROWTH_MAX: Final = {"MiB of memory": 8.0, "open files": 8.0, "MiB on the disk": 16.0}
-"""By how much a server may be larger in the last third of the run than in the middle one.
+GROWTH_MAX: Final = {"MiB of memory": 16.0, "open files": 8.0, "MiB on the disk": 32.0}
+"""By how much a server may be larger in the last third of the run than in the first.
 
+Resident memory wanders by about 10 MiB between two thirds while the live heap stays the same: the allocator keeps
+some of what was freed. Steady growth stands out most against that between the thirds that are farthest apart.
 A file has room for the most that it ever held, and how much log lies between two snapshots is chance.
 """
 
@@ -155,24 +157,24 @@ class Soak:
             self.sizes.setdefault(server, []).append(size_of(server))
 
     def _thirds(self) -> Iterator[tuple[Server, str, float, float]]:
-        """How large each server was, by what: in the middle third of the run, and in the last one."""
+        """How large each server was, by what: in the first third of the run, and in the last one."""
         for server, sizes in self.sizes.items():
             third = len(sizes) // 3
             for what in GROWTH_MAX if third else ():
-                middle, last = sizes[third : 2 * third], sizes[2 * third :]
-                yield server, what, median(one[what] for one in middle), median(one[what] for one in last)
+                first, last = sizes[:third], sizes[2 * third :]
+                yield server, what, median(one[what] for one in first), median(one[what] for one in last)
 
     def check_growth(self) -> None:
-        """Raises Failed with the first that grows."""
-        for server, what, middle, last in self._thirds():
-            if last > middle + GROWTH_MAX[what]:
-                raise Failed(f"{server} grows: {last - middle:.1f} {what} more in the last third of the run")
+        """Raises Failed if a server has grown by more than it may."""
+        for server, what, first, last in self._thirds():
+            if last > first + GROWTH_MAX[what]:
+                raise Failed(f"{server} grows: {last - first:.1f} {what} more in the last third of the run")
 
     def table(self) -> str:
         """How large the servers were, and how well they led."""
-        rows = ["| | middle third | last third | may grow by |", "|---|---|---|---|"]
-        for server, what, middle, last in self._thirds():
-            rows.append(f"| {server}: {what} | {middle:.1f} | {last:.1f} | {GROWTH_MAX[what]:g} |")
+        rows = ["| | first third | last third | may grow by |", "|---|---|---|---|"]
+        for server, what, first, last in self._thirds():
+            rows.append(f"| {server}: {what} | {first:.1f} | {last:.1f} | {GROWTH_MAX[what]:g} |")
         slowest_s = max(self.lateness.seconds[Kind.WRITE], default=0.0)
         return "\n".join([*rows, "", f"elections: {self.elections}; slowest write: {slowest_s * 1000:.0f} ms"])
 

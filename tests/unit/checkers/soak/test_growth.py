@@ -30,5 +30,14 @@ def soak_with(folder: Path, what: str, growth: float) -> Soak:
 def test_what_grows_is_named(tmp_path: Path, what: str) -> None:
     """By more than it may: what is filled before a run, and chance, are no growth."""
     soak_with(tmp_path, what, GROWTH_MAX[what]).check_growth()
-    with pytest.raises(Failed, match=f"s1 grows: 17.0 {what} more in the last third"):
-        soak_with(tmp_path, what, 17.0).check_growth()
+    with pytest.raises(Failed, match=f"s1 grows: 33.0 {what} more in the last third"):
+        soak_with(tmp_path, what, 33.0).check_growth()
+
+
+def test_a_steady_leak_of_a_mebibyte_a_minute_is_found_in_half_an_hour(tmp_path: Path) -> None:
+    soak = soak_with(tmp_path, "MiB of memory", 0.0)
+    for sizes in soak.sizes.values():
+        for minute, size in enumerate(sizes):
+            size["MiB of memory"] += minute
+    with pytest.raises(Failed, match=r"s0 grows: 20\.0 MiB of memory"):
+        soak.check_growth()

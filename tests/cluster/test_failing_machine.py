@@ -141,6 +141,7 @@ def test_a_command_that_stops_the_process_is_named(
 
     cause.unlink()
     server.start()
+    cluster.agree()
 
     if word != "exit":  # an exit was named when it happened, and the server's stop may clear the hint
         server.wait_log(r"the last run ended while the state machine applied entry \d+")

@@ -35,7 +35,8 @@ TOGETHER_S = 0.25
 VOTE_WAIT_S = 4.0
 """How long a voter waits to lose its vote.  A leader of release 0.2.0 never takes it."""
 NEWCOMERS_S = 0.5
-"""The last servers wait so long for gossip to tell of a new one, which could take the cluster over."""
+"""The last servers wait so long for gossip to tell of a new one, which could take the cluster over.  A new
+server waits as long for the answer to its join."""
 DOUBT_S = 2.0
 """How long a voter that the quorum needs may be silent before it counts as gone.  It may only be busy."""
 LINGER_S = 1.0
@@ -93,9 +94,11 @@ class Handover:
             for server in running
             if server.id != self.server_id and server.id not in stopping and statuses.get(server.id) != Status.LEAVING
         ]
+        is_patient = now - self.began < VOTE_WAIT_S
+        if not view.servers and self.leaves:
+            return Step("wait" if is_patient and self._may_be_added(now, statuses, stopping) else "stop")
         if sum(server.voter for server in running) * 2 <= len(voters):
             return Step("stop")
-        is_patient = now - self.began < VOTE_WAIT_S
         if not staying:
             return Step("wait" if is_patient and self._may_get_heir(now, statuses, stopping, view) else "stop")
         if view.is_leader and view.local == self.server_id:
@@ -109,6 +112,13 @@ class Handover:
         if not self.leaves:
             return Step("wait" if is_patient and self._may_save_quorum(now, view, staying) else "stop")
         return Step("leave" if view.is_leader and now - self.began >= TOGETHER_S else "wait")
+
+    def _may_be_added(self, now: float, statuses: Mapping[str, str], stopping: Container[str]) -> bool:
+        """Whether a leader may be adding this new server.  Its entries, or the answer to the join, are on their way."""
+        others = {one: status for one, status in statuses.items() if one != self.server_id}
+        if not others:
+            return now - self.began < NEWCOMERS_S
+        return any(status == Status.ALIVE and one not in stopping for one, status in others.items())
 
     def _may_get_heir(self, now: float, statuses: Mapping[str, str], stopping: Container[str], view: RaftView) -> bool:
         """Whether a new server may have joined that Raft does not know yet.  A seal would leave it without a quorum."""

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from actors.reconciler.messages import StopNotice
-from actors.reconciler.stop_plan import NOTICE_S, TOGETHER_S, VOTE_WAIT_S, Handover, StopNotices
+from actors.reconciler.stop_plan import NEWCOMERS_S, NOTICE_S, TOGETHER_S, VOTE_WAIT_S, Handover, StopNotices
 from tests.unit.actors.reconciler.harness import LATER_S, NOW, Stage, member, policy, server, view
 
 
@@ -135,3 +135,26 @@ def test_a_notice_ends_with_its_process() -> None:
     assert not notices.stopping(NOW, [replace(old, incarnation=old.incarnation + 1)])
     assert not notices.stopping(NOW, [member("b", "failed")])
     assert not notices.stopping(NOW + NOTICE_S, [old])
+
+
+@pytest.mark.parametrize(
+    ("leaves", "other", "stopping", "after_s", "kind"),
+    [
+        (True, "alive", "b", 0.0, "wait"),
+        (True, "alive", "b", VOTE_WAIT_S, "stop"),
+        (True, "alive", "ab", 0.0, "stop"),
+        (True, "failed", "b", 0.0, "stop"),
+        (True, "", "b", 0.0, "wait"),
+        (True, "", "b", NEWCOMERS_S, "stop"),
+        (False, "alive", "b", 0.0, "stop"),
+    ],
+)
+def test_a_new_server_waits_for_its_first_configuration_in_order_to_leave(
+    leaves: bool, other: str, stopping: str, after_s: float, kind: str
+) -> None:
+    """The leader may have added it already, and would keep it as a failed standby."""
+    empty = replace(view(server("b")), local="b", is_leader=False, servers=[])
+    members = [member("b"), member("a", other)] if other else [member("b")]
+    handover = Handover("b", policy(), leaves, NOW)
+
+    assert handover.next(NOW + after_s, members, stopping, empty).kind == kind

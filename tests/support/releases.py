@@ -27,7 +27,7 @@ PREVIOUS = "d84fc73e"
 """The latest one before this."""
 VERSIONS = {RELEASE: "0.1.0", LEVEL_2: "0.2.0", PREVIOUS: "0.3.0"}
 
-LEVEL_4 = "adf1c253"
+LEVEL_4 = "caf6abd4"
 """0.4.0. It joins `VERSIONS`, and becomes `PREVIOUS`, when work on the next release begins."""
 RECORDED = {**VERSIONS, LEVEL_4: "0.4.0"}
 """The releases whose files are in tests/releases/."""

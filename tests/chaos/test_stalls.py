@@ -13,12 +13,12 @@ from collections.abc import Sequence
 
 import pytest
 
-from tests.chaos.story import Story, chaos
+from tests.chaos.story import Story, chaos, rounds_wanted
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 from tests.support.waiting import pass_time
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = pytest.mark.chaos
 
 IS_LONG = "QUORATE_CHAOS_ROUNDS" in os.environ
 STALL_S = 30.0 if IS_LONG else 4.0
@@ -59,6 +59,7 @@ def _failed(cluster: Cluster) -> Counter[str]:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900 + 3 * (STALL_S + WHOLE_MAX_S) * rounds_wanted())  # a round has up to three stalls
 @pytest.mark.parametrize("size", SIZES)
 def test_stalls_cost_nobody_its_place(cluster: Cluster, seed: int, size: int) -> None:
     """SIGSTOP of the leader, of a follower and of all at once, under load: no vote is taken from anybody."""

@@ -17,6 +17,8 @@ pytestmark = pytest.mark.cluster
 
 TABLE = "replicated/site/main/users/"
 NUMBER = Definition([Part("n")])
+OTHERS = [Definition([Part(field)]) for field in "abcdefg"]
+"""Builds take turns. These hold back that of NUMBER, which a busy machine would otherwise end before the snapshot."""
 ROWS = 300_000
 
 
@@ -34,12 +36,14 @@ async def test_servers_agree_on_an_index_that_was_built_under_writes_and_kills(c
             puts = (put_many({f"{TABLE}{n:06}": b'{"n":%d}' % n for n in chunk}) for chunk in chunks)
             await asyncio.gather(*map(client.propose, puts))
         lookup = encode(IndexFetch([], [(*find(-1), False, ROWS)], []))
-        await client.kv.put(NUMBER.key(TABLE), NUMBER.value)
+        await client.propose(put_many({index.key(TABLE): index.value for index in (NUMBER, *OTHERS)}))
         assert isinstance(decode_result(await client.read(lookup)), Unindexed)
         leader = cluster.leader()
         assert leader.cli("raft", "snapshot").code == 0
         leader.kill()
         leader.start()
+        for other in OTHERS:
+            await client.kv.delete(other.key(TABLE))
 
         moved = set()
         for turn in count():
@@ -50,7 +54,7 @@ async def test_servers_agree_on_an_index_that_was_built_under_writes_and_kills(c
             if isinstance(result := decode_result(await client.propose(encode(guess))), Changed):
                 break
             assert isinstance(result, Retry)
-        assert turn > 0, "the build has outlasted the restart"
+        assert turn > 0, "the build was over before the restart"
 
     cluster.agree()
     for server in cluster.running:

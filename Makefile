@@ -150,7 +150,7 @@ linearizable: ROUNDS = 30
 linearizable: $(READY) ## Chaos on real servers under the linearizability checker: ROUNDS=30 of SECONDS=60
 	@$(RUN) -m tests.chaos --rounds $(ROUNDS) --seconds $(SECONDS)
 
-chaos: $(READY) ## The chaos tests for long: ROUNDS=20 rounds of each story
+chaos: $(READY) ## The chaos tests for long: ROUNDS=20 rounds of each story (over two hours)
 	@QUORATE_SEED=random QUORATE_CHAOS_ROUNDS=$(ROUNDS) $(RUN) -m pytest tests/chaos -m chaos -rP
 
 platform: $(READY) ## Replace all servers ROUNDS=20 times by probe and signal, then scale; HOSTS=1: on hosts of their own (root)

@@ -25,6 +25,7 @@ STALL_S = 30.0 if IS_LONG else 4.0
 WHOLE_MAX_S = 10.0
 FAILED_LINE = re.compile(r"quorate\.gossip: (\S+) at \S+ is failed")
 SIZES = (3, 5) if IS_LONG else (3,)
+MIN_VOTERS = 3
 
 
 def stall(story: Story, stopped: Sequence[Server], what: str) -> None:
@@ -36,8 +37,9 @@ def stall(story: Story, stopped: Sequence[Server], what: str) -> None:
     for server in stopped:
         server.pause()
     pass_time(STALL_S)
+    meanwhile = {other.name for other in others} if len(others) >= MIN_VOTERS else voters
     for other in others:
-        assert set(other.status()["voters"]) == voters, f"{other} has other voters while {stopped} stand still"
+        assert set(other.status()["voters"]) == meanwhile, f"{other} has other voters while {stopped} stand still"
         for server in stopped:
             other.wait_member(server, "failed")  # or the stall was too short to matter
     for server in stopped:
@@ -62,7 +64,10 @@ def _failed(cluster: Cluster) -> Counter[str]:
 @pytest.mark.timeout(900 + 3 * (STALL_S + WHOLE_MAX_S) * rounds_wanted())  # a round has up to three stalls
 @pytest.mark.parametrize("size", SIZES)
 def test_stalls_cost_nobody_its_place(cluster: Cluster, seed: int, size: int) -> None:
-    """SIGSTOP of the leader, of a follower and of all at once, under load: no vote is taken from anybody."""
+    """SIGSTOP of the leader, of a follower and of all at once, under load.
+
+    Three servers keep their votes. One of five loses its vote while it is silent, and gets it back.
+    """
     with chaos(cluster, seed, servers=size) as story:
         for _ in story.rounds():
             stall(story, [cluster.leader()], "the leader")

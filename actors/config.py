@@ -151,6 +151,7 @@ class NodeConfig:
 
     data_dir: the directory of raft.db and serf.db.
     name: the server's name, which must be unique in the cluster.
+    cluster_name: servers with different ones never join; "" for the stored one, or that of the cluster it joins.
     bind: the address that the server listens on.
     advertise: the address that others are told; "" for that of `bind`, or with a wildcard the one that peers reach.
     peers: servers to join.  Without one, a server with an empty data directory starts a new cluster.
@@ -233,6 +234,7 @@ class NodeConfig:
     backup_keep: int = BACKUP_KEEP_DEFAULT
     closed: bool | None = None
     stop_timeout: float = STOP_TIMEOUT_DEFAULT_S
+    cluster_name: str = ""
 
     @property
     def advertised(self) -> str:

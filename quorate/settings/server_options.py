@@ -70,6 +70,13 @@ _OPTIONS: Final[list[click.Parameter]] = [
         help=f"The server's name in the cluster.  [default: the host's name, with -PORT if that is not {DEFAULT_PORT}]",
     ),
     _option(
+        "--cluster-name",
+        type=NON_EMPTY,
+        metavar="NAME",
+        help="The cluster's name, such as production.  Servers with different names never join, and never take each "
+        "other's --backup-to.  OLD:NEW renames a cluster.  [default: the stored name, or that of the other servers]",
+    ),
+    _option(
         "--bind",
         show_default=True,
         metavar="HOST:PORT",

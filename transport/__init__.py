@@ -7,6 +7,7 @@
 - address.py, host_names.py, address_choice.py: addresses, and which one of a host name is connected to
 - own_address.py: the address at which peers reach a server with a wildcard bind
 - keys.py: the key file, limited keys, the ring of a rotation; key_text.py: a key in a variable
+- spelling.py: the values of settings and variables, as people type them
 - liveness.py: whether the other end is slow or gone
 - limits.py, descriptors.py, errors.py: size limits, the check for free file descriptors, and the base errors
 - system/: all that differs between Linux, macOS and Windows

@@ -1,0 +1,116 @@
+"""The values of settings, as people type them.  The command line, `hosted`, clients and buckets all read them here.
+
+An env file, a platform's form or an editor leaves things around a value: blanks, a line end, a byte order mark, quotes,
+a comment.  A text with one meaning gets that meaning.  A text with two is refused, by the name of its setting.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from transport.address import DEFAULT_PORT, parse_address
+from transport.errors import QuorateError
+from transport.key_text import KEY_TEXT, is_key_text, variable_of
+from transport.util.paths import expand_home
+from transport.util.text import shortened
+
+T = TypeVar("T")
+
+_BLANKS: Final = " \t\r\n\xa0\u200b\u202f\ufeff"
+_QUOTED: Final = re.compile(r"""(?:"([^"]*)"|'([^']*)'|\u201c([^\u201d]*)\u201d|\u2018([^\u2019]*)\u2019)(?:\s+#.*)?""")
+_COMMENT: Final = re.compile(r"(?:(?<=\s)#|^#(?=\s)).*")
+_LIST: Final = re.compile(r"\[(?![0-9a-fA-F]*:[0-9a-fA-F]*:)(.*)\]", re.DOTALL)
+"""As in JSON, TOML or YAML.  The brackets of an IPv6 address are no list."""
+_HOST_ALONE: Final = re.compile(r"(?!\d+$)[\w.*-]+|\[.*\]")
+_TRUE: Final = ("true", "yes", "on", "1", "t", "y")
+_FALSE: Final = ("false", "no", "off", "0", "f", "n")
+
+
+class SpellingError(QuorateError, ValueError):
+    """A value has no meaning, or two."""
+
+    exit_code = 2
+
+
+def trimmed(text: str) -> str:
+    """The text without what nobody sees at its ends."""
+    return text.strip(_BLANKS)
+
+
+def unquoted(text: str) -> str:
+    """The trimmed text without quotes around all of it, and without a comment after those."""
+    quoted = _QUOTED.fullmatch(trimmed(text))
+    return trimmed("".join(quoted.groups("")) if quoted else text)
+
+
+def plain(text: str) -> str:
+    """The value in a text.  A comment begins with a # after a blank, outside of quotes."""
+    return unquoted(text if _QUOTED.fullmatch(trimmed(text)) else _COMMENT.sub("", text))
+
+
+def words(text: str) -> list[str]:
+    """The values of a list, which has commas, semicolons, blanks or line ends between them."""
+    text = plain(text)
+    listed = _LIST.fullmatch(text)
+    return [word for word in map(unquoted, re.split(r"[\s,;]+", listed[1] if listed else text)) if word]
+
+
+def truth(text: str) -> bool:
+    """Whether a switch is on.  Raises SpellingError."""
+    word = plain(text).lower()
+    if word not in _TRUE + _FALSE:
+        raise SpellingError(f"{shortened(text)} is neither true nor false: write one of them")
+    return word in _TRUE
+
+
+def address(text: str, port: int | None = DEFAULT_PORT) -> str:
+    """HOST:PORT without tcp://, and with `port` if it has none.  What is no address is left for `parse_address`."""
+    text = plain(text)
+    if text.lower().startswith("tcp://"):
+        text = text[len("tcp://") :].removesuffix("/")
+    return f"{text}:{port}" if port and _HOST_ALONE.fullmatch(text) else text
+
+
+def addresses(text: str) -> list[str]:
+    """Each HOST:PORT of a list.  Raises AddressError."""
+    return [str(parse_address(address(word))) for word in words(text)] or [str(parse_address(text))]
+
+
+def path(text: str) -> str:
+    """The file or folder that a text names.  Raises SpellingError.
+
+    A name may really have a blank or quotes in it.  So the text counts as it is typed if there is data under it.
+    """
+    typed, meant = expand_home(text), expand_home(plain(text))
+    if typed == meant or is_key_text(text):
+        return typed
+    if not _has_data(typed):
+        # An empty folder may be a volume that was mounted for this.
+        return typed if os.path.lexists(typed) and not os.path.lexists(meant) else meant
+    return typed
+
+
+def _has_data(name: str) -> bool:
+    try:
+        return bool(os.listdir(name))
+    except OSError:
+        return os.path.lexists(name)
+
+
+def variable(name: str, read: Callable[[str], T]) -> T | None:
+    """What `read` makes of an environment variable; None if it is not set or empty.  Raises SpellingError."""
+    text = os.environ.get(name, "")
+    try:
+        return read(text) if plain(text) else None
+    except ValueError as error:
+        raise SpellingError(f"{name}: {error}") from None
+
+
+def key_file() -> str | None:
+    """The key that the environment names.  QUORATE_KEY_TEXT also stands in for a file that only an image names."""
+    file = variable("QUORATE_KEY", path)
+    is_there = file and (variable_of(file) or os.path.lexists(file))
+    return f"env:{KEY_TEXT}" if unquoted(os.environ.get(KEY_TEXT, "")) and not is_there else file

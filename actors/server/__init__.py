@@ -4,6 +4,7 @@
 - wiring.py: the supervision tree
 - process.py, systemd.py: a process that runs one server, and its notifications to systemd
 - stopping.py: stopping in order
+- container.py: warnings of what would make a container kill the server
 - survivor.py: recovering a server while it runs
 - faults.py: fault injection, for tests and local clusters
 """

@@ -36,6 +36,7 @@ from actors.keyring.keyring import Keyring
 from actors.leaving import Leaving
 from actors.runtime.actor import AskError, Timeout
 from actors.runtime.system import System
+from actors.server.container import ContainerWatch
 from actors.server.faults import LinkFaults
 from actors.server.status_types import Member, Status
 from actors.server.stopping import Stopping
@@ -121,6 +122,7 @@ class Node:
         self._survivor: Survivor | None = None
         self._on_recovered: Callable[[str, str], None] = lambda _old, _new: None
         """Called with both cluster ids, before the new cluster is served here."""
+        self._container = ContainerWatch()
         self._started_at = boot_time()
         self._machine = machine or (load_app(config.app) if config.app else None)
         self._app = app_name(self._machine) if self._machine else STORE
@@ -176,6 +178,7 @@ class Node:
                 await self._find_address()
             await self._run(self._load_identity(key))
             self.survivor.start()
+            self._container.start()
         except BaseException as error:
             was_stopped = not self._is_open
             await self.stop()
@@ -278,6 +281,7 @@ class Node:
         if not self._is_open:
             return EXIT_OK
         self._is_open = False
+        self._container.stop()
         is_saved = True
         try:
             async with self._restarting:
@@ -303,6 +307,7 @@ class Node:
         if self._is_open:
             self._is_open = self.is_starting = False
             self._is_forked = True
+            self._container.stop()
             self._supervisors = []
             loop = self._exit.get_loop()
             part(loop)
@@ -503,6 +508,10 @@ class Node:
     def uptime_s(self) -> float:
         """Seconds since this object was made."""
         return boot_time() - self._started_at
+
+    def container_warnings(self) -> list[str]:
+        """What may make its container kill this server."""
+        return self._container.warnings()
 
     def link_stats(self) -> dict[str, Any]:
         """Counters of the links."""

@@ -5,13 +5,19 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, Final, NamedTuple
 
 from transport.system import IS_LINUX, IS_WINDOWS
 
 resource: Any = None
 with suppress(ImportError):  # A statement, so that tools which freeze a program find it.
     import resource
+
+_NO_LIMIT: Final = 1 << 62
+"""Without a limit, version 1 of cgroups reports almost 2**63."""
+_HELD_V1: Final = ("total_rss", "total_shmem")
+_HELD_V2: Final = ("anon", "shmem", "sock", "kernel_stack", "pagetables", "slab_unreclaimable")
+"""The rows of memory.stat that the kernel cannot drop.  It drops caches before it kills, but no files of a tmpfs."""
 
 
 def resident_bytes() -> int:
@@ -41,8 +47,42 @@ def memory_limit(root: Path = Path("/")) -> int | None:
     for file in _cgroup_files(root):
         with suppress(OSError, ValueError):  # "max" is no limit
             limits.append(int(file.read_bytes()))
-    # Without a limit, version 1 of cgroups reports almost 2**63.
-    return min((limit for limit in limits if 0 < limit < 1 << 62), default=None)
+    return min((limit for limit in limits if 0 < limit < _NO_LIMIT), default=None)
+
+
+class MemoryUse(NamedTuple):
+    """The bytes that all processes of a cgroup hold, without caches, and its limit."""
+
+    used: int
+    limit: int
+
+    @property
+    def share(self) -> float:
+        """At 1 the kernel swaps or kills."""
+        return self.used / self.limit
+
+
+def memory_use(root: Path = Path("/")) -> MemoryUse | None:
+    """The use of the cgroup around this process that is nearest to its limit; None if none has a limit."""
+    uses = []
+    for file in _cgroup_files(root):
+        with suppress(OSError, ValueError):  # "max" is no limit
+            limit, stat = int(file.read_bytes()), _memory_stat(file.parent)
+            # Version 1 also tells the limit of a cgroup above that the container cannot see.
+            limit = min(limit, stat.get("hierarchical_memory_limit", limit))
+            if 0 < limit < _NO_LIMIT:
+                held = [stat[row] for row in (_HELD_V2 if file.name == "memory.max" else _HELD_V1) if row in stat]
+                uses.append(MemoryUse(sum(held) if held else resident_bytes(), limit))
+    return max(uses, key=lambda use: use.share, default=None)
+
+
+def _memory_stat(group: Path) -> dict[str, int]:
+    """A cgroup's counters; none in a sandbox that shows only the limit."""
+    try:
+        lines = (group / "memory.stat").read_text(encoding="ascii").splitlines()
+        return {name: int(value) for name, value in map(str.split, lines)}
+    except (OSError, ValueError):
+        return {}
 
 
 def _cgroup_files(root: Path) -> Iterator[Path]:

@@ -50,6 +50,7 @@ _PROC_PIDTBSDINFO, _BSDINFO_BYTES, _PROC_FLAG_EXEC = 3, 136, 0x4000
 """From <sys/proc_info.h> of macOS.  The flags are the first field."""
 _HOST_NAMESPACE: Final = "pid:[4026531836]"
 """Linux gives its first PID namespace this fixed number."""
+_SHELLS: Final = ("sh", "ash", "bash", "dash", "ksh", "mksh", "zsh")
 
 
 class Facts(NamedTuple):
@@ -108,12 +109,40 @@ def is_forked() -> bool:
 def is_unhandled_in_container(number: int) -> bool:
     """Whether this process is in a container, and neither handles nor ignores a signal, not even in C."""
     try:
-        lines = _read("/proc/self/status").splitlines()
-        is_in_container = os.readlink("/proc/self/ns/pid") != _HOST_NAMESPACE
+        return _is_in_container() and not _is_in_masks("self", number, b"SigIgn:", b"SigCgt:")
     except OSError:
         return False
-    masks = [int(line.split()[1], 16) for line in lines if line.startswith((b"SigIgn:", b"SigCgt:"))]
-    return is_in_container and not any(mask >> (number - 1) & 1 for mask in masks)
+
+
+def shell_that_drops_sigterm() -> str:
+    """The name of the container's process 1, if it is a shell above this process that never gets SIGTERM; else "".
+
+    Only shells are judged: an init that waits in sigwait(), as tini does, shows the same masks meanwhile.
+    """
+    with suppress(OSError):
+        # The name in `status` would be that of the script.  A login shell has a dash before its name.
+        words = [os.path.basename(word).lstrip("-") for word in os.fsdecode(_read("/proc/1/cmdline")).split("\0")]
+        name = next((word for word in words if word != "busybox"), "")
+        if name in _SHELLS and _is_in_container() and _is_below_process_one():
+            return "" if _is_in_masks(1, signal.SIGTERM, b"SigCgt:", b"SigBlk:") else name
+    return ""
+
+
+def _is_in_container() -> bool:
+    return os.readlink("/proc/self/ns/pid") != _HOST_NAMESPACE
+
+
+def _is_below_process_one() -> bool:
+    """False under `docker exec`, whose processes have their parent outside the container."""
+    pid = os.getppid()
+    while pid > 1:
+        pid = int(_stat(pid)[_PARENT])
+    return pid == 1
+
+
+def _is_in_masks(pid: int | str, number: int, *masks: bytes) -> bool:
+    lines = _read(f"/proc/{pid}/status").splitlines()
+    return any(int(line.split()[1], 16) >> (number - 1) & 1 for line in lines if line.startswith(masks))
 
 
 def container_variable(name: str) -> str:

@@ -253,7 +253,7 @@ def health_report(
         "differences": [*raft.get("differences", ())] if raft else [],
         "other_clusters": view.other_clusters if view else [],
         # Problems that an operator should see, but that fail no probe and change no exit code.
-        "warnings": [*server.system.loop_warnings(), *of_raft],
+        "warnings": [*server.container_warnings(), *server.system.loop_warnings(), *of_raft],
     }
 
 

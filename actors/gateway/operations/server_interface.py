@@ -112,6 +112,9 @@ class Server(Protocol):
     def uptime_s(self) -> float:
         """Seconds since the start of this process."""
 
+    def container_warnings(self) -> list[str]:
+        """What may make its container kill this server."""
+
     def link_stats(self) -> dict[str, Any]:
         """Counters of the links to other servers."""
 

@@ -307,6 +307,9 @@ class Server:
         """Never."""
         return False
 
+    def container_warnings(self) -> list[str]:
+        return []
+
     def uptime_s(self) -> float:
         """Virtual."""
         return self.stage.loop.time()

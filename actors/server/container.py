@@ -1,0 +1,78 @@
+"""Warns of what would make a container kill its server: a shell that drops SIGTERM, and memory near the limit."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from transport.system.memory import MemoryUse, memory_use
+from transport.system.processes import shell_that_drops_sigterm
+from transport.telemetry.logs import logger
+
+_LOOK_S: Final = 2.0
+_NEAR_SHARE: Final = 0.8
+_CLEAR_SHARE: Final = 0.75
+"""The warning ends lower than it begins, so that memory which hovers there does not fill the log."""
+_GRAVE_SHARE: Final = 0.95
+"""The log warns once more here, since its first line may be weeks old."""
+
+_log = logger("quorate.node")
+
+
+class ContainerWatch:
+    """Logs each danger when it begins, and keeps its line for `health` while it lasts."""
+
+    def __init__(
+        self,
+        read_shell: Callable[[], str] = shell_that_drops_sigterm,
+        read_memory: Callable[[], MemoryUse | None] = memory_use,
+    ) -> None:
+        self._read_shell = read_shell
+        self._read_memory = read_memory
+        self._of_shell = self._of_memory = ""
+        self._has_logged_shell = False
+        self._logged_share = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def start(self) -> None:
+        """Look now, and regularly until `stop`."""
+        self._timer = asyncio.get_running_loop().call_later(_LOOK_S, self.start)
+        self.look()
+
+    def stop(self) -> None:
+        """Look no more; it need not have started."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def warnings(self) -> list[str]:
+        """The dangers at the latest look."""
+        return [line for line in (self._of_shell, self._of_memory) if line]
+
+    def look(self) -> None:
+        """Read both anew: a script may set its trap, or call exec, after it has started the server."""
+        self._note_shell(self._read_shell())
+        self._note_memory(self._read_memory())
+
+    def _note_shell(self, shell: str) -> None:
+        self._of_shell = shell and (
+            f"process 1 is the shell {shell}, which drops SIGTERM, so a stop of the container kills this server "
+            'without a handover or a final backup: put `exec` before the command, or write CMD ["program", "argument"]'
+        )
+        if shell and not self._has_logged_shell:
+            self._has_logged_shell = True
+            _log.warning("%s", self._of_shell)
+
+    def _note_memory(self, use: MemoryUse | None) -> None:
+        if use is None or use.share < (_CLEAR_SHARE if self._of_memory else _NEAR_SHARE):
+            if use is not None and self._of_memory:
+                _log.info("memory is down to %d of %d MiB", use.used >> 20, use.limit >> 20)
+            self._of_memory, self._logged_share = "", 0.0
+            return
+        self._of_memory = (
+            f"memory is near the limit of this container or service, at {use.used >> 20} of {use.limit >> 20} MiB, "
+            "and replicas with the same data may all be killed at once: raise the limit, or delete data and set --quota"
+        )
+        if any(self._logged_share < step <= use.share for step in (_NEAR_SHARE, _GRAVE_SHARE)):
+            self._logged_share = use.share
+            _log.warning("%s", self._of_memory)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from actors.app import STORE
 from actors.backups.mark import Claimant, how_to_skip
+from actors.backups.mark_messages import News
 from actors.raft.core.messages import EndRestore, FoundingStep, StoreRequest
 from actors.runtime.actor import AskError
 from storage.backup.file_format import BackupError, BackupReader
@@ -42,13 +43,13 @@ class InterruptedRestoreError(AskError):
 
 async def restore_latest(
     raft: Ref, me: Claimant, target: Target, backups: Sequence[Backup], folder: Path, *, has_ended: bool
-) -> str:
-    """Make the last of these backups the state; returns a line about it.  Raises BackupError and AskError.
+) -> News:
+    """Make the last of these backups the state; returns the news of it.  Raises BackupError and AskError.
 
     folder: where the download is kept meanwhile.  has_ended: whether the mark says that nobody has served since.
     """
     if not backups:
-        return f"{target} has no backup: the cluster begins with an empty store"
+        return News(restored=f"{target} has no backup: the cluster begins with an empty store", is_whole=True)
     name = backups[-1].name
     try:
         with tempfile.TemporaryFile(dir=folder) as file:
@@ -61,7 +62,8 @@ async def restore_latest(
                 )
     except OSError as error:
         raise BackupError(f"cannot keep a copy of {name} in {folder}: {error.strerror or error}") from None
-    return _summary(checked, f"{name} at {target}", has_ended=has_ended)
+    line = _summary(checked, f"{name} at {target}", has_ended=has_ended)
+    return News(restored=line, is_whole=checked.head.final and has_ended)
 
 
 async def end_restore(raft: Ref, term: int) -> None:

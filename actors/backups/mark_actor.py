@@ -7,6 +7,7 @@ Other servers hear from the leader what is wrong, so that `health` says it at ea
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
@@ -85,6 +86,8 @@ class MarkActor(Actor):
         self._news_until = inf
         """When the trouble in it is out of date."""
         self._tells_until = -inf
+        self._founders: set[str] = set()
+        """The servers of the cluster when this one restored.  Later ones get the present data, so they are not told."""
 
     async def on_start(self) -> None:
         """Begin to follow Raft."""
@@ -139,7 +142,7 @@ class MarkActor(Actor):
     @handles(News)
     def on_news(self, msg: News, sender: Sender) -> None:
         """Take the leader's news."""
-        self._note(News(escaped(msg.trouble), escaped(msg.restored) or self._news.restored))
+        self._note(News(escaped(msg.trouble), escaped(msg.restored) or self._news.restored, msg.is_whole))
         self._news_until = self.context.now() + self._stale_s
 
     @handles(Died)
@@ -211,11 +214,13 @@ class MarkActor(Actor):
             mark, backups = await self._write(me)
             if backups and not self._restore_trouble:
                 _log.info("restoring %s from %s", backups[-1].name, self._target)
-            line = await restore_latest(raft, me, self._target, backups, self._config.data_dir, has_ended=mark.ended)
+            news = await restore_latest(raft, me, self._target, backups, self._config.data_dir, has_ended=mark.ended)
             await self._write(evolve(me, restored=backups[-1].name if backups else ""))
             await end_restore(raft, me.term)
             self._restore_trouble = ""
-            self._publish(await self._raft_status(), line)
+            status = await self._raft_status()
+            self._founders = {peer["id"] for peer in status["peers"]}
+            self._publish(status, news)
         except (NotLeaderError, AskError):
             return  # the next look begins again, if this server still leads
         except (MarkRefusedError, BackupError) as error:
@@ -223,23 +228,24 @@ class MarkActor(Actor):
             # Another download of a large, damaged backup is dear.
             await asyncio.sleep(self._renew_s if isinstance(error, TargetError) else self._stale_s / 2)
 
-    def _publish(self, raft: dict[str, Any], restored: str = "") -> None:
+    def _publish(self, raft: dict[str, Any], restored: News | None = None) -> None:
         """Note how things stand.  Other servers are told while there is trouble, and for a while after a change."""
         before = self._news
-        self._note(News(self._mark_trouble or self._restore_trouble, restored or before.restored))
+        self._note(replace(restored or before, trouble=self._mark_trouble or self._restore_trouble))
         self._news_until = inf
         if self._news != before or self._news.trouble:
             self._tells_until = self.context.now() + self._stale_s  # a founder may join late
         if self.context.now() < self._tells_until:
             for peer in raft["peers"]:
                 if peer["id"] != self._identity.id:
-                    self.context.ref(self.context.name, peer["address"]).tell(self._news)
+                    news = self._news if peer["id"] in self._founders else News(self._news.trouble)
+                    self.context.ref(self.context.name, peer["address"]).tell(news)
 
     def _note(self, news: News) -> None:
         if news.trouble and news.trouble != self._news.trouble:
             _log.warning("%s", news.trouble)
         if news.restored != self._news.restored:
-            _log.warning("%s", news.restored)
+            _log.log(logging.INFO if news.is_whole else logging.WARNING, "%s", news.restored)
         self._news = news
 
     # --- Raft and the target ---

@@ -52,7 +52,9 @@ class News(Struct, frozen=True):
 
     trouble: why the cluster does not hold the mark, or does not serve yet.
     restored: which backup the founders have restored, if this process has seen that.
+    is_whole: whether that restore is known to have lost nothing.
     """
 
     trouble: str = ""
     restored: str = ""
+    is_whole: bool = False

@@ -17,16 +17,17 @@ from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.events import DispatchError
 from actors.gossip.leave import ForceLeaveError
-from actors.gossip.member import Claim, Intent, Liveness, Status, claim_error, first_seen
+from actors.gossip.member import Claim, Intent, Liveness, Member, Status, claim_error, first_seen
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from actors.gossip.tags import TagsError, changed, tags_at_start, tags_error
 from actors.identity import Identity
+from actors.reconciler.messages import StopNotice
 from actors.runtime.actor import Actor, AskError, Context, Sender, Timer, handles
 from storage.disk.serf_db import KnownMember, SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
 from transport.address import parse_address
 from transport.address_choice import servers_of
 from transport.errors import QuorateError
-from transport.telemetry.logs import logger
+from transport.telemetry.logs import Rate, logger
 from transport.util.text import counted
 from transport.wire import Json, message
 
@@ -44,6 +45,7 @@ FOUND_TIMEOUT_S = 10.0
 FOUND_RETRY_S = 0.5
 ADDRESSES_MAX: Final = 100
 LISTENERS = ("raft", "reconciler", "gateway", "events", "keys")
+_NO_LINK_LOG_S = 30.0
 _TIMER_SLACK_S = 0.001
 _TIMER_EARLY_S = 0.1
 
@@ -96,6 +98,9 @@ class GossipActor(Actor):
         self._leavers: deque[Sender] = deque()
         self._tagging = asyncio.Lock()
         self._asks_gate = False
+        self._stops: dict[str, int] = {}
+        """By id, the incarnation in which a member has announced its stop.  Only the log depends on it."""
+        self._no_link_rate = Rate(context.now, 1, _NO_LINK_LOG_S)
 
     # --- life ---
 
@@ -139,6 +144,16 @@ class GossipActor(Actor):
     @handles(messages.NoLink)
     def _on_no_link(self, msg: messages.NoLink, sender: Sender) -> None:
         self._swim.no_link(msg.address, msg.reason)
+        # The address of a member that has gone is still dialled, and in containers it goes with the member.
+        holders = [one for one in self._swim.report.members(self.context.now()) if one.address == msg.address]
+        should_answer = any(one.status == Status.ALIVE and not self._has_announced_stop(one) for one in holders)
+        if (should_answer or not self._identity.cluster_id) and self._no_link_rate.take("no link") is not None:
+            _log.warning("this server needs %s, and has no link to it: %s", msg.address, msg.reason)
+
+    @handles(StopNotice)
+    def _on_stop_notice(self, msg: StopNotice, sender: Sender) -> None:
+        if any(member.id == msg.id for member in self._swim.report.members(self.context.now())):
+            self._stops[msg.id] = msg.incarnation
 
     @handles(messages.MembersRequest)
     def _on_members(self, msg: messages.MembersRequest, sender: Sender) -> messages.MembersView:
@@ -274,14 +289,29 @@ class GossipActor(Actor):
                 self.context.spawn(self._found(effect), name="found")
 
     def _tell_change(self, change: messages.MemberChanged) -> None:
-        member = change.member
-        level = logging.WARNING if member.status == Status.FAILED and not change.forgotten else logging.INFO
-        status = "forgotten" if change.forgotten else member.status
-        is_said = change.reason in ("", first_seen(status, member.address))
-        why = "" if is_said else f" ({change.reason})"
-        _log.log(level, "%s at %s is %s%s", member.name, member.address, status, why)
+        self._log_change(change)
+        if change.forgotten:
+            self._stops.pop(change.member.id, None)
         for listener in self._listeners:
             listener.tell(change)
+
+    def _log_change(self, change: messages.MemberChanged) -> None:
+        member = change.member
+        status = "forgotten" if change.forgotten else member.status
+        if status == Status.FAILED and self._has_announced_stop(member):
+            _log.info("%s at %s has stopped, as it announced", member.name, member.address)
+        elif status == Status.FAILED and change.old_status in ("", Status.FAILED):
+            # Only the servers that saw it go know why.
+            _log.info("%s at %s is down", member.name, member.address)
+        else:
+            level = logging.WARNING if status == Status.FAILED else logging.INFO
+            is_said = change.reason in ("", first_seen(status, member.address))
+            why = "" if is_said else f" ({change.reason})"
+            _log.log(level, "%s at %s is %s%s", member.name, member.address, status, why)
+
+    def _has_announced_stop(self, member: Member) -> bool:
+        """A member that has started again since has a higher incarnation."""
+        return member.incarnation <= self._stops.get(member.id, -1)
 
     def _send(self, effect: messages.Send) -> None:
         told = self.context.ref("gossip", effect.address).tell(effect.message)

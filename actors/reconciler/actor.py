@@ -83,6 +83,7 @@ class Reconciler(Actor):
     @handles(StopNotice)
     def _on_stop_notice(self, msg: StopNotice, sender: Sender) -> None:
         self._notices.add(self.context.now(), msg)
+        self.context.ref("gossip").tell(msg)
         self._woken.set()
 
     @handles(WhoStops)

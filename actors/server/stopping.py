@@ -214,12 +214,19 @@ class Stopping:
                 return
             answer = await self._transfer()
             if not answer["ok"] and not answer.get("tried"):
-                _log.warning("stopping as the leader: %s", answer["reason"])
+                log = _log.warning if await self._does_another_stay() else _log.info
+                log("stopping as the leader: %s", answer["reason"])
                 return
         followers, self._followers = self._followers, []
         if followers:
             _log.info("handed over the leadership")
             await asyncio.gather(*map(self._await_new_leader, followers))
+
+    async def _does_another_stay(self) -> bool:
+        """Whether any server will miss a leader.  The last one of a cluster has nobody to hand over to."""
+        members = (await self._ask("gossip", MembersRequest())).members
+        going = {self._identity.id, *(await self._ask("reconciler", WhoStops(members))).value}
+        return any(member.status == Status.ALIVE and member.id not in going for member in members)
 
     async def _transfer(self, name: str = "") -> Any:
         """Try once to transfer leadership, to the fittest voter unless one is named; returns Raft's answer."""

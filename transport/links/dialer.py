@@ -11,6 +11,7 @@ tried at once. If it turns both away, they are tried alternately, ever more seld
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -378,15 +379,18 @@ class Dialer:
             self._redial(address)  # back already: once, it need not wait for ZeroMQ's next attempt
             return
         if not isinstance(answer, Answer):
-            self._explain(address, f"{answer.why}; {_ONE_WAY}" if self._is_one_way(address) else answer.why)
+            if self._is_one_way(address):
+                self._explain(address, f"{answer.why}; {_ONE_WAY}")
+            else:
+                self._explain(address, answer.why, logging.INFO)  # Gossip warns if a server should be there.
             return
         is_turned_away = await self._sees_refusal(address, answer.handshake_s)
         if not self._is_up(address):
             self._explain(address, _TURNED_AWAY if is_turned_away else _MUTE)
 
-    def _explain(self, address: str, why: str) -> None:
+    def _explain(self, address: str, why: str, level: int = logging.WARNING) -> None:
         self._why[address] = why
-        self._drops.count("no link", f"{address}: {why}")
+        self._drops.count("no link", f"{address}: {why}", level=level)
         self._on_no_link(address, why)
 
     def _is_one_way(self, address: str) -> bool:

@@ -4,6 +4,7 @@ import resource
 
 import pytest
 
+from transport.system import memory
 from transport.system.memory import memory_limit
 
 UNIT = "system.slice/quorate.service"
@@ -29,3 +30,36 @@ def test_the_lowest_limit_of_the_cgroups_counts(tmp_path, monkeypatch, groups, f
         (tmp_path / name).write_text(text + "\n")
 
     assert memory_limit(tmp_path) == limit
+
+
+def version_1(limit, stat):
+    return {"memory/memory.limit_in_bytes": limit, "memory/memory.stat": stat}
+
+
+def version_2(limit, stat, group="."):
+    return {f"{group}/memory.max": limit, f"{group}/memory.stat": stat}
+
+
+@pytest.mark.parametrize(
+    ("files", "use"),
+    [
+        pytest.param(
+            version_2(900, "anon 100\nfile 700\nactive_file 700\nslab_reclaimable 99"), (100, 900), id="cache"
+        ),
+        pytest.param(version_1(900, "total_rss 100\ntotal_cache 800"), (100, 900), id="cache 1"),
+        pytest.param(version_2(900, "anon 100\nfile 700\nshmem 600"), (700, 900), id="tmpfs"),
+        pytest.param(version_1(900, "rss 1\nshmem 2\ntotal_rss 100\ntotal_shmem 600"), (700, 900), id="children 1"),
+        pytest.param(version_1(2**63, "total_rss 100\nhierarchical_memory_limit 800"), (100, 800), id="unseen above"),
+        pytest.param(version_2(900, "anon 800") | version_2(500, "anon 100", UNIT), (800, 900), id="full above"),
+        pytest.param({"memory.max": 900}, (42, 900), id="only a limit"),
+        pytest.param(version_2("max", "anon 1") | version_1(2**63, "total_rss 1"), None, id="no limit"),
+    ],
+)
+def test_the_use_is_what_the_fullest_cgroup_cannot_drop(tmp_path, monkeypatch, files, use):
+    monkeypatch.setattr(memory, "resident_bytes", lambda: 42)
+    tree = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in (tree | {"proc/self/cgroup": f"2:memory:/docker/a\n0::/{UNIT}"}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+
+    assert memory.memory_use(tmp_path) == use

@@ -18,6 +18,7 @@ class Identity:
     level: the cluster's (storage/levels.py), as Raft last knew it; 0 until this server has heard of a cluster.
     is_sealed: whether the cluster is sealed for its final backup, as Raft last knew it (actors/backups/final.py).
     is_ending: whether this server has begun a stop that may lead to a final backup.
+    cluster_name: as gossip knows it, given, stored or learned; "" for none.
     """
 
     id: str
@@ -30,6 +31,7 @@ class Identity:
     level: int = 0
     is_sealed: bool = False
     is_ending: bool = False
+    cluster_name: str = ""
 
     def adopt_cluster(self, cluster_id: str) -> bool:
         """Take a cluster's id, if this server has none yet.  Returns whether the ids agree then."""

@@ -12,6 +12,7 @@ So of two that race one reads again, and a put whose answer was lost is found by
    free mark of the cluster that it was recovered from, or of founders that never got to restore its own backup.
 5. A backup gets its number from the mark before the state is read.  So what a paused owner uploads late sorts below
    all that its successor writes.
+6. A mark with a cluster's name passes only to a cluster that has this name, or renames it.
 """
 
 from __future__ import annotations
@@ -23,9 +24,11 @@ from zlib import crc32
 
 import msgspec
 from attrs import frozen
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import replace
 
+from actors.gossip.cluster_name import covers, present, ways_out
+from actors.gossip.member import NAME_CHARS_MAX
 from storage.backup.catalog import Backup, next_number
 from transport.util.text import escaped, shortened
 
@@ -41,6 +44,7 @@ class Mark(Struct, frozen=True):
     number: the highest that was given to a backup.
     latest, latest_number: the backup that was recorded last.  They show when it has gone.
     ended: no cluster has served since the mark was released, so its final backup lacks nothing.
+    cluster_name: the owner's; absent if it has none.  A leader of 0.4.0 drops it.
     """
 
     cluster_id: str
@@ -55,6 +59,7 @@ class Mark(Struct, frozen=True):
     restoring: bool = False
     released: bool = False
     ended: bool = False
+    cluster_name: str | UnsetType = UNSET
 
     def encode(self) -> bytes:
         """A line of JSON, and a line with its CRC-32."""
@@ -69,6 +74,7 @@ class Claimant:
     retired_keys: those that its present keys have replaced.
     is_empty: it has not restored yet, and so serves nobody.
     restored: the backup that it has committed, while it is still empty for its clients; "" if it found none.
+    cluster_name: NAME, OLD:NEW or "".
     """
 
     cluster_id: str
@@ -79,6 +85,7 @@ class Claimant:
     retired_keys: tuple[str, ...] = ()
     is_empty: bool = False
     restored: str | None = None
+    cluster_name: str = ""
 
 
 class MarkRefusedError(Exception):
@@ -161,6 +168,7 @@ def claim(me: Claimant, found: Mark | None, backups: Sequence[Backup], place: st
         servers=me.servers,
         keys=me.keys,
         app=me.app,
+        cluster_name=present(me.cluster_name) or mark.cluster_name,
         renewals=mark.renewals + 1,
         restoring=awaits_restore and (mark.restoring or not is_own),
         released=False,
@@ -225,7 +233,18 @@ def _check_own(me: Claimant, found: Mark, backups: Sequence[Backup], place: str)
         )
 
 
+def _check_name(me: Claimant, found: Mark, place: str) -> None:
+    if found.cluster_name and not covers(me.cluster_name, found.cluster_name):
+        stored = escaped(found.cluster_name[:NAME_CHARS_MAX])
+        own = f"is named {present(me.cluster_name)}" if me.cluster_name else "has no name"
+        raise MarkRefusedError(
+            f"the backups at {place} are of the cluster named {stored}, and this one {own}: use another --backup-to, "
+            f"or {ways_out(stored, me.cluster_name)}"
+        )
+
+
 def _check_vacated(me: Claimant, found: Mark, place: str, *, is_stale: bool) -> None:
+    _check_name(me, found, place)
     if (found.keys or me.keys) and not {*found.keys} & {*me.keys, *me.retired_keys}:
         raise MarkRefusedError(
             f"the backups at {place} are of a cluster with {_key(found.keys)}, and this server has {_key(me.keys)}: "
@@ -245,6 +264,7 @@ def _check_vacated(me: Claimant, found: Mark, place: str, *, is_stale: bool) -> 
 
 
 def _check_inherited(me: Claimant, found: Mark, backups: Sequence[Backup], place: str, *, is_stale: bool) -> None:
+    _check_name(me, found, place)
     if found.restoring:
         may_take = not backups or backups[-1].is_of(me.cluster_id)
     else:

@@ -32,7 +32,7 @@ from actors.backups.mark import (
     released,
 )
 from actors.backups.mark_messages import Hold, News, NewsRequest, Permit, Record, Release
-from actors.gossip.messages import FoundingAnswer, MayFound
+from actors.gossip.messages import FoundingAnswer, MarkOwner, MayFound, ReadMark
 from actors.raft.core.messages import LeaderChanged, RaftStatusRequest, WhoLeads
 from actors.runtime.actor import Actor, AskError, Context, Died, Sender, handles
 from storage.backup.catalog import Backup, backups_in
@@ -76,6 +76,7 @@ class MarkActor(Actor):
         self._renew_s = self._stale_s / RENEWALS
         self._watch = Watch(self._stale_s)
         self._writing = asyncio.Lock()
+        self._reading = asyncio.Lock()
         self._wake = asyncio.Event()
         self._held: Claimant | None = None
         """As what this server has last renewed the mark; None if that has failed."""
@@ -111,6 +112,19 @@ class MarkActor(Actor):
             self._news = News()
         self._news_until = self.context.now() + self._renew_s
         return FoundingAnswer(self._news.trouble)
+
+    @handles(ReadMark)
+    async def on_read_mark(self, msg: ReadMark, sender: Sender) -> MarkOwner:
+        """Tell a founder whose the target is."""
+        if self._reading.locked():
+            return MarkOwner()  # the target hangs
+        try:
+            async with self._reading:
+                stored = await self._target.read(NAME)
+            found = decode(stored.data, str(self._target)) if stored else None
+        except (MarkRefusedError, BackupError):
+            return MarkOwner()
+        return MarkOwner([found.cluster_id, *found.servers] if found else [])
 
     @handles(Hold)
     async def on_hold(self, msg: Hold, sender: Sender) -> Permit:
@@ -264,7 +278,8 @@ class MarkActor(Actor):
     def _claimant(self, cluster_id: str, term: int, servers: tuple[str, ...], *, is_empty: bool) -> Claimant:
         ring = self._keyring.ring
         keys = tuple(key.fingerprint for key in ring.accepted) if ring else ()
-        return Claimant(cluster_id, term, servers, keys, self._identity.app, ring.retired if ring else (), is_empty)
+        retired, name = ring.retired if ring else (), self._config.cluster_name or self._identity.cluster_name
+        return Claimant(cluster_id, term, servers, keys, self._identity.app, retired, is_empty, cluster_name=name)
 
     async def _write(
         self, me: Claimant, change: Change | None = None, *, keeps_release: bool = False

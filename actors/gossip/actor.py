@@ -249,6 +249,7 @@ class GossipActor(Actor):
     # --- effects ---
 
     def _carry_out(self, effects: list[messages.Effect]) -> None:
+        self._identity.cluster_name = self._swim.cluster_name
         for effect in effects:
             self._do(effect)
 
@@ -285,6 +286,8 @@ class GossipActor(Actor):
             case messages.MayFound() if not self._asks_gate:
                 self._asks_gate = True
                 self.context.spawn(self._ask_gate(effect), name="gate")
+            case messages.ReadMark():
+                self.context.spawn(self._read_mark(effect), name="read the mark")
             case messages.FoundCluster():
                 self.context.spawn(self._found(effect), name="found")
 
@@ -347,6 +350,14 @@ class GossipActor(Actor):
             answer = messages.FoundingAnswer(f"the backup target has not answered ({error})")
         self._asks_gate = False
         self._carry_out(self._swim.gate_answered(self.context.now(), request.cluster_id, answer.why_not))
+        self._arm()
+
+    async def _read_mark(self, request: messages.ReadMark) -> None:
+        try:
+            owner = await self.context.ref("mark").ask(request, timeout_s=FOUND_TIMEOUT_S)
+        except AskError:
+            owner = messages.MarkOwner()
+        self._carry_out(self._swim.mark_read(self.context.now(), owner.ids))
         self._arm()
 
     async def _found(self, request: messages.FoundCluster) -> None:
@@ -474,10 +485,13 @@ class SerfWriter:
         await self.written(SerfWrite(cluster_id=cluster_id))
 
     def store(self, effect: messages.Store) -> None:
-        """Write the Lamport clock now, and the rest in a moment, with what else comes until then."""
+        """Write the Lamport clock and the tags now, and the rest in a moment, with what else comes until then."""
         match effect:
             case messages.StoreClock(upto):
                 self.write(SerfWrite(clock=upto))
+                return
+            case messages.StoreTags(tags):
+                self.write(SerfWrite(tags=tags))
                 return
             case messages.StoreMember(claim):
                 write = SerfWrite(upsert=[_known_member(claim)])

@@ -11,7 +11,8 @@ The rules:
    many, and the set has at least N servers.  Neither silence nor a refused connection is ever passed over: a member of
    a living cluster that is cut off or restarts looks just so.
 3. It says that it is ready once its plan has stood for `listen_s`, DNS has confirmed each name since the plan was made,
-   and no member of a cluster has called (second_cluster.py).  A server that was called joins the caller's cluster.
+   and no member of a cluster has called (second_cluster.py).  A server that was called joins the caller's cluster if
+   its own peers or its target's mark vouch for that (kinship.py).  It ignores a neighbour, and waits while in doubt.
 4. It founds when every member of the set says that it is ready for the very same set.  With a backup target it also
    needs the target's permission for this very cluster (`MayFound`), which one cluster at a time gets.
 5. What is founded follows from the set alone: the cluster's id is a digest of its members' ids, names and addresses,
@@ -20,8 +21,10 @@ The rules:
 
 Why there is one cluster.  Suppose that a cluster X exists, and a set Y is founded.  By rule 4 each member of Y was
 ready for Y, and so had no cluster.  By rule 2 every address that a member of Y knew was answered by a member of Y.  So
-no name of any member of Y gave the address of a server of X, alive or down, and by rule 3 no server of X reached any of
-them while they listened.  X may be founded at the same moment, too: a server that gives up its plan for X keeps X's
+no name of any member of Y gave the address of a server of X, alive or down, and by rule 3 no server of X whose peers
+lead to them reached any of them while they listened.
+
+X may be founded at the same moment, too: a server that gives up its plan for X keeps X's
 members in its set while they answer or are named, and one that has founded X says "ready for X" for ever, which holds Y
 back.  Replacements and crash loops change the set, and that only makes founders listen again.
 
@@ -38,9 +41,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
+from actors.gossip.cluster_name import differ, is_sound, present
 from actors.gossip.context import INFO, WARNING
+from actors.gossip.kinship import Kin, Kinship
 from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Claim, claim_error
-from actors.gossip.messages import BootstrapStatus, FoundCluster, MayFound
+from actors.gossip.messages import BootstrapStatus, FoundCluster, MayFound, ReadMark
 from storage.levels import LEVEL
 from transport.util.text import escaped, shortened
 
@@ -60,6 +65,11 @@ PLACES_MAX: Final = 4 * FOUNDERS_MAX
 _ID_BYTES = 8
 _READY_CHARS = 2 * _ID_BYTES
 _DEAD_ADDRESS = "no answer yet; it may be a member of a cluster, so founders wait until it answers or leaves the name"
+_NOT_MEANT = "has called, and is not followed: this server's peers do not lead to its cluster"
+_IN_DOUBT = (
+    "which may be a neighbour that had this address; founders wait until DNS or the backup target tells. To join it, "
+    "run `join` with its address; to stay apart, give each cluster its own --cluster-name or --backup-to"
+)
 
 
 class _Place(Struct):
@@ -73,9 +83,13 @@ class _Place(Struct):
     answered_at: float = -inf
 
 
-class _Caller(Struct, frozen=True):
-    cluster_id: str
+class _Call(Struct, frozen=True):
+    join: Join
     called_at: float
+
+    @property
+    def cluster_id(self) -> str:
+        return escaped(self.join.cluster_id[:ID_CHARS_MAX])
 
 
 class Bootstrap:
@@ -87,7 +101,7 @@ class Bootstrap:
         self._joiner = joiner
         self._calls = calls
         self._names = names
-        self._has_key = wanted.has_key
+        self._kinship = Kinship(shared, wanted, names)
         self._is_gated = wanted.is_gated
         self._expect = wanted.expect
         self._peers = [peer for peer in dict.fromkeys(wanted.peers) if peer != shared.roster.own.address]
@@ -96,8 +110,16 @@ class Bootstrap:
         self._places: dict[str, _Place] = {}
         self._heard: dict[str, BootstrapStatus] = {}
         """By id, of those that have answered at a place: an answer comes first, then their questions count as well."""
-        self._callers: dict[str, _Caller] = {}
-        """The members of living clusters that have called, by address."""
+        self._callers: dict[str, _Call] = {}
+        """The members of living clusters that have called and are followed, by address."""
+        self._calls_heard: dict[str, _Call] = {}
+        """The latest calls of the others."""
+        self._doubts: list[str] = []
+        """A line for each of those that may be meant."""
+        self._owner: list[str] | None = None
+        """The ids in the target's mark; None until that has been read."""
+        self._is_reading_mark = False
+        self._began_at = inf
         self._planned = ""
         """The cluster that its set would found; "" while the set is not complete."""
         self._planned_at = inf
@@ -111,8 +133,10 @@ class Bootstrap:
         """From then on the log says what this server waits for."""
 
     def begin(self, now: float) -> None:
+        if self._is_on and self._is_gated:
+            self._joiner.begins_at = now + self._config.listen_s
         if self._expect:
-            self._next_at = now
+            self._next_at = self._began_at = now
             self._warns_at = now + 2 * (self._config.listen_s + self._config.join_timeout_s)
 
     # --- time ---
@@ -139,6 +163,10 @@ class Bootstrap:
         self._ask(now, self._places)
         self._follow_names(now)
         self._forget_silent(now)
+        self._prefer_owner(now)
+        if self._is_gated and not self._is_reading_mark:
+            self._is_reading_mark = True
+            self._shared.out.append(ReadMark())
         if self._gate:
             self._shared.out.append(MayFound(self._ready))
         self._consider(now)
@@ -152,10 +180,21 @@ class Bootstrap:
 
     def _status(self, now: float, asked: str, *, is_answer: bool) -> BootstrapStatus:
         # Only what this server knows at first hand, or founders would remind each other of a dead address for ever.
-        known = [address for address, place in self._places.items() if place.peer or self._answers(now, place)]
+        known = [address for address, place in self._places.items() if self._knows(now, place)]
         addresses = known[:PLACES_MAX] if self._goes_by_name and self._is_on else None
-        own = self._shared.roster.own
-        return BootstrapStatus(self._expect, own, self._ready, asked, is_answer, self._config.app, addresses, LEVEL)
+        own, name = self._shared.roster.own, self._shared.cluster_name.written
+        return BootstrapStatus(
+            self._expect,
+            own,
+            self._ready,
+            asked,
+            is_answer,
+            self._config.app,
+            addresses,
+            LEVEL,
+            name,
+            tuple(self._peers),
+        )
 
     # --- addresses ---
 
@@ -171,7 +210,7 @@ class Bootstrap:
             self._name(now, address)
         for address, place in list(self._places.items()):
             place.peer = given.get(address, "")
-            is_recent = now - place.named_at < self._config.founder_silence_s or self._answers(now, place)
+            is_recent = now - place.named_at < self._config.founder_silence_s or self._knows(now, place)
             if not place.peer and not (self._goes_by_name and is_recent):
                 del self._places[address]
 
@@ -185,12 +224,22 @@ class Bootstrap:
     def _answers(self, now: float, place: _Place) -> bool:
         return now - place.answered_at < self._config.founder_silence_s
 
+    def _knows(self, now: float, place: _Place) -> bool:
+        is_kin = not self._has_other_peers(self._heard.get(place.member_id))
+        return bool(place.peer) or (is_kin and self._answers(now, place))
+
+    def _has_other_peers(self, status: BootstrapStatus | None) -> bool:
+        """Whether a founder may be a neighbour's, met at a reused address."""
+        return status is not None and bool(status.peers) and {*status.peers}.isdisjoint(self._peers)
+
     def _forget_silent(self, now: float) -> None:
         ids = {place.member_id for place in self._places.values()}
         self._heard = {member_id: status for member_id, status in self._heard.items() if member_id in ids}
+        # A member that looks for a failed one calls seldom.
+        since = now - (self._config.founder_silence_s if self._is_gated else 2 * self._config.join_retry_max_s)
+        self._calls_heard = {address: one for address, one in self._calls_heard.items() if one.called_at > since}
         if self._is_gated:
             # The caller's cluster may have ended since.  The backup target knows that.
-            since = now - self._config.founder_silence_s
             self._callers = {address: one for address, one in self._callers.items() if one.called_at > since}
 
     # --- messages ---
@@ -215,29 +264,64 @@ class Bootstrap:
             self._calls.call(now, source.address)
 
     def on_call(self, now: float, source: Source, join: Join) -> None:
-        """A server asks to meet this one. If it has a cluster, this one founds none, even if it never hears more."""
-        if not self._is_on or join.cluster_id in ("", self._ready) or not self._is_meant(source, join):
+        """A server asks to meet this one. If its cluster is meant, this one founds none, even if it hears no more."""
+        claim = join.claim
+        if not self._is_on or join.cluster_id in ("", self._ready) or claim_error(claim) or claim.id != source.id:
             return
-        is_new = source.address not in self._callers
-        if is_new and len(self._callers) >= CALLERS_MAX:
+        if join.app != self._config.app or differ(join.cluster_name, self._shared.cluster_name.written):
             return
-        cluster_id = escaped(join.cluster_id[:ID_CHARS_MAX])
-        self._callers[source.address] = _Caller(cluster_id, now)
-        if is_new:
-            self._shared.note(INFO, f"{join.claim.name} has called: joining its cluster {cluster_id}, starting none")
-            self._joiner.call_back(now, source.address, source.id)
+        self._calls_heard.pop(source.address, None)
+        self._calls_heard[source.address] = _Call(join, now)
+        if len(self._calls_heard) > CALLERS_MAX:
+            del self._calls_heard[next(iter(self._calls_heard))]
+        self._consider(now)
+
+    def on_mark(self, now: float, owner: list[str] | None) -> None:
+        """The backup target has said whose it is, or has failed."""
+        self._is_reading_mark = False
+        self._joiner.begins_at = -inf
+        if owner is not None:
+            self._owner = owner
+        if self._is_on:
+            self._prefer_owner(now)
             self._consider(now)
 
-    def _is_meant(self, source: Source, join: Join) -> bool:
-        """Whether the caller's cluster is one for this server.
+    def _prefer_owner(self, now: float) -> None:
+        """Join only the mark's cluster while DNS may be stale.  Later the peers count: a cluster may lack its mark."""
+        is_early = now - self._began_at < self._config.dns_lag_s
+        self._joiner.expects = tuple(self._owner or ()) if is_early else ()
 
-        The key says so. Without keys, the caller may just look for a member that had this port before. Then it has to
-        know another one of the founders too, unless its release cannot tell.
-        """
-        claim = join.claim
-        if claim_error(claim) or claim.id != source.id or join.app != self._config.app:
-            return False
-        return self._has_key or join.founders is None or any(peer in join.founders for peer in self._peers)
+    def _weigh_calls(self, now: float) -> None:
+        """Follow the callers that are meant.  The others are weighed again, since DNS and the mark may tell more."""
+        self._doubts = []
+        for address, call in list(self._calls_heard.items()):
+            is_meant, claim = self._is_meant(address, call.join), call.join.claim
+            if is_meant is None:
+                self._doubts.append(f"{address}: has called for cluster {call.cluster_id}, {_IN_DOUBT}")
+            elif not is_meant:
+                self._shared.note_once(INFO, f"{claim.name} at {address} {_NOT_MEANT}")
+            elif address in self._callers or len(self._callers) < CALLERS_MAX:
+                if address not in self._callers:
+                    line = f"{claim.name} has called: joining its cluster {call.cluster_id}, starting none"
+                    self._shared.note(INFO, line)
+                    self._joiner.call_back(now, address, claim.id)
+                self._callers[address] = self._calls_heard.pop(address)
+
+    def _is_meant(self, address: str, join: Join) -> bool | None:
+        """Whether the caller's cluster is the one for this server; None if the evidence does not tell."""
+        kin = self._kinship.of(join)
+        if kin is Kin.SAME_LIST or self._kinship.leads_to(address):
+            return True
+        if not self._is_gated:
+            return None if kin is Kin.UNSURE else kin >= Kin.LIKELY
+        if self._owner is None:
+            # The target is slow or down.  Nothing is founded without it, so there is no harm in waiting.
+            return (kin is Kin.SAME_NAME and self._joiner.begins_at == -inf) or None
+        if join.cluster_id in self._owner or join.claim.id in self._owner:
+            # The target alone may have been copied along with the key.
+            return kin is not Kin.NONE or not self._kinship.has_other_peers(join)
+        # The cluster may be moving to a new target.
+        return None if kin is Kin.SAME_NAME else False
 
     def _hear(self, now: float, status: BootstrapStatus) -> None:
         claim = status.claim
@@ -250,11 +334,21 @@ class Bootstrap:
             return
         if not self._is_on:
             return
+        if differ(status.cluster_name, name := self._shared.cluster_name.written):
+            self._heard.pop(claim.id, None)
+            self._shared.note_once(
+                WARNING,
+                f"{claim.name} at {claim.address} starts the cluster named {present(status.cluster_name)}, not "
+                f"{present(name)}: the two start none together; check --peer, or give all the same --cluster-name",
+            )
+            return
         if status.is_answer:
             self._answered(now, status)
         if any(place.member_id == claim.id for place in self._places.values()):
             self._heard[claim.id] = status
-        if self._goes_by_name and status.addresses is not None:
+        # Founders with other peers belong together only if each leads to the other.
+        is_kin = not self._has_other_peers(status) or (not status.is_answer and claim.id in self._heard)
+        if self._goes_by_name and status.addresses is not None and is_kin:
             for address in (claim.address, *status.addresses):
                 self._name(now, address)
         if status.expect != self._expect:
@@ -272,6 +366,7 @@ class Bootstrap:
     # --- the decision ---
 
     def _consider(self, now: float) -> None:
+        self._weigh_calls(now)
         members = self._set(now)
         planned = _cluster_id(members) if members else ""
         if planned != self._planned:
@@ -306,6 +401,8 @@ class Bootstrap:
         who = f"all {len(members)} servers are ready ({names})" if len(members) > 1 else f"{names} is ready"
         self._shared.note(INFO, f"{who}: starting cluster {self._ready}")
         self._shared.cluster_id = self._ready
+        for status in (self._heard[one.id] for one in members if one.id in self._heard):
+            self._shared.cluster_name.learn(status.cluster_name)
         # Otherwise the level would rise only once the last founder has answered the leader, after the first calls.
         level = min([LEVEL, *(self._heard[one.id].level for one in members if one.id != self._shared.roster.own_id)])
         self._shared.out.append(FoundCluster(self._ready, [(one.id, one.name, one.address) for one in members], level))
@@ -327,7 +424,8 @@ class Bootstrap:
         return sorted([self._shared.roster.own, *others], key=lambda member: member.id)
 
     def _gaps(self, now: float) -> Iterator[str]:
-        """A line for each name without an address, and each address without a founder."""
+        """A line for each caller in doubt, each name without an address, and each address without a founder."""
+        yield from self._doubts
         for peer in self._peers:
             lookup = self._names.get(peer)
             if not lookup.addresses:
@@ -403,6 +501,7 @@ def _is_sound(status: BootstrapStatus) -> bool:
         not claim_error(status.claim)
         and len(status.ready) in (0, _READY_CHARS)
         and status.level >= 1
+        and is_sound(status.cluster_name)
         and len(status.asked) <= ADDRESS_CHARS_MAX
         and len(addresses) <= PLACES_MAX
         and all(0 < len(address) <= ADDRESS_CHARS_MAX and address.isprintable() for address in addresses)

@@ -119,6 +119,11 @@ class GossipConfig:
         """After this time a founder's last answer does not count, and an address that nobody names is forgotten."""
         return 6 * self.join_timeout_s
 
+    @property
+    def dns_lag_s(self) -> float:
+        """For how long a name is assumed to give the address of a server that has gone."""
+        return 6 * self.join_retry_max_s
+
     def push_pull_s(self, n: int) -> float:
         """The push/pull interval in a cluster of n.  It grows above 32 members, to bound each member's load."""
         return self.push_pull_interval_s * (ceil(log2(n) - 5) + 1 if n > 32 else 1)

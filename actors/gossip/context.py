@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from actors.gossip.cluster_name import ClusterName
 from actors.gossip.coordinates import Coordinates
 from actors.gossip.dissemination import Broadcasts, UserBroadcasts
 from actors.gossip.members import Roster
@@ -60,6 +61,7 @@ class Wanted(Struct, frozen=True):
     """Where this server listens.  It tells which family of a name's addresses its equals have."""
     may_end: Callable[[], bool] = bool
     """Whether the cluster may be about to end for good.  A new server would then wait in it for ever."""
+    cluster_name: str = ""
 
 
 class Beginning(Struct, frozen=True):
@@ -171,6 +173,7 @@ class Shared:
     def __init__(self, own: Claim, cluster_id: str, config: GossipConfig, rng: Random) -> None:
         self.cluster_id = cluster_id
         """The cluster this server belongs to, or "". Set once: when this server is let in, or founds a cluster."""
+        self.cluster_name = ClusterName()
         self.may_end: Callable[[], bool] = bool
         """See `Wanted`."""
         self.has_met = False
@@ -192,7 +195,7 @@ class Shared:
         self._changes: list[tuple[str, str]] = []
         self._said: set[str] = set()
         # Random, so that an answer to a message of this server's previous run fits no message of this one.
-        self._sequence = rng.getrandbits(31)
+        self._first_sequence = self._sequence = rng.getrandbits(31)
 
     def time(self, now: float) -> float:
         """The core's clock, which excludes pauses of this process."""
@@ -201,6 +204,10 @@ class Shared:
     def sequence(self) -> int:
         self._sequence += 1
         return self._sequence
+
+    def has_issued(self, sequence: int) -> bool:
+        """Whether an answer with this number can be to a message of this run."""
+        return self._first_sequence < sequence <= self._sequence
 
     def send(self, address: str, message: object) -> None:
         self.out.append(Send(address, message))

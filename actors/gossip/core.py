@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Protocol
 
 from actors.gossip import messages
 from actors.gossip.bootstrap import Bootstrap
+from actors.gossip.cluster_name import ClusterName, name_in, names_of, present
 from actors.gossip.context import Shared
 from actors.gossip.coordinates import pack
 from actors.gossip.dissemination import CLAIMS_PER_PART, Gossiper, StateExchange
 from actors.gossip.events import DispatchError, UserMessages
 from actors.gossip.failure_detector import Prober, Relays
 from actors.gossip.join import Joiner, JoinHandshake
+from actors.gossip.kinship import Kinship
 from actors.gossip.leave import LeaveAnnouncement, to_force
 from actors.gossip.member import PROCESS_GONE, Claim, Intent, Status
 from actors.gossip.name_conflicts import IdConflicts, NameConflicts
@@ -25,6 +27,7 @@ from actors.gossip.peer_names import PeerNames
 from actors.gossip.report import Report
 from actors.gossip.second_cluster import FounderCalls, OtherClusters
 from actors.gossip.state import LocalMember, MemberStates
+from actors.gossip.tags import CLUSTER_TAG, tags_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -63,6 +66,7 @@ class Swim:
         self._beginning = beginning
         self._config = config
         self._shared = shared = Shared(beginning.own, beginning.cluster_id, config, rng)
+        shared.cluster_name = ClusterName(beginning.wanted.cluster_name, name_in(beginning.own.tags))
         self._roster = shared.roster
         self._id_conflicts = IdConflicts(shared)
         self._name_conflicts = NameConflicts(shared)
@@ -75,7 +79,7 @@ class Swim:
         shared.may_end = beginning.wanted.may_end
         self._joiner = Joiner(shared, self._calls)
         self._bootstrap = Bootstrap(shared, beginning.wanted, self._joiner, self._calls, self._names)
-        others = OtherClusters(shared)
+        others = OtherClusters(shared, Kinship(shared, beginning.wanted, self._names))
         self._user_messages = UserMessages(shared, beginning)
         self._exchange = StateExchange(shared, self._states)
         self._gossiper = Gossiper(shared, self._exchange, self._user_messages)
@@ -142,6 +146,9 @@ class Swim:
         self._id_conflicts.begin(now)
         self._states.remember(now, self._beginning.remembered)
         self._local.announce(now, Intent.JOIN)
+        if self.cluster_id:
+            for name in names_of(self._beginning.remembered):
+                self._shared.cluster_name.learn(present(name))
         for peer in self._beginning.wanted.peers:
             self._joiner.add_peer(now, peer)
         self._bootstrap.begin(now)
@@ -267,6 +274,12 @@ class Swim:
         self._bootstrap.on_gate(now, cluster_id, why_not)
         return self._finish(now)
 
+    def mark_read(self, now: float, owner: list[str] | None) -> list[Effect]:
+        """The outcome of a ReadMark: the ids in a MarkOwner."""
+        now = self._wake(now)
+        self._bootstrap.on_mark(now, owner)
+        return self._finish(now)
+
     def observe_lag(self, lag_s: float) -> None:
         """Record the event loop's lag.  A slow server gives others more time (Lifeguard)."""
         self._shared.awareness.hold(int(lag_s / self._config.stall_s))
@@ -276,6 +289,10 @@ class Swim:
     @property
     def cluster_id(self) -> str:
         return self._shared.cluster_id
+
+    @property
+    def cluster_name(self) -> str:
+        return present(self._shared.cluster_name.written)
 
     @property
     def tags(self) -> dict[str, str]:
@@ -368,15 +385,27 @@ class Swim:
             if claim is not None:
                 self._follow_up(now, claim, old_status)
         if self.cluster_id and self._local.claim.intent is not Intent.LEFT:
+            self._show_cluster_name(now)
             self._prober.start(now)
             self._gossiper.start(now)
         # A deadline that has passed already is due now, not late.
         self._due = max(now, min([part.next_deadline() for part in self._timed]))
         return self._shared.take()
 
+    def _show_cluster_name(self, now: float) -> None:
+        name = self._shared.cluster_name.written
+        if name and self.tags.get(CLUSTER_TAG) != name:
+            tags = {**self.tags, CLUSTER_TAG: name}
+            # A server whose tags leave no room finds the name in those of the others at its next start.
+            if not tags_error(tags):
+                self._shared.out.append(messages.StoreTags(tags))
+                self._local.retag(now, tags)
+
     def _follow_up(self, now: float, claim: Claim, old_status: str) -> None:
         """React to a change of another member: check for a name conflict, and probe it or look for it."""
         self._name_conflicts.on_change(now, claim)
+        if claim.status is Status.ALIVE and self.cluster_id:
+            self._shared.cluster_name.learn(name_in(claim.tags))
         if claim.is_live and old_status in ("", Status.FAILED, Status.LEFT):
             self._prober.admit(claim.id)
         if claim.status is Status.FAILED:

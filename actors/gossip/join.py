@@ -12,15 +12,18 @@ from typing import TYPE_CHECKING
 from attrs import frozen
 from msgspec import Struct
 
+from actors.gossip.cluster_name import differ, is_sound, names_of, present, ways_out
 from actors.gossip.context import INFO, WARNING, Deadlines
 from actors.gossip.member import Intent, Status, claim_error
 from actors.gossip.messages import (
     ID_TAKEN,
     MYSELF,
     NAME_TAKEN,
+    NEIGHBOUR,
     NOT_READY,
     OTHER_APP,
     OTHER_CLUSTER,
+    OTHER_NAME,
     UNSOUND,
     Adopt,
     End,
@@ -93,6 +96,10 @@ class Joiner:
         """When the members that failed last did so, by address."""
         self._next_shared_at = -inf
         self.is_stopped = False
+        self.begins_at = -inf
+        """No attempt begins earlier: a founder reads its target's mark first."""
+        self.expects: tuple[str, ...] = ()
+        """The ids in that mark.  Stale DNS may lead to a neighbour, which knows none of them and refuses."""
 
     # --- addresses ---
 
@@ -155,10 +162,10 @@ class Joiner:
             return inf
         if self._must_wait():
             return min(self._deadlines.times[target.address] for target in self._targets.values() if target.nonce)
-        return self._deadlines.earliest()
+        return max(self.begins_at, self._deadlines.earliest())
 
     def tick(self, now: float) -> None:
-        if self.is_stopped:
+        if self.is_stopped or now < self.begins_at:
             return
         due = [self._targets[address] for address in self._deadlines.due(now)]
         idle = [target for target in due if not target.nonce]
@@ -321,7 +328,17 @@ class Joiner:
         cluster_id = self._shared.cluster_id
         if target.attempts == 1:
             self._shared.note(INFO, f"asking {target.address} to {'meet again' if cluster_id else 'join'}")
-        self._shared.send(target.address, self._calls.join(now, target.nonce))
+        join = self._calls.join(now, target.nonce, self._expected_at(target), is_asked=target.asked)
+        self._shared.send(target.address, join)
+
+    def _expected_at(self, target: JoinTarget) -> tuple[str, ...]:
+        if self._shared.cluster_id:
+            holder = self._roster.holder_of_address(target.address)
+            return (holder.id,) if holder else ()
+        if target.asked:
+            return ()
+        # A caller's address may have passed to a neighbour since.
+        return self.expects or ((target.member_id,) if target.member_id and not target.is_peer else ())
 
     def _fail(self, now: float, target: JoinTarget, error: str) -> None:
         target.nonce = 0
@@ -378,6 +395,7 @@ class JoinHandshake:
                 self._other_clusters.met(now, join.cluster_id, source)
             return
         self._shared.has_met = True
+        self._shared.cluster_name.learn(join.cluster_name)
         self._shared.turned_away.remove(source.address)
         self._states.learn(now, join.claim, join.claim.id)
         self._calls.learn(now, join.founders or {})
@@ -395,6 +413,9 @@ class JoinHandshake:
             self._decline(now, source, joined)
             return
         if not self._shared.cluster_id:
+            # A welcome may be for the server that had this address before.
+            if not self._shared.has_issued(joined.nonce) or self._declines_name(now, source, joined):
+                return
             self._shared.cluster_id = joined.cluster_id
             self._shared.out.append(Adopt(joined.cluster_id))
             self._user_messages.begin(joined)
@@ -416,26 +437,27 @@ class JoinHandshake:
         """A server turns this one away, or has found out that it belongs elsewhere after it was let in."""
         reason = escaped(refusal.reason[:REASON_CHARS_MAX])
         if refusal.code == OTHER_CLUSTER:
-            self._other_clusters.met(now, refusal.cluster_id, source)
+            self._other_clusters.refused_by(now, source, refusal)
         if self._joiner.refused(now, refusal.nonce, refusal.code, f"refused: {reason}"):
-            if refusal.code != NOT_READY:
+            if refusal.code not in (NOT_READY, NEIGHBOUR):
                 self._shared.note_once(WARNING, f"{source.address} refused this server: {reason}")
             # Once it was let in, a refusal is not the end of it: others may have seen more.
             if refusal.code == NAME_TAKEN and not self._shared.has_met:
                 self._shared.out.append(End(reason))
             return
-        elsewhere = refusal.code == OTHER_CLUSTER and refusal.cluster_id != self._shared.cluster_id
+        elsewhere = refusal.code in (OTHER_CLUSTER, NEIGHBOUR) and refusal.cluster_id != self._shared.cluster_id
         member = self._roster.get(source.id)
         if elsewhere and member is not None and member.is_live:
-            self._shared.note(WARNING, f"{member.name} at {source.address} belongs to cluster {refusal.cluster_id}")
+            theirs = f"cluster {refusal.cluster_id}" if refusal.cluster_id else "a cluster of another name"
+            self._shared.note(WARNING, f"{member.name} at {source.address} belongs to {theirs}")
             self._states.announce_for(now, source.id, Intent.LEFT)
 
     def _refusal(self, now: float, source: Source, join: Join) -> tuple[str, str]:
         """The code and the line of a refusal, or two empty strings."""
         claim, own, cluster_id = join.claim, self._roster.own, self._shared.cluster_id
         error = claim_error(claim) or ("" if claim.id == source.id else "the claim is about another server")
-        if error:
-            return UNSOUND, error
+        if error or not is_sound(join.cluster_name):
+            return UNSOUND, error or "the cluster's name is not a name"
         if claim.id == own.id and claim.address == own.address:
             return MYSELF, "that is this server itself"
         if claim.id == own.id:
@@ -443,12 +465,8 @@ class JoinHandshake:
                 f"{own.name} at {own.address} has the same id {own.id}: one data directory is a copy of the other. "
                 "Start the copy with an empty --data-dir"
             )
-        if join.cluster_id and cluster_id and join.cluster_id != cluster_id:
-            return OTHER_CLUSTER, (
-                f"{claim.name} at {claim.address} belongs to cluster {join.cluster_id} and {own.name} at {own.address} "
-                f"to cluster {cluster_id}: two clusters never merge. To move a server, start it with an empty "
-                "--data-dir"
-            )
+        if cluster_id and (elsewhere := self._belongs_elsewhere(source, join)):
+            return elsewhere
         if join.app != self._shared.config.app:
             return OTHER_APP, (
                 f"{claim.name} at {claim.address} runs the app {shortened(join.app)} and {own.name} at {own.address} "
@@ -462,6 +480,23 @@ class JoinHandshake:
             return NOT_READY, f"{own.name} at {own.address} is stopping, or its cluster is sealed for a final backup"
         # Two sides of a split on which everybody has a namesake on the other would never meet again else.
         return ("", "") if join.has_met else self._name_taken(now, claim)
+
+    def _belongs_elsewhere(self, source: Source, join: Join) -> tuple[str, str] | None:
+        """The refusal of a server that has another cluster, or seeks one."""
+        cluster_id, name = self._shared.cluster_id, self._shared.cluster_name.written
+        if join.cluster_id == cluster_id:
+            return None
+        theirs, ours = (f"{claim.name} at {claim.address}" for claim in (join.claim, self._roster.own))
+        if join.cluster_id:
+            return NEIGHBOUR if self._other_clusters.kinship.is_stranger(source, join) else OTHER_CLUSTER, (
+                f"{theirs} belongs to cluster {join.cluster_id} and {ours} to cluster {cluster_id}: two clusters never "
+                "merge. To move a server, start it with an empty --data-dir"
+            )
+        if differ(join.cluster_name, name):
+            return OTHER_NAME, _other_name(ours, name, join.cluster_name)
+        if join.expects and cluster_id not in join.expects and not any(map(self._roster.get, join.expects)):
+            return NEIGHBOUR, f"{ours} is not of the cluster that has called {theirs}, or that holds its --backup-to"
+        return None
 
     def _name_taken(self, now: float, claim: Claim) -> tuple[str, str]:
         namesake = self._roster.namesake(claim)
@@ -481,11 +516,27 @@ class JoinHandshake:
 
     def _refuse(self, now: float, source: Source, join: Join, code: str, reason: str) -> None:
         self._shared.counts["refused joins"] += 1
-        if code != NOT_READY:
+        if code == NEIGHBOUR:
+            self._shared.note_once(INFO, f"{source.address} looks here for a server of another cluster, and is ignored")
+        elif code != NOT_READY:
             self._shared.note_once(WARNING, f"refused to let {source.address} in: {reason}")
             # A claim that is not sound may hold anything.
             self._shared.turned_away.add(now, source.address, "" if code == UNSOUND else join.claim.name, reason)
-        self._shared.send(source.address, JoinRefused(join.nonce, self._shared.cluster_id, code, reason))
+        self._shared.send(
+            source.address, JoinRefused(join.nonce, self._shared.cluster_id, code, reason, knows_neighbours=True)
+        )
+
+    def _declines_name(self, now: float, source: Source, joined: Joined) -> bool:
+        """Reject a welcome into a cluster of another name: a member of 0.4.0 lets everybody in."""
+        own, names = self._shared.cluster_name.written, names_of(joined.claims)
+        if not names or not all(differ(own, name) for name in names):
+            return False
+        reason = _other_name(source.address, names[0], own)
+        self._joiner.refused(now, joined.nonce, OTHER_NAME, reason)
+        self._shared.note_once(WARNING, reason)
+        # With this code and no cluster, every release lets this server leave and reports no second cluster.
+        self._shared.send(source.address, JoinRefused(joined.nonce, "", OTHER_CLUSTER, reason))
+        return True
 
     def _decline(self, now: float, source: Source, joined: Joined) -> None:
         """Reject a welcome from a second cluster, which counts this server as a member until it is told."""
@@ -497,3 +548,10 @@ class JoinHandshake:
         self._joiner.refused(now, joined.nonce, OTHER_CLUSTER, reason)
         self._shared.note_once(WARNING, reason)
         self._shared.send(source.address, JoinRefused(joined.nonce, cluster_id, OTHER_CLUSTER, reason))
+
+
+def _other_name(member: str, stored: str, given: str) -> str:
+    return (
+        f"{member} belongs to the cluster named {present(stored)}, not {present(given)}: check --peer, or "
+        f"{ways_out(stored, given)}"
+    )

@@ -157,6 +157,9 @@ def _pattern_error(query: Query) -> str:
 
 # Why a join was refused; words on the wire.
 OTHER_CLUSTER = "other_cluster"
+NEIGHBOUR = "neighbour"
+"""Another cluster that is meant to exist, and that nobody has to report."""
+OTHER_NAME = "other_name"
 OTHER_APP = "other_app"
 NAME_TAKEN = "name_taken"
 NOT_READY = "not_ready"
@@ -289,6 +292,17 @@ class NoticeAck(Struct, frozen=True):
 # --- between servers: joining ---
 
 
+class Leads(Struct, frozen=True):
+    """Where a member would look for servers of its cluster (kinship.py).
+
+    peers: its own and those of the founders, each with the addresses that it gives there.
+    used: addresses that members have or may have had, each with the seconds since; 0 while the member lives.
+    """
+
+    peers: dict[str, tuple[str, ...]]
+    used: dict[str, int]
+
+
 @message("gossip.join", urgent=True)
 class Join(Struct, frozen=True):
     """A request to join a cluster, or to rejoin it.
@@ -296,6 +310,8 @@ class Join(Struct, frozen=True):
     cluster_id: "" for a server that has none yet. nonce: names the attempt. app: what the state machine is called.
     has_met: whether it has been among others of its cluster since it was started; then a split has parted us.
     founders: the addresses at which founders would wait (`FounderCalls.known`); None from releases before 0.4.0.
+    leads: None from a server without a cluster, and from releases before 0.5.0, which ignore the following too.
+    expects: ids of the cluster or the servers that are sought; empty for any. is_asked: a person has asked for it.
     """
 
     nonce: int
@@ -304,6 +320,10 @@ class Join(Struct, frozen=True):
     app: str = ""
     has_met: bool = False
     founders: dict[str, int] | None = None
+    leads: Leads | None = None
+    cluster_name: str = ""
+    expects: tuple[str, ...] = ()
+    is_asked: bool = False
 
 
 @message("gossip.joined", urgent=True)
@@ -329,6 +349,8 @@ class JoinRefused(Struct, frozen=True):
     cluster_id: str
     code: str
     reason: str
+    knows_neighbours: bool = False
+    """False from releases before 0.5.0, which say OTHER_CLUSTER to a neighbour too."""
 
 
 @message("gossip.muster", urgent=True)
@@ -339,6 +361,7 @@ class BootstrapStatus(Struct, frozen=True):
     "". asked: the address that the question was sent to, in its answer too. app: what the state machine is called.
     addresses: the other founders' that the sender knows, if it goes by a name for several servers; otherwise None, as
     from releases before 0.4.0. level: the highest that the sender knows; those releases do not say.
+    peers: its own, as they were written; empty from releases before 0.5.0.
     """
 
     expect: int
@@ -349,6 +372,8 @@ class BootstrapStatus(Struct, frozen=True):
     app: str = ""
     addresses: list[str] | None = None
     level: int = 1
+    cluster_name: str = ""
+    peers: tuple[str, ...] = ()
 
 
 # --- between servers: names ---
@@ -635,6 +660,18 @@ class FoundingAnswer(Struct, frozen=True):
     why_not: str = ""
 
 
+@message("backups.read_mark")
+class ReadMark(Effect, frozen=True):
+    """To the mark actor: whose is the target (an ask, answered by MarkOwner)?  Then call `Swim.mark_read`."""
+
+
+@message("gossip.mark_owner")
+class MarkOwner(Struct, frozen=True):
+    """ids: of the cluster in the mark and of its servers; empty without a mark, None if it cannot be read."""
+
+    ids: list[str] | None = None
+
+
 class Send(Effect, frozen=True):
     """Tell the gossip actor of the server at `address`. It may get lost."""
 
@@ -656,6 +693,12 @@ class DropMember(Store, frozen=True):
     """Delete this member from serf.db."""
 
     member_id: str
+
+
+class StoreTags(Store, frozen=True):
+    """Write down this server's tags soon: the cluster's name among them has changed."""
+
+    tags: dict[str, str]
 
 
 class StoreClock(Store, frozen=True):

@@ -31,6 +31,9 @@ class Lookup(Struct):
     """Why the last lookup has failed."""
     asked_at: float = -inf
     is_under_way: bool = False
+    first: tuple[str, ...] = ()
+    first_as_of: float = -inf
+    """The first answer of this run.  It may give members that had gone before this server could know them."""
 
 
 class PeerNames:
@@ -61,6 +64,8 @@ class PeerNames:
         lookup.error = "" if addresses else error or "no address"
         if addresses:
             lookup.addresses, lookup.as_of = tuple(sorted(addresses)), lookup.asked_at
+            if not lookup.first:
+                lookup.first, lookup.first_as_of = lookup.addresses, lookup.as_of
 
 
 def _is_name(peer: str) -> bool:

@@ -12,15 +12,18 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 
+from actors.gossip.cluster_name import dispute
 from actors.gossip.context import ERROR
 from actors.gossip.member import ADDRESS_CHARS_MAX, ID_CHARS_MAX, Intent, Status
-from actors.gossip.messages import Join, LookElsewhere
+from actors.gossip.messages import Join, Leads, LookElsewhere
 from transport.util.text import escaped
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from actors.gossip.context import Shared, Source, Wanted
+    from actors.gossip.kinship import Kinship
+    from actors.gossip.messages import JoinRefused
     from actors.gossip.peer_names import PeerNames
 
 ADDRESSES_MAX: Final = 128
@@ -57,6 +60,7 @@ class FounderCalls:
         peers = [peer for peer in wanted.peers if peer != own] if wanted.expect else []
         # Fewer peers are names for several servers, whose own addresses come and go.
         self._configured = [*peers, own] if len(peers) == wanted.expect - 1 else peers
+        self._peers = wanted.peers
         self._addresses: dict[str, _Address] = {}
         self._given: dict[str, _Address] = {}
         """What the names among them give here and now.  These are not passed on."""
@@ -145,19 +149,58 @@ class FounderCalls:
         member = self._roster.get(member_id)
         return member is not None and member.status is Status.ALIVE
 
-    def join(self, now: float, nonce: int) -> Join:
+    def join(self, now: float, nonce: int, expects: tuple[str, ...] = (), *, is_asked: bool = False) -> Join:
         """What this server says to one that it wants to meet."""
         shared = self._shared
-        return Join(nonce, shared.cluster_id, self._roster.own, self._config.app, shared.has_met, self.known(now))
+        return Join(
+            nonce,
+            shared.cluster_id,
+            self._roster.own,
+            self._config.app,
+            shared.has_met,
+            self.known(now),
+            self._leads(now) if shared.cluster_id else None,
+            shared.cluster_name.written,
+            expects,
+            is_asked,
+        )
+
+    def _leads(self, now: float) -> Leads:
+        roster, peers, used = self._roster, {}, {}
+        for peer in islice(dict.fromkeys((*self._peers, *self._addresses)), ADDRESSES_MAX):
+            lookup = self._names.refresh(now, peer)
+            # An answer that has outlasted a failure of DNS may be of any age.
+            peers[peer] = () if lookup.error else lookup.addresses[:ADDRESSES_MAX]
+            for address in (peer, *peers[peer]):
+                if holder := roster.holder_of_address(address) or roster.holder_of_address(peer):
+                    used[address] = 0 if holder.is_live else int(roster.age_s(holder.id, now))
+                elif address in lookup.first and now - lookup.first_as_of < self._config.dns_lag_s:
+                    used[address] = int(now - lookup.first_as_of)
+        if not self._addresses:
+            # This server knows of no founders, so any failed member may have been one.
+            failed = (claim for claim in islice(roster, ADDRESSES_MAX) if claim.status is Status.FAILED)
+            used = {one.address: int(roster.age_s(one.id, now)) for one in islice(failed, SERVERS_MAX)} | used
+        return Leads(peers, used)
 
 
 class OtherClusters:
-    """The other clusters that this server has met lately. Their servers have its key, or no link would come up."""
+    """The other clusters that this server has met lately. Their servers have its key, or no link would come up.
 
-    def __init__(self, shared: Shared) -> None:
+    A neighbour, which only has an address that a member had before, is not among them.
+    """
+
+    def __init__(self, shared: Shared, kinship: Kinship) -> None:
+        self.kinship = kinship
         self._shared = shared
         self._met: dict[str, dict[str, tuple[float, str]]] = {}
         """By cluster id and server id: until when it is reported, and the line for people.  The latest are last."""
+
+    def refused_by(self, now: float, source: Source, refusal: JoinRefused) -> None:
+        """Record a server that has answered OTHER_CLUSTER.  If its release knows no neighbours, this one judges."""
+        holder = self._shared.roster.holder_of_address(source.address)
+        is_reused = holder is not None and holder.id != source.id and not self.kinship.leads_to(source.address)
+        if refusal.knows_neighbours or not is_reused:
+            self.met(now, refusal.cluster_id, source)
 
     def met(self, now: float, cluster_id: str, source: Source) -> None:
         """Record that a server belongs to another cluster."""
@@ -180,7 +223,7 @@ class OtherClusters:
 
     def report(self, now: float) -> list[str]:
         """A line for each, unless the servers that were met have joined since, as empty ones do after a recovery."""
-        lines = []
+        lines = [*filter(None, [dispute(self._shared.roster)])] if self._shared.cluster_name.written else []
         for _, servers in sorted(self._met.items()):
             lines += [line for id_, (until, line) in servers.items() if now < until and not self._is_member(id_)][-1:]
         return lines

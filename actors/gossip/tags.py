@@ -11,6 +11,9 @@ from transport.util.text import shortened
 
 Tags = dict[str, str]
 
+CLUSTER_TAG = "quorate-cluster"
+"""The tag with the cluster's name (cluster_name.py)."""
+
 
 class TagsError(QuorateError):
     """Invalid tags, or an invalid change of them.  The message says why in one line."""
@@ -40,6 +43,8 @@ def changed(tags: Mapping[str, str], put: Mapping[str, str], remove: Iterable[st
             known = f"it has {', '.join(sorted(tags))}" if tags else "it has none"
             raise TagsError(f"there is no tag {shortened(key)} ({known}); nothing was changed")
         del after[key]
+    if after.get(CLUSTER_TAG) != tags.get(CLUSTER_TAG):
+        raise TagsError(f"the tag {CLUSTER_TAG} follows --cluster-name; nothing was changed")
     error = tags_error(after)
     if error:
         raise TagsError(f"{error}; nothing was changed")

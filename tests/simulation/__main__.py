@@ -16,6 +16,7 @@ With `--scenario deposing`, leaders are replaced without their knowledge while c
 `--scenario platform`, servers are replaced, added and taken away by probe and signal alone, and writes must go on.
 With `--scenario stalling`, nothing commits for longer than a lease lasts, and its holder must keep it.
 With `--scenario replicas`, identical replicas found one cluster by a DNS name that lags, fails and differs.
+With `--scenario neighbours`, production and staging have one key and reuse each other's addresses.
 
 A judge looks after every step:
 

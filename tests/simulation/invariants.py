@@ -65,6 +65,8 @@ class Invariant(StrEnum):
     """In a cluster at rest, running servers vote up to --max-voters, and dead ones only up to --min-voters."""
     ONE_CLUSTER = "one cluster for one set of peers"
     """Founders that a living cluster can reach join it. Those that were cut off and have founded are reported."""
+    OWN_CLUSTER = "neighbours stay apart"
+    """A replica is only ever in its own service's cluster, and does not report the cluster of another service."""
     GOOD_COPY = "no good copy is overwritten"
     """A damaged store and its descendants never put a sound one into quarantine, or replace it."""
     CONVERGENCE = "convergence"

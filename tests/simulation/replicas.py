@@ -132,6 +132,10 @@ class Replicas(Net):
         self._mark = cluster_id, self.now
         return delay_s, ""
 
+    def read_mark(self, host: Host) -> tuple[float, list[str] | None]:
+        owner = [self._mark[0]] if self._mark[0] else []
+        return self.rng.uniform(0.01, 2.0), None if self.rng.random() < self.failing_share else owner
+
     def judge_founding(self, host: Host, found: FoundCluster) -> None:
         if self.cluster_id not in ("", found.cluster_id):
             violated(Invariant.ONE_CLUSTER, f"{host.name} founds {found.cluster_id}, beside {self.cluster_id}")

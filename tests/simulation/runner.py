@@ -17,6 +17,7 @@ from functools import partial
 from attrs import field, frozen
 
 from tests.simulation.deposing import DeposingRun
+from tests.simulation.neighbours import NeighboursRun
 from tests.simulation.refounding import RefoundingRun
 from tests.simulation.replicas import ReplicasRun
 from tests.simulation.simulation import Simulation
@@ -25,12 +26,13 @@ from tests.simulation.trace import SILENT, Trace
 
 SEEDS_PER_TASK = 4
 STORM = "storm"
-SCENARIOS: dict[str, type[Simulation | ReplicasRun]] = {
+SCENARIOS: dict[str, type[Simulation | ReplicasRun | NeighboursRun]] = {
     STORM: Simulation,
     "deposing": DeposingRun,
     "stalling": StallingRun,
     "platform": RefoundingRun,
     "replicas": ReplicasRun,
+    "neighbours": NeighboursRun,
 }
 
 

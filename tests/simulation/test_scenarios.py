@@ -38,3 +38,11 @@ def test_identical_replicas_found_one_cluster(seed: int) -> None:
     outcome = run_seed(seed, scenario="replicas")
 
     assert outcome.held, f"{outcome.invariant}: {outcome.message}; {outcome.replay}"
+
+
+@pytest.mark.parametrize("seed", [0, 2, 3, 6])
+def test_staging_and_production_stay_apart_at_each_others_addresses(seed: int) -> None:
+    """They have one key.  Their peers, their targets or their names tell them apart, and both stay healthy."""
+    outcome = run_seed(seed, scenario="neighbours")
+
+    assert outcome.held, f"{outcome.invariant}: {outcome.message}; {outcome.replay}"

@@ -28,11 +28,13 @@ from actors.gossip.messages import (
     MayFound,
     MemberChanged,
     Note,
+    ReadMark,
     ReserveIncarnations,
     Send,
     StoreClock,
     StoreEventClocks,
     StoreMember,
+    StoreTags,
 )
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from transport.frozen_texts import CONNECTION_REFUSED
@@ -68,6 +70,7 @@ class Host:
         self.peers = tuple(peers)
         self.expect = expect
         self.app = ""
+        self.cluster_name = ""
         self.tags: dict[str, str] = {}
         self.disk = Disk()
         self.disk.cluster_id = cluster_id
@@ -124,6 +127,7 @@ class Host:
                 answers=lambda name: name in self.answers,
                 has_key=self.net.has_key,
                 is_gated=self.net.is_gated,
+                cluster_name=self.cluster_name,
             ),
         )
         config = evolve(self.net.config, app=self.app)
@@ -228,6 +232,11 @@ class Host:
 
     def _ask(self, effect: Effect) -> None:
         match effect:
+            case StoreTags(tags):
+                self.tags = tags
+            case ReadMark():
+                delay_s, owner = self.net.read_mark(self)
+                self.net.at(self.net.now + delay_s, self._answered, self._run, self.core.mark_read, owner)
             case LookUp(name):
                 delay_s, addresses = self.net.look_up(self, name)
                 self.net.at(self.net.now + delay_s, self._answered, self._run, self.core.resolved, name, addresses)
@@ -396,6 +405,10 @@ class Net:
     def ask_gate(self, host: Host, cluster_id: str) -> tuple[float, str]:
         """How long the backup target takes, and why a cluster may not be founded."""
         return 0.0, ""
+
+    def read_mark(self, host: Host) -> tuple[float, list[str] | None]:
+        """How long the backup target takes, and the ids in its mark; None for a failure."""
+        return 0.0, []
 
     def moved(self) -> None:
         """A server listens somewhere else."""

@@ -1,0 +1,114 @@
+"""The cluster's name (``--cluster-name``): which names agree, and how members without one learn it.
+
+A member has the name as a tag.  So serf.db stores it, and members of 0.4.0 pass it on without knowing it.  A server
+gets the tag only once it has a cluster: one that is turned away leaves no name behind.
+
+A name is written NAME, or OLD:NEW while a cluster is renamed.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Final
+
+from actors.gossip.member import NAME_CHARS_MAX
+from actors.gossip.tags import CLUSTER_TAG, tags_error
+from transport.util.text import shortened
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+    from actors.gossip.member import Claim
+
+_ONE: Final = rf"[\w./-]{{1,{NAME_CHARS_MAX}}}"
+_WRITTEN: Final = re.compile(rf"({_ONE}:)?{_ONE}")
+
+
+def is_sound(written: str) -> bool:
+    """Whether this is NAME, OLD:NEW or empty."""
+    return not written or _WRITTEN.fullmatch(written) is not None
+
+
+def setting_error(written: str, tags: Mapping[str, str]) -> str:
+    """Why a server with these tags cannot have this --cluster-name, or ""."""
+    if not is_sound(written):
+        return (
+            f"--cluster-name {shortened(written)} is no name: use up to {NAME_CHARS_MAX} letters, digits and . _ - /, "
+            "or OLD:NEW to rename a cluster"
+        )
+    if CLUSTER_TAG in tags:
+        return f"--tag {CLUSTER_TAG} is set by the server: give --cluster-name instead"
+    error = written and tags_error({**tags, CLUSTER_TAG: written})
+    return error and f"--cluster-name adds the tag {CLUSTER_TAG}, and then {error}"
+
+
+def present(written: str) -> str:
+    """The name that holds from now on."""
+    return written.rpartition(":")[2]
+
+
+def covers(written: str, other: str) -> bool:
+    """Whether a name is the other one, or renames it."""
+    return present(other) in written.split(":")
+
+
+def differ(one: str, other: str) -> bool:
+    """Whether two servers must stay apart.  One without a name differs from none."""
+    return bool(one and other) and not (covers(one, other) or covers(other, one))
+
+
+def name_in(tags: Mapping[str, str]) -> str:
+    """The name among a member's tags, or ""."""
+    written = tags.get(CLUSTER_TAG, "")
+    return written if is_sound(written) else ""
+
+
+def names_of(claims: Iterable[Claim]) -> list[str]:
+    """The names that the live members have, or else those of the members that have gone."""
+    named = [claim for claim in claims if name_in(claim.tags)]
+    return sorted({name_in(claim.tags) for claim in [one for one in named if one.is_live] or named})
+
+
+def ways_out(stored: str, given: str) -> str:
+    """The end of a refusal: how to adopt the stored name, and how to change it."""
+    old, new = present(stored), present(given) or "NEW"
+    return f"give --cluster-name {old} to adopt that name, or --cluster-name {old}:{new} to change it"
+
+
+def why_not_start(given: str, own: Mapping[str, str], members: Iterable[Mapping[str, str]]) -> str:
+    """Why a member with these stored tags cannot start under this name, or "".
+
+    Under 0.4.0 it has stored no name of its own, but the tags of the others.
+    """
+    stored = [name_in(own)] if name_in(own) else sorted(filter(None, map(name_in, members)))
+    if not (given and stored) or any(covers(given, name) for name in stored):
+        return ""
+    return (
+        f"belongs to the cluster named {present(stored[0])}, not {present(given)}: use another --data-dir, or "
+        f"{ways_out(stored[0], given)}"
+    )
+
+
+def dispute(claims: Iterable[Claim]) -> str:
+    """A line if live members have different names and none renames one to the other, or "".
+
+    They were named while they could not hear of each other.  They share their data, so none is shut out.
+    """
+    holders = {name_in(claim.tags): claim.name for claim in claims if claim.is_live and name_in(claim.tags)}
+    if not holders or any(all(covers(name, other) for other in holders) for name in holders):
+        return ""
+    named = ", ".join(f"{holder} calls it {present(name)}" for name, holder in sorted(holders.items()))
+    return f"this cluster has several names ({named}): restart the wrong servers with --cluster-name WRONG:RIGHT"
+
+
+class ClusterName:
+    """The name that one server goes by: the one that it was given, or else the one that it has learned."""
+
+    def __init__(self, given: str = "", stored: str = "") -> None:
+        self._is_given = bool(given)
+        self.written = given or present(stored)
+
+    def learn(self, written: str) -> None:
+        """Take in the name of a member.  A rename is followed and not passed on, so two opposite ones come to rest."""
+        if written and not self._is_given and (not self.written or covers(written, self.written)):
+            self.written = present(written)

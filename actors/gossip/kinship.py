@@ -1,0 +1,114 @@
+"""Whether a member of a cluster that calls this server is of the same deployment, as far as their peers tell.
+
+A key proves trust, not identity.  A call proves nothing either: members look for a dead one at its address for days,
+and a platform gives that address to anybody.  Nor does the text of a DNS name, which namespaces share.  So a caller
+says which addresses its peers give (`Leads`), and this server compares them with those that its own peers give.
+
+Founders go by the outcome, together with their target's mark (bootstrap.py).  Members go by it to tell a second
+cluster, which needs a person, from a neighbour (second_cluster.py).
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import TYPE_CHECKING
+
+from actors.gossip.cluster_name import differ
+
+if TYPE_CHECKING:
+    from actors.gossip.context import Shared, Source, Wanted
+    from actors.gossip.messages import Join, Leads
+    from actors.gossip.peer_names import PeerNames
+
+
+class Kin(IntEnum):
+    """What the peers of two servers have in common, the weakest evidence first."""
+
+    NONE = 0
+    UNSURE = 1
+    """Nothing that stale DNS or another namespace would not explain."""
+    LIKELY = 2
+    """The caller knows addresses on this server's list of peers, or its release does not tell."""
+    SAME_NAME = 3
+    """One name gives both an address that no member of the caller's has had lately."""
+    SAME_LIST = 4
+    """The caller's peers include this server's whole list."""
+
+
+class Kinship:
+    """One server's comparisons."""
+
+    def __init__(self, shared: Shared, wanted: Wanted, names: PeerNames) -> None:
+        self._shared = shared
+        self._names = names
+        self._has_key = wanted.has_key
+        self._address = shared.roster.own.address
+        self._peers = [peer for peer in dict.fromkeys(wanted.peers) if peer != self._address]
+        self._is_list = len(self._peers) >= max(1, wanted.expect - 1)
+
+    def leads_to(self, address: str) -> bool:
+        """Whether this server's own peers give this address."""
+        return any(address in self._given(peer) for peer in self._peers)
+
+    def has_other_peers(self, join: Join) -> bool:
+        """Whether both have peers, and not one in common."""
+        theirs = join.leads.peers if join.leads else join.founders
+        return bool(self._peers and theirs and not any(peer in theirs for peer in self._peers))
+
+    def of(self, join: Join) -> Kin:
+        if join.leads is not None:
+            return max(self._by_list(join.leads), self._by_name(join.leads))
+        # Release 0.4.0 says only the texts of its peers, and earlier ones nothing.
+        if join.founders is None:
+            return Kin.LIKELY
+        if not any(peer in join.founders for peer in self._peers):
+            return Kin.NONE
+        return Kin.LIKELY if self._is_list else Kin.UNSURE
+
+    def is_stranger(self, source: Source, join: Join) -> bool:
+        """Whether a member of another cluster has reached this one only because an address was reused."""
+        roster, leads = self._shared.roster, join.leads
+        if differ(join.cluster_name, self._shared.cluster_name.written):
+            return True
+        if roster.get(source.id) is not None or roster.own_id in join.expects:
+            return False  # a recovery has parted the two
+        if leads is None:
+            can_tell = bool(join.founders and self._peers)
+            return can_tell and self.of(join) < Kin.LIKELY and not self.leads_to(source.address)
+        is_named = any(peer == self._address or given == (self._address,) for peer, given in leads.peers.items())
+        # A first server that has lost its disk has no peers, and founds anew at the address that the others name.
+        is_meant = join.is_asked or (is_named and (self._address not in leads.used or not self._peers))
+        kin = self.of(join)
+        return not (is_meant or kin is Kin.SAME_LIST or (kin is Kin.SAME_NAME and self._resolves_alike(leads)))
+
+    def _resolves_alike(self, leads: Leads) -> bool:
+        """Whether a name gives both mostly the same addresses.  Neighbours that swap addresses share a few."""
+        answers = (({*self._names.get(peer).addresses}, {*leads.peers.get(peer, ())}) for peer in self._peers)
+        return any(2 * len(ours & theirs) > len(ours | theirs) for ours, theirs in answers)
+
+    def _given(self, peer: str) -> set[str]:
+        return {peer, *self._names.get(peer).addresses}
+
+    def _by_list(self, leads: Leads) -> Kin:
+        answers = [set(self._names.get(peer).addresses) for peer in self._peers]
+        others = [answer for answer in answers if self._address not in answer]
+        if not (self._is_list and others):
+            return Kin.NONE
+        theirs = {address for given in leads.peers.values() for address in given}
+        if all(answer & theirs for answer in others):
+            return Kin.SAME_LIST
+        # Without a key, clusters on one machine take each other's ports all the time.
+        has_lost_all = self._has_key and all(self._given(peer) & leads.used.keys() for peer in self._peers)
+        return Kin.LIKELY if has_lost_all or any(answer & leads.peers.keys() for answer in others) else Kin.NONE
+
+    def _by_name(self, leads: Leads) -> Kin:
+        lag_s, kin = self._shared.config.dns_lag_s, Kin.NONE
+        own = {self._address}.union(*(self._names.get(peer).addresses for peer in self._peers))
+        for name, given in leads.peers.items():
+            common = own.intersection(given) - {name}
+            is_fresh = any(leads.used.get(address, lag_s) >= lag_s for address in common)
+            if name in self._peers and is_fresh:
+                return Kin.SAME_NAME
+            if is_fresh or (name in self._peers and (common or not given)):
+                kin = Kin.UNSURE
+        return kin

@@ -17,6 +17,7 @@ from attrs.converters import optional
 
 from actors.events.handlers import HANDLERS_MAX, Handler, parse_handler
 from actors.exposure import refusals
+from actors.gossip.cluster_name import setting_error
 from actors.gossip.member import NAME_CHARS_MAX
 from actors.gossip.tags import tags_error
 from storage.backup.location import LocationError, parse_location
@@ -320,6 +321,7 @@ class NodeConfig:
         if self.profile and self.profile not in PROFILES:
             yield f"unknown profile {self.profile!r}: use one of {', '.join(PROFILES)}"
         yield from self._errors_of_etcd()
+        yield from filter(None, [setting_error(self.cluster_name, self.all_tags)])
         yield from self._errors_of_ports()
         if (self.tls_cert or self.tls_key or self.tls_client_ca) and not (self.tls_cert and self.tls_key):
             yield "TLS needs both --tls-cert FILE and --tls-key FILE; one file may hold both"

@@ -106,6 +106,7 @@ def status_view(status: Row) -> str:
         [
             ("server", f"{status['node']} ({status['id'][:ID_CHARS]}) at {status.get('address', _NONE)}"),
             ("cluster", status["cluster_id"] or _unjoined(status)),
+            *([("cluster name", status["cluster_name"])] if status.get("cluster_name") else ()),
             ("role", status["role"]),
             ("leader", status["leader"] or "none"),
             ("term", status["term"]),

@@ -30,6 +30,7 @@ from actors.exposure import needs_tokens, warn_of_exposure
 from actors.gateway.data.local_client import Requests
 from actors.gateway.operations.log_tap import LogTap
 from actors.gossip.actor import Process
+from actors.gossip.cluster_name import why_not_start
 from actors.http.port import check_http
 from actors.identity import Identity
 from actors.keyring.keyring import Keyring
@@ -528,6 +529,9 @@ class Node:
         identity = Identity(
             known.id, known.name, config.advertised, known.boot, config.all_tags, known.cluster_id, self._app
         )
+        why_not = why_not_start(config.cluster_name, known.tags, (member.tags for member in known.members))
+        if identity.cluster_id and why_not:
+            raise ConfigError(f"data directory {config.data_dir} {why_not}")
         if not identity.cluster_id and config.knows_only_itself:
             raise ConfigError(
                 f"--peer {config.peers[0]} is this server itself, which nobody lets in: leave --peer out to start a "

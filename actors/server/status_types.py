@@ -36,3 +36,5 @@ class Status(Struct, frozen=True):
     term: int
     has_quorum: bool = field(name="quorum")
     members: list[Member]
+    cluster_name: str = ""
+    """Empty if the cluster has no name."""

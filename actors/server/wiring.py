@@ -155,6 +155,7 @@ class Wiring:
                 bind=config.bind,
                 has_key=config.key_file is not None,
                 may_end=lambda: identity.is_sealed or identity.is_ending,
+                cluster_name=config.cluster_name,
             ),
         )
 

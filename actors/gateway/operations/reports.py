@@ -63,6 +63,7 @@ def status_report(server: Server, raft: Raft, view: MembersView, gossip: Mapping
     counts = Counter(str(member.status) for member in view.members)
     return {
         "cluster_id": identity.cluster_id,
+        "cluster_name": identity.cluster_name,
         "node": identity.name,
         "id": identity.id,
         "address": identity.address,

@@ -361,3 +361,15 @@ def test_no_history_puts_an_older_backup_on_top_or_keeps_founders_out():
         seen += world.seen
     wanted = {"lost races", "lost answers", "taken by founders", "taken with data", "restores", "late uploads"}
     assert wanted <= seen.keys(), seen
+
+
+@pytest.mark.parametrize("heir", [FOUNDERS, evolve(OLD, cluster_id="recovered", term=4)])
+def test_a_named_mark_passes_only_to_that_name(heir):
+    """A leader without the name keeps it.  An heir without it would pass the backups on to any other."""
+    named = take(OLD, take(evolve(OLD, cluster_name="production")))
+    for other in ("staging", "", "staging:test"):
+        with pytest.raises(MarkRefusedError, match="--cluster-name production to adopt"):
+            take(evolve(heir, cluster_name=other), named)
+    assert take(evolve(heir, cluster_name="production"), named).cluster_name == "production"
+    assert take(evolve(heir, cluster_name="production:shop"), named).cluster_name == "shop"
+    assert take(evolve(heir, cluster_name="shop")).cluster_name == "shop"

@@ -1,0 +1,69 @@
+"""A cluster's name, with real servers: beside release 0.4.0, in data directories, and at the backup target."""
+
+import shutil
+
+import pytest
+
+from tests.support.command import PROGRAM
+from tests.support.releases import LEVEL_4, program_of
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+
+def start_as(server, cluster_name):
+    """Start or restart a server with this code.  Of several --cluster-name the last one counts."""
+    if server.is_running:
+        assert server.stop() == 0
+    server.program, server.options = PROGRAM, (*server.options, "--cluster-name", cluster_name)
+    server.start()
+
+
+def test_a_cluster_of_the_release_before_gets_its_name_by_a_rolling_restart(cluster, tmp_path):
+    """Meanwhile an old member bridges to no other name, neither as a peer nor by its own restart."""
+    cluster.program = program_of(tmp_path / "0.4.0", LEVEL_4)
+    first, second, third = members = cluster.form(3).servers[:]
+    first.put("price", "100")
+    start_as(first, "production")
+    cluster.agree()
+
+    stranger = cluster.add(join=third)
+    start_as(stranger, "staging")
+    stranger.wait_log("belongs to the cluster named production, not staging")
+    third.wait_member(stranger, "left")
+    assert stranger.wait_status("it answers", bool)["cluster_id"] == ""
+    assert not third.ask("health")["other_clusters"]
+    stranger.kill()
+
+    start_as(second, "staging")
+    assert second.wait_exit() == 2
+    assert "--cluster-name production to adopt that name, or --cluster-name production:staging" in second.log_text()
+    for server in (second, third):
+        start_as(server, "production")
+        cluster.agree(members)
+    assert {(one.status()["cluster_name"], one.get("price")) for one in members} == {("production", b"100")}
+    assert "production" in third.cli("status").out
+
+
+def test_a_target_passes_only_to_its_own_name_or_a_rename(cluster, tmp_path):
+    """The mark is free, so only the name keeps the other cluster out.  The new name is stored."""
+    (tmp_path / "target").mkdir()
+    options = "--backup-to", str(tmp_path / "target")
+    server = cluster.add(*options)
+    start_as(server, "production")
+    cluster.agree()
+    server.put("price", "100")
+    assert server.stop() == 0
+    shutil.rmtree(server.data_dir)
+
+    start_as(server, "shop")
+    server.wait_log("are of the cluster named production, and this one is named shop")
+    start_as(server, "production:shop")
+    server.wait_log("restored 1 key")
+    assert server.get("price") == b"100"
+    assert b'"cluster_name":"shop"' in (tmp_path / "target" / "quorate.mark").read_bytes()
+
+    start_as(server, "production")
+    assert server.wait_exit() == 2
+    server.options = options
+    server.start()
+    server.wait_status("it has the stored name", lambda status: status["cluster_name"] == "shop")

@@ -122,7 +122,7 @@ SCHEMAS: Final[Json] = {
     ),
     "Status": _object(
         {
-            **_all(_STRING, "cluster_id", "node", "id"),
+            **_all(_STRING, "cluster_id", "cluster_name", "node", "id"),
             "role": {"enum": ["leader", "follower", "candidate", "standby"]},
             "leader": _STRING,
             **_all(_COUNT, "term", "commit_index", "applied_index"),

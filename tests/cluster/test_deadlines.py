@@ -42,10 +42,10 @@ def test_an_outage_counts_towards_a_deadline(cluster: Cluster) -> None:
 
 
 @pytest.mark.long
-def test_deadlines_wait_for_the_last_server_of_0_3_0(cluster: Cluster, previous: tuple[str, str]) -> None:
+def test_deadlines_wait_for_the_last_server_of_0_3_0(cluster: Cluster, level_3: tuple[str, str]) -> None:
     """Until then it can apply every entry of a newer leader."""
     old, new, _ = cluster.add(), cluster.add(), cluster.add()
-    current, old.program = old.program, previous
+    current, old.program = old.program, level_3
     for server in cluster.servers:
         server.start()
     cluster.agree()

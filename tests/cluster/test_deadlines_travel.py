@@ -15,7 +15,7 @@ from storage.kv.protocol import encode
 from storage.kv.records import first_head, with_deadline
 from tests.etcd.servers import endpoint, form
 from tests.support.command import PROGRAM, environment, run
-from tests.support.releases import PREVIOUS
+from tests.support.releases import LEVEL_3
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.cluster
@@ -200,8 +200,8 @@ def test_a_move_refuses_a_source_with_deadlines(cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("earlier", [PREVIOUS], indirect=True)
-def test_the_previous_release_refuses_deadlines_and_takes_all_else(cluster, earlier, tmp_path):
+@pytest.mark.parametrize("earlier", [LEVEL_3], indirect=True)
+def test_0_3_0_refuses_deadlines_and_takes_all_else(cluster, earlier, tmp_path):
     server, file = cluster.add(), tmp_path / "b"
     server.program = earlier
     server.start()
@@ -225,8 +225,8 @@ def test_the_previous_release_refuses_deadlines_and_takes_all_else(cluster, earl
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("earlier", [PREVIOUS], indirect=True)
-def test_the_previous_release_restores_a_stores_state_only_without_deadlines(cluster, earlier, tmp_path, monkeypatch):
+@pytest.mark.parametrize("earlier", [LEVEL_3], indirect=True)
+def test_0_3_0_restores_a_stores_state_only_without_deadlines(cluster, earlier, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "own.py").write_text("from storage.kv.store import KeyValueStore\n\nclass Own(KeyValueStore): ...\n")
     app, file = ("--app", "own:Own"), str(tmp_path / "b")
@@ -265,8 +265,8 @@ def test_an_item_that_fell_due_in_the_backup_is_ready_after_the_restore(cluster,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("earlier", [PREVIOUS], indirect=True)
-def test_the_previous_release_makes_no_backup_without_the_deadlines(cluster, earlier, tmp_path):
+@pytest.mark.parametrize("earlier", [LEVEL_3], indirect=True)
+def test_0_3_0_makes_no_backup_without_the_deadlines(cluster, earlier, tmp_path):
     server, file = cluster.form(1).leader(), tmp_path / "b"
     put(server, lasts=HOUR_MS)
     assert run("backup", str(file), "--address", server.address, program=earlier).code == 1

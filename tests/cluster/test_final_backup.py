@@ -342,9 +342,9 @@ def test_a_replica_that_has_joined_just_before_the_end_takes_the_cluster_over(cl
 
 
 @LONG
-def test_beside_the_release_before_the_backup_is_not_final(cluster: Cluster, previous: tuple[str, str]) -> None:
+def test_beside_0_3_0_the_backup_is_not_final(cluster: Cluster, level_3: tuple[str, str]) -> None:
     """The cluster is at level 3, which has no seal."""
-    today, cluster.program = cluster.program, previous
+    today, cluster.program = cluster.program, level_3
     old = cluster.add()
     start(old)
     cluster.program = today

@@ -73,9 +73,9 @@ def test_a_long_query_outlasts_its_leader_and_the_history(cluster: Cluster, tmp_
     assert visits.count(5_000) == 1
 
 
-def test_a_long_query_ends_on_the_last_release(cluster: Cluster, tmp_path: Path, previous: tuple[str, str]) -> None:
+def test_a_long_query_ends_on_0_3_0(cluster: Cluster, tmp_path: Path, level_3: tuple[str, str]) -> None:
     """Its servers refuse to keep a view, and do so otherwise for a limited key."""
-    cluster.program = previous
+    cluster.program = level_3
     key = start(cluster, tmp_path, 1)
     for file in (key, cluster.key):
         with SyncClient(cluster.servers[0].address, key=file, timeout_s=30) as client:
@@ -90,9 +90,9 @@ def read_locally(server: Server) -> bytes | None:
     return None
 
 
-def test_a_follower_reads_beside_the_last_release(cluster: Cluster, previous: tuple[str, str]) -> None:
+def test_a_follower_reads_beside_0_3_0(cluster: Cluster, level_3: tuple[str, str]) -> None:
     """Either release leads. Only this one serves local reads, and only while it hears a leader."""
-    for program in (previous, previous, PROGRAM):
+    for program in (level_3, level_3, PROGRAM):
         cluster.program = program
         cluster.add().start()
     cluster.agree()

@@ -24,7 +24,7 @@ from tests.releases.shop import Shop
 from tests.support.cluster import Cluster, State
 from tests.support.command import PROGRAM, environment, run
 from tests.support.fixtures import made
-from tests.support.releases import LEVEL_4, PREVIOUS, RECORDED, RELEASE, VERSIONS, unpack
+from tests.support.releases import LEVEL_3, LEVEL_4, PREVIOUS, RECORDED, RELEASE, VERSIONS, unpack
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.protocol import SESSION_PROPOSE, SessionCommands
 
@@ -164,7 +164,7 @@ def test_what_was_written_through_etcds_api(release: str, tmp_path: Path) -> Non
 
 def test_a_replicated_class_goes_on_with_its_rows_and_their_history(tmp_path: Path) -> None:
     """A new item comes after those that the queue has."""
-    expected = unpack(tmp_path, PREVIOUS)["shop"]
+    expected = unpack(tmp_path, LEVEL_3)["shop"]
     for cluster in made(tmp_path / "shop"):
         (server,) = form(cluster, count=1).servers
         server.wait_status("the level rises", lambda status: status["level"] == LEVEL)
@@ -181,7 +181,7 @@ def test_a_replicated_class_goes_on_with_its_rows_and_their_history(tmp_path: Pa
 @pytest.mark.parametrize("file", ["shop.backup", "shop.snapshot"])
 def test_the_backups_of_a_replicated_class_are_restored(cluster: Cluster, file: str, tmp_path: Path) -> None:
     """One was made by `backup`, the other by `etcdctl snapshot save`."""
-    expected = unpack(tmp_path, PREVIOUS)["shop"]
+    expected = unpack(tmp_path, LEVEL_3)["shop"]
     (server,) = cluster.form(1).servers
     restored = server.cli("restore", str(tmp_path / file))
     assert restored.code == 0, restored
@@ -213,7 +213,7 @@ def test_a_sealed_cluster_goes_on_with_its_indexes_and_deadlines(disks: str, tmp
 
 def test_the_backup_of_a_programs_own_state_is_restored(cluster: Cluster, tmp_path: Path) -> None:
     """The new cluster has never run that release."""
-    expected = unpack(tmp_path, PREVIOUS)["counter"]
+    expected = unpack(tmp_path, LEVEL_3)["counter"]
     server = cluster.add("--app", "examples.counter:Counter")
     server.start()
     cluster.agree()

@@ -264,9 +264,9 @@ def test_a_replica_that_has_missed_a_restore_changes_no_result(
 
 
 @pytest.mark.long
-def test_calls_work_beside_a_server_of_the_release_before(cluster: Cluster, previous: tuple[str, str]) -> None:
+def test_calls_work_beside_a_server_of_0_3_0(cluster: Cluster, level_3: tuple[str, str]) -> None:
     """It refuses local reads."""
-    cluster.program = previous
+    cluster.program = level_3
     with SyncClient(cluster.form().followers()[0].address, timeout_s=80) as client:
         shop = Shop.on(client)
         shop.fill()

@@ -27,7 +27,7 @@ def test_the_commands_for_operators(cluster: Cluster, tmp_path: Path) -> None:
         terminal.type(*replace)
         assert second.wait_exit() == 0
         terminal.type(*commands("docs/backups.md", "Back up and restore"))
-        terminal.type(*commands("docs/upgrades.md", "Upgrade from 0.3.0"))
+        terminal.type(*commands("docs/upgrades.md", "Upgrade from 0.4.0"))
         terminal.type(*commands("docs/access.md", "Key files for clients"))
         assert first.get("shop/cart") == b"1"
         terminal.type(*commands("docs/access.md", "Rotate the cluster key"))

@@ -103,9 +103,9 @@ def address() -> Iterator[str]:
 
 
 @contextmanager
-def old_program(previous: tuple[str, str], *arguments: str) -> Iterator[Any]:
+def old_program(level_3: tuple[str, str], *arguments: str) -> Iterator[Any]:
     """PROGRAM with the library of 0.3.0, once it is ready."""
-    folder = Path(previous[1]).parent
+    folder = Path(level_3[1]).parent
     line, env = [sys.executable, "-c", PROGRAM, *arguments], os.environ | {"PYTHONPATH": str(folder)}
     with subprocess.Popen(line, cwd=folder, env=env, stdout=subprocess.PIPE, text=True) as process:
         try:
@@ -116,7 +116,7 @@ def old_program(previous: tuple[str, str], *arguments: str) -> Iterator[Any]:
             process.kill()
 
 
-def test_each_item_is_either_popped_or_consumed(previous: tuple[str, str], address: str) -> None:
+def test_each_item_is_either_popped_or_consumed(level_3: tuple[str, str], address: str) -> None:
     """Each fails once, so the old program also meets items that have come back."""
     failed: set[int] = set()
 
@@ -128,7 +128,7 @@ def test_each_item_is_either_popped_or_consumed(previous: tuple[str, str], addre
 
     with SyncClient(address, timeout_s=DEADLINE_S) as client:
         depot = Depot.on(client)
-        with consume(depot.jobs, handle, retry_s=0.01, ttl_s=600), old_program(previous, address, str(JOBS)) as old:
+        with consume(depot.jobs, handle, retry_s=0.01, ttl_s=600), old_program(level_3, address, str(JOBS)) as old:
             assert old.wait(DEADLINE_S) == 0
             wait_until("all are done", lambda: len(depot.results()[1]) == JOBS)
         count, done = depot.results()
@@ -136,13 +136,13 @@ def test_each_item_is_either_popped_or_consumed(previous: tuple[str, str], addre
 
 
 @pytest.mark.parametrize("method", ["sizes", "note_sizes"])
-def test_a_call_sees_no_part_of_a_deleted_instance(previous: tuple[str, str], address: str, method: str) -> None:
+def test_a_call_sees_no_part_of_a_deleted_instance(level_3: tuple[str, str], address: str, method: str) -> None:
     """It may raise Compacted where this release waits."""
     with SyncClient(address, timeout_s=DEADLINE_S) as client:
         depot = Depot.on(client)
         for first in range(0, ROWS, 2_048):
             depot.fill(first, first + 2_048)
-        with old_program(previous, address, method) as old:
+        with old_program(level_3, address, method) as old:
             delete_instance(depot)
             seen = json.loads(old.communicate(timeout=DEADLINE_S)[0])
         assert {tuple(one) for one in seen if isinstance(one, list)} <= {(ROWS, ROWS), (0, 0)}

@@ -290,11 +290,9 @@ async def test_a_node_survives_a_failed_write_and_stops_amid_a_recovery(
         assert b"ann" in await node.read(get("seat"))
 
 
-def test_a_survivor_of_the_release_before_can_only_be_backed_up(
-    cluster: Cluster, tmp_path: Path, previous: tuple[str, str]
-) -> None:
+def test_a_survivor_of_0_3_0_can_only_be_backed_up(cluster: Cluster, tmp_path: Path, level_3: tuple[str, str]) -> None:
     """The command says so."""
-    cluster.program = previous
+    cluster.program = level_3
     survivor, lost = cluster.form(2).servers
     survivor.put("seat", "ann")
     cluster.same_state()

@@ -159,9 +159,9 @@ def test_a_dispute_outlasts_a_recovery_until_an_operator_decides(cluster: Cluste
 
 
 @pytest.mark.long
-def test_a_replacement_gives_a_damaged_leader_of_0_3_0_no_majority(cluster: Cluster, previous: tuple[str, str]) -> None:
+def test_a_replacement_gives_a_damaged_leader_of_0_3_0_no_majority(cluster: Cluster, level_3: tuple[str, str]) -> None:
     """The good store is on that release too. Once it is upgraded, an operator can keep it."""
-    bad = with_bad_memory(cluster, 2, previous)
+    bad = with_bad_memory(cluster, 2, level_3)
     good = cluster.servers[1]
     heir = add_from_snapshot(cluster, bad)
     assert bad.status()["version"] == "0.3.0"

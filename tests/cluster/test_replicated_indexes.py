@@ -87,9 +87,9 @@ def test_a_key_that_only_reads_finds_rows_with_and_without_the_definition(cluste
         assert Site.on(reader).ids_of("b") == [2]
 
 
-def test_values_are_unique_on_servers_of_0_3_0_and_after_their_upgrade(cluster: Cluster, previous) -> None:
+def test_values_are_unique_on_servers_of_0_3_0_and_after_their_upgrade(cluster: Cluster, level_3) -> None:
     """The client scans until the servers can keep the index."""
-    cluster.program = previous
+    cluster.program = level_3
     server = cluster.form(1).leader()
     with SyncClient(server.address, timeout_s=30) as client:
         site = Site.on(client)

@@ -64,17 +64,17 @@ def test_a_command_leaves_what_plain_python_would_or_is_refused(client: SyncClie
 
 
 @pytest.mark.slow
-def test_the_stories_find_the_defects_of_0_3_0(previous: tuple[str, str], address: str) -> None:
+def test_the_stories_find_the_defects_of_0_3_0(level_3: tuple[str, str], address: str) -> None:
     """It changes what a method has left, and gives one record's unknown fields to another."""
-    defects = {result["defect"] for result in played_by(previous, address, range(60), "defects").values()}
+    defects = {result["defect"] for result in played_by(level_3, address, range(60), "defects").values()}
     assert defects >= {"the next call does not read what the method left", "the other version reads something else"}
 
 
 @pytest.mark.parametrize("stories", [6, pytest.param(200, marks=pytest.mark.long)])
-def test_rows_that_0_3_0_wrote_read_as_before(previous: tuple[str, str], address, client, seed, stories) -> None:
+def test_rows_that_0_3_0_wrote_read_as_before(level_3: tuple[str, str], address, client, seed, stories) -> None:
     """That includes the rows into which it merged the wrong fields."""
     instance, readable = f"before-{stories}", 0
-    for number, before in played_by(previous, address, range(seed, seed + stories), instance).items():
+    for number, before in played_by(level_3, address, range(seed, seed + stories), instance).items():
         story = Story(client, number, instance)
         for version in VERSIONS:
             assert story.read(version) == before[version], f"story {number}, {version} version"

@@ -82,10 +82,10 @@ def test_a_leader_whose_disk_is_stuck_hands_over_and_says_so(cluster: Cluster, p
 @pytest.mark.slow
 @pytest.mark.parametrize("is_older", [False, True], ids=["this release", "the release before"])
 def test_a_follower_whose_disk_hangs_loses_its_vote_and_regains_it(
-    cluster: Cluster, program: Path, previous: tuple[str, str], is_older: bool
+    cluster: Cluster, program: Path, level_3: tuple[str, str], is_older: bool
 ) -> None:
     """The leader says so in its log, `health` and `raft peers`."""
-    cluster.program = previous if is_older else PROGRAM
+    cluster.program = level_3 if is_older else PROGRAM
     disks = on_slow_disks(cluster, 1, program)
     (hung,) = disks
     cluster.program = PROGRAM

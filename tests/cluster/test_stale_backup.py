@@ -110,13 +110,13 @@ def test_stale_backups_neither_remove_others_nor_count_for_the_alert(cluster: Cl
     assert sorted("stale" in path.name for path in folder.glob("*.backup")) == [False, True]
 
 
-def test_the_release_before_reads_a_stale_backup(cluster: Cluster, tmp_path: Path, previous: tuple[str, str]) -> None:
+def test_0_3_0_reads_a_stale_backup(cluster: Cluster, tmp_path: Path, level_3: tuple[str, str]) -> None:
     """It passes over the mark."""
     (server,) = cluster.form(1).servers
     file = str(tmp_path / "backup")
     server.put("seat", "ann")
     assert server.cli("backup", file, *STALE).code == 0
     server.delete("seat")
-    line = *previous, "restore", file, "--address", server.address
+    line = *level_3, "restore", file, "--address", server.address
     subprocess.run(line, env=environment({}), check=True, capture_output=True)
     assert server.get("seat") == b"ann"

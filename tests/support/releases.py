@@ -23,14 +23,14 @@ RELEASE = "d1b26c3"
 """The first one whose users were promised that the next ones open their data and talk to their servers."""
 
 LEVEL_2 = "a90897a"
-PREVIOUS = "d84fc73e"
-"""The latest one before this."""
-VERSIONS = {RELEASE: "0.1.0", LEVEL_2: "0.2.0", PREVIOUS: "0.3.0"}
-
+LEVEL_3 = "d84fc73e"
 LEVEL_4 = "caf6abd4"
-"""0.4.0. It joins `VERSIONS`, and becomes `PREVIOUS`, when work on the next release begins."""
-RECORDED = {**VERSIONS, LEVEL_4: "0.4.0"}
-"""The releases whose files are in tests/releases/."""
+PREVIOUS = LEVEL_4
+"""The latest one before this."""
+VERSIONS = {RELEASE: "0.1.0", LEVEL_2: "0.2.0", LEVEL_3: "0.3.0", LEVEL_4: "0.4.0"}
+
+RECORDED = {**VERSIONS}
+"""The releases whose files are in tests/releases/. A new one joins `VERSIONS` when work on the next begins."""
 
 _CODE = ("actors", "cli.py", "commands", "examples", "quorate", "storage", "transport")
 

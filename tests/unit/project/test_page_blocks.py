@@ -226,7 +226,7 @@ CLAIMS: dict[str, dict[str, list[str]]] = {
     "docs/replicated.md": {
         "Replicated classes": [REPLICATED],
     },
-    "docs/upgrades.md": {"Upgrade from 0.3.0": [OPERATORS]},
+    "docs/upgrades.md": {"Upgrade from 0.4.0": [OPERATORS]},
 }
 
 

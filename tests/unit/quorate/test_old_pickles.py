@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.fixtures import earlier
-from tests.support.releases import LEVEL_2, PREVIOUS, export
+from tests.support.releases import LEVEL_2, LEVEL_3, PREVIOUS, export
 from tests.unit.project.sources import ROOT
 
 __all__ = ["earlier"]
@@ -37,7 +37,7 @@ for name, value, fields in pickle.load(sys.stdin.buffer):
     print(name)
 """
 EXPECTED = {b"Conflict", b"Found", b"Member", b"NoLeader", b"Stale", b"Update"}
-MODULES_OF_FOUND = [(LEVEL_2, b"storage.kv_protocol"), (PREVIOUS, b"quorate")]
+MODULES_OF_FOUND = [(LEVEL_2, b"storage.kv_protocol"), (LEVEL_3, b"quorate"), (PREVIOUS, b"quorate")]
 
 
 def run(program: str, code: Path, stdin: bytes = b"") -> bytes:

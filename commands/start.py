@@ -11,14 +11,14 @@ from typing import Any, Final
 import click
 from click.core import ParameterSource
 
-from actors.gateway.operations.log_tap import NUMBERS, ROOT, json_line, level_override
+from actors.gateway.operations.log_tap import json_line
 from commands.common.printing import say_lines
 from quorate.settings.config_file import name_origin
 from quorate.settings.log_setup import configure_logs
+from quorate.settings.reloading import reload_settings
 from quorate.settings.server_options import SERVER, config_of, environment_warnings
 from quorate.settings.trace_setup import exported_traces
 from transport.errors import QuorateError
-from transport.telemetry.audit import ANONYMOUS, OK, REFUSED, Change
 from transport.telemetry.logs import logger
 from transport.util.paths import expand_home
 from transport.util.text import toml_of
@@ -100,24 +100,11 @@ def start(**options: Any) -> None:
     context.with_resource(exported_traces())
     from actors.server.process import run
 
-    context.exit(asyncio.run(run(config, lambda: reload_settings(context))))
+    context.exit(asyncio.run(run(config, lambda: reload_settings(config, lambda: config_of(**read_again(context))))))
 
 
-def reload_settings(started: click.Context) -> None:
-    """Read the configuration file again: take its log level, and name the changes that need a restart."""
+def read_again(started: click.Context) -> dict[str, Any]:
+    """The options that the same command line gives with the configuration file as it is now."""
     now = click.Context(started.command)
-    try:
-        started.command.parse_args(now, list(started.meta[ARGUMENTS]))
-        config = config_of(**now.params)
-    except (QuorateError, click.UsageError) as error:
-        why = error.format_message() if isinstance(error, click.UsageError) else str(error)
-        _log.error("the settings from before stay in force: %s", why)
-        Change("reload", ANONYMOUS, "signal").log(REFUSED)
-        return
-    Change("reload", ANONYMOUS, "signal", details={"level": config.log_level}).log(OK)
-    level_override(ROOT).set_own(NUMBERS[config.log_level])
-    _log.info("reloaded the settings: the log level is %s", config.log_level)
-    changed = {name for name, value in now.params.items() if value != started.params[name]} - {"log_level"}
-    if changed:
-        names = [option.opts[0] for option in start.params if option.name in changed]
-        _log.warning("restart this server to change %s", ", ".join(names))
+    started.command.parse_args(now, list(started.meta[ARGUMENTS]))
+    return now.params

@@ -1,4 +1,4 @@
-"""One server as a process: its signals, its garbage collector, and the lines that it prints first."""
+"""One server as a process: the main loop of `start`, `run` and `hosted`, and the lines that `start` prints first."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ import gc
 import os
 import signal
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator
 from contextlib import closing
 from itertools import chain
 from logging import INFO
@@ -138,7 +139,82 @@ def second_port(config: NodeConfig, members: Collection[int] = (), is_free: Call
     return next((port for port in tried if is_free(port) and is_free(port + HTTP_PORT_OFFSET)), others[0])
 
 
-# --- the process ---
+# --- the main loop ---
+
+Chore = Coroutine[None, None, None]
+"""Work that goes on for as long as the server serves."""
+
+
+class ServerProcess(ABC):
+    """Starts a server, reloads it at SIGUSR1, and stops it.  A subclass says what stops it, and whom it tells."""
+
+    def __init__(self, config: NodeConfig, reload_settings: Callable[[], None], systemd: Systemd) -> None:
+        self._node = Node(config)
+        self._reload_settings = reload_settings
+        self._systemd = systemd
+        self._wants_reload = asyncio.Event()
+
+    async def serve(self) -> int:
+        """Run the server until it is stopped, has left, or gives up; returns the exit code.
+
+        Raises QuorateError when it cannot start.
+        """
+        node, loop = self._node, asyncio.get_running_loop()
+        raise_open_files()
+        loop.add_signal_handler(signal.SIGUSR1, self._wants_reload.set)
+        # Before the start, since other servers know of this one before its start has ended.
+        self._listen_for_stop(loop)
+        try:
+            await node.start()
+        except StoppedEarlyError:
+            return EXIT_OK
+        tasks = [loop.create_task(chore) for chore in self._chores()]
+        try:
+            # The objects that exist now will stay: the garbage collector need not search them.
+            gc.collect()
+            gc.freeze()
+            self._announce_start()
+            code = await node.wait()
+        finally:
+            for task in tasks:
+                task.cancel()
+            self._announce_stop()
+            stop_code = await node.stop()
+        return code or stop_code
+
+    @abstractmethod
+    def _listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Set up the signal handlers or threads that ask the node to stop."""
+
+    @abstractmethod
+    def _announce_start(self) -> None:
+        """Tell that the server answers.  It may not be ready yet."""
+
+    @abstractmethod
+    def _announce_stop(self) -> None:
+        """Tell that the server is about to stop."""
+
+    def _chores(self) -> list[Chore]:
+        return [self._systemd.feed_watchdog(), self._systemd.report(self._node.health), self._reload_when_asked()]
+
+    async def _reload_when_asked(self) -> None:
+        while await self._wants_reload.wait():
+            self._wants_reload.clear()
+            with self._systemd.reloading():
+                try:
+                    self._reload_settings()
+                    await self._node.reload()
+                except Exception:
+                    # Otherwise this task would end unseen, and systemd would wait for it.
+                    _log.exception("the reload failed")
+
+
+def audit_stop(cause: str) -> None:
+    """Write the audit line of a stop that a signal has asked for."""
+    Change("stop", ANONYMOUS, "signal", details={"name": cause}).log(OK)
+
+
+# --- the process of `start` ---
 
 
 async def run(config: NodeConfig, reload_settings: Callable[[], None] = lambda: None) -> int:
@@ -147,60 +223,30 @@ async def run(config: NodeConfig, reload_settings: Callable[[], None] = lambda: 
     SIGUSR1 reloads.  So does SIGHUP under systemd, where no terminal can end.
     Raises QuorateError when it cannot start.
     """
-    raise_open_files()
-    node = Node(config)
-    loop = asyncio.get_running_loop()
-    for number in _stop_signals():
-        # Before the start, since other servers know of this one before its start has ended.
-        loop.add_signal_handler(number, _stop, node, number)
     with closing(Systemd()) as systemd:
-        reload = asyncio.Event()
-        for number in (signal.SIGUSR1, signal.SIGHUP) if systemd.address else (signal.SIGUSR1,):
-            loop.add_signal_handler(number, reload.set)
-        try:
-            await node.start()
-        except StoppedEarlyError:
-            return EXIT_OK
-        reloads = reload_when_asked(reload, reload_settings, node, systemd)
-        chores = systemd.feed_watchdog(), systemd.report(node.health), reloads
-        tasks = [loop.create_task(chore) for chore in chores]
-        try:
-            code = await _serve(node)
-        finally:
-            for task in tasks:
-                task.cancel()
-            systemd.notify("STOPPING=1", "STATUS=")
-            stop_code = await node.stop()
-    return code or stop_code
+        return await _Standalone(config, reload_settings, systemd).serve()
 
 
-async def _serve(node: Node) -> int:
-    # The objects that exist now will stay: the garbage collector need not search them.
-    gc.collect()
-    gc.freeze()
-    text = banner(node.config, node.identity, node.remembered, node.newer_key)
-    _print(_as_json_log(text) if node.config.log_format == "json" else text)
-    return await node.wait()
+class _Standalone(ServerProcess):
+    """Stops at a signal, and tells its terminal and systemd."""
 
+    def _listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
+        for number in _stop_signals():
+            loop.add_signal_handler(number, self._on_stop_signal, number)
+        if self._systemd.address:
+            loop.add_signal_handler(signal.SIGHUP, self._wants_reload.set)
 
-async def reload_when_asked(
-    asked: asyncio.Event, reload_settings: Callable[[], None], node: Node, systemd: Systemd
-) -> None:
-    """Reload the settings, tokens and certificates each time that the event is set."""
-    while await asked.wait():
-        asked.clear()
-        with systemd.reloading():
-            try:
-                reload_settings()
-                await node.reload()
-            except Exception:
-                # Otherwise this task would end unseen, and systemd would wait for it.
-                _log.exception("the reload failed")
+    def _on_stop_signal(self, number: signal.Signals) -> None:
+        audit_stop(number.name)
+        self._node.request_stop()
 
+    def _announce_start(self) -> None:
+        node = self._node
+        text = banner(node.config, node.identity, node.remembered, node.newer_key)
+        _print(_as_json_log(text) if node.config.log_format == "json" else text)
 
-def _stop(node: Node, number: signal.Signals) -> None:
-    Change("stop", ANONYMOUS, "signal", details={"name": number.name}).log(OK)
-    node.request_stop()
+    def _announce_stop(self) -> None:
+        self._systemd.notify("STOPPING=1", "STATUS=")
 
 
 def _stop_signals() -> list[signal.Signals]:

@@ -13,33 +13,31 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from typing import Any, Final
 
 import click
 from attrs import evolve
 
 from actors.config import NodeConfig
-from actors.exposure import warn_if_left_open
-from actors.server.node import EXIT_OK, Node, StoppedEarlyError, on_recovery, why_it_gave_up
-from actors.server.process import reload_when_asked
+from actors.server.node import why_it_gave_up
+from actors.server.process import audit_stop
 from actors.server.systemd import Systemd
 from commands.common.printing import say_lines
 from commands.run.supervisor import CHANNEL, HEARD, Channel
-from commands.start import LoggedCommand, reload_settings
-from quorate.hosting.folder import ERROR, Flag, Folder
+from commands.start import LoggedCommand, read_again
+from quorate.hosting.folder import ERROR, Folder
+from quorate.hosting.server import ApplicationServer
 from quorate.settings.log_setup import configure_logs
+from quorate.settings.reloading import reload_settings
 from quorate.settings.server_options import SERVER, closed_by_default, config_of, environment_warnings
 from quorate.settings.trace_setup import exported_traces
-from transport.client.errors import ClientError
 from transport.errors import QuorateError
-from transport.system.open_files import raise_open_files
-from transport.telemetry.audit import ANONYMOUS, OK, Change
 from transport.telemetry.logs import logger
 from transport.util.text import escaped_lines
 
 _EXIT_S: Final = 0.5
 """The time that the process needs after the steps of its stop."""
-_HEALTH_POLL_S: Final = 0.5
 
 _log = logger("quorate.run")
 
@@ -62,11 +60,12 @@ def _serve(**options: Any) -> None:
         _log.warning("%s", line)
     context = click.get_current_context()
     context.with_resource(exported_traces())
-    raise_open_files()
     channel = Channel(socket.socket(fileno=int(os.environ.pop(CHANNEL))))
     channel.socket.set_inheritable(False)
+    reload = partial(reload_settings, config, lambda: config_of(**closed_by_default(read_again(context))))
+    systemd = context.with_resource(closing(_RelayedSystemd(channel)))
     try:
-        context.exit(asyncio.run(_Server(config, channel).run(lambda: reload_settings(context))))
+        context.exit(asyncio.run(_Supervised(config, reload, systemd, channel).serve()))
     except QuorateError as error:
         Folder(config.data_dir).write(ERROR, str(error))
         raise
@@ -86,80 +85,40 @@ class _RelayedSystemd(Systemd):
         return bool(self.address)
 
 
-class _Server:
-    def __init__(self, config: NodeConfig, channel: Channel) -> None:
-        self._node = Node(config)
-        self._channel = channel
-        self._folder = Folder(config.data_dir)
-        on_recovery(self._node, self._folder.note_recovery)
-        self._locks = self._folder.open_locks()
-        self._stop = asyncio.Event()
+class _Supervised(ApplicationServer):
+    """Stops when the supervisor says so, and tells it when the application may start."""
 
-    async def run(self, reload: Callable[[], None]) -> int:
-        """Serve until the supervisor says so, or the server has left or given up; returns the exit code."""
-        node, loop = self._node, asyncio.get_running_loop()
-        wants_reload = asyncio.Event()
-        loop.add_signal_handler(signal.SIGUSR1, wants_reload.set)
+    def __init__(self, config: NodeConfig, reload: Callable[[], None], systemd: Systemd, channel: Channel) -> None:
+        super().__init__(config, reload, systemd, Folder(config.data_dir).open_locks())
+        self._channel = channel
+
+    def _listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         # systemd may signal all processes at once, and the application needs this one for its last requests.
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
             loop.add_signal_handler(number, _log.info, "got %s: the server stops after the application", number.name)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, HEARD)
         # In a thread, so that a server whose loop hangs does not outlive the supervisor.
         threading.Thread(target=self._await_stop, args=(loop,), name="supervisor", daemon=True).start()
-        with closing(_RelayedSystemd(self._channel)) as systemd:
-            stopper = loop.create_task(self._request_stop())
-            try:
-                await node.start()
-            except StoppedEarlyError:
-                return EXIT_OK
-            self._announce()
-            chores = (
-                self._show_readiness(),
-                systemd.feed_watchdog(),
-                systemd.report(node.health),
-                reload_when_asked(wants_reload, reload, node, systemd),
-            )
-            tasks = [stopper, *map(loop.create_task, chores)]
-            try:
-                code = await node.wait()
-                if code:
-                    self._folder.write(ERROR, f"it gave up: {why_it_gave_up(node)}")
-            finally:
-                for task in tasks:
-                    task.cancel()
-                self._locks.free(Flag.READY)
-                stop_code = await node.stop()
-        return code or stop_code
 
-    def _announce(self) -> None:
-        gc.collect()
-        gc.freeze()
+    def _announce_start(self) -> None:
         identity, config = self._node.identity, self._node.config
         _log.info(
             "serving as %s at %s, with HTTP %s, as process %d, from %s",
             *(identity.name, identity.address, config.http_address or "off", os.getpid(), config.data_dir),
         )
-        warn_if_left_open(config)
         self._folder.remove(ERROR)
-        self._locks.take(Flag.SERVING)
+        super()._announce_start()
         self._channel.send("serving")
 
-    async def _show_readiness(self) -> None:
-        while True:
-            is_ready = False
-            with suppress(ClientError):  # The gateway is being restarted.
-                is_ready = (await self._node.health())["ready"]
-            if is_ready:
-                self._locks.take(Flag.READY)
-            else:
-                self._locks.free(Flag.READY)
-            await asyncio.sleep(_HEALTH_POLL_S)
+    def _announce_stop(self) -> None:
+        if why := why_it_gave_up(self._node):
+            self._folder.write(ERROR, f"it gave up: {why}")
+        super()._announce_stop()
 
-    async def _request_stop(self) -> None:
-        await self._stop.wait()
-        Change("stop", ANONYMOUS, "signal", details={"name": "run"}).log(OK)
+    def _stop_by(self, until: float) -> None:
+        audit_stop("run")
         node = self._node
-        node.config = evolve(node.config, stop_timeout=max(self._until - time.monotonic() - _EXIT_S, _EXIT_S))
+        node.config = evolve(node.config, stop_timeout=max(until - time.monotonic() - _EXIT_S, _EXIT_S))
         node.request_stop()
 
     def _await_stop(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -168,7 +127,7 @@ class _Server:
         while self._channel.is_open and not messages:
             select.select([self._channel.socket], [], [])
             messages = self._channel.receive()
-        self._until: float = messages[0][0] if messages else time.monotonic() + self._node.config.stop_timeout
-        signal.setitimer(signal.ITIMER_REAL, max(self._until - time.monotonic(), 0) + 1)
+        until: float = messages[0][0] if messages else time.monotonic() + self._node.config.stop_timeout
+        signal.setitimer(signal.ITIMER_REAL, max(until - time.monotonic(), 0) + 1)
         with suppress(RuntimeError):  # The loop has ended.
-            loop.call_soon_threadsafe(self._stop.set)
+            loop.call_soon_threadsafe(self._stop_by, until)

@@ -1,4 +1,7 @@
-"""The process of a hosted server.  A worker starts it, and it ends when no worker needs it any more."""
+"""The process of a hosted server.  A worker starts it, and it ends when no worker needs it any more.
+
+The server of `quorate run` shows its state to the application in the same way, so both are an `ApplicationServer`.
+"""
 
 from __future__ import annotations
 
@@ -9,22 +12,27 @@ import os
 import signal
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
 from math import inf
 from typing import Final
 
 from actors.config import NodeConfig
 from actors.exposure import warn_if_left_open
-from actors.server.node import Node, on_recovery, why_it_gave_up
+from actors.server.node import on_recovery, why_it_gave_up
+from actors.server.process import Chore, ServerProcess, audit_stop
+from actors.server.systemd import Systemd
 from quorate.hosting.advice import advise, as_variables
 from quorate.hosting.folder import ERROR, NEW, Flag, Folder, Locks
 from quorate.settings.log_setup import configure_logs
+from quorate.settings.reloading import reload_settings
+from quorate.settings.server_options import read_settings
 from quorate.settings.trace_setup import exported_traces
 from storage.disk.raft_db import FILE_NAME as RAFT_DB
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.frozen_texts import HOSTED_SERVER_LEFT
-from transport.system.open_files import raise_open_files
 from transport.telemetry.logs import logger
 
 LINGER_S: Final = 30.0
@@ -43,9 +51,10 @@ _NO_DATA: Final = (
 _log = logger("quorate.hosted")
 
 
-def main(descriptor: int, settings: str) -> None:
+def main(descriptor: int, settings: str, source: str = "null") -> None:
     """Run the server.  `descriptor` has the lock ALIVE.
 
+    settings, source: as JSON, the settings in force, and the argument of `hosted` from which a reload reads them.
     The exit code is 0 after an error too: gunicorn as process 1 adopts this one, and halts on some codes.
     """
     os.set_inheritable(descriptor, False)
@@ -53,9 +62,13 @@ def main(descriptor: int, settings: str) -> None:
     config = NodeConfig(**json.loads(settings))
     try:
         configure_logs(config.log_level, config.log_format)
-        with exported_traces():
-            raise_open_files()
-            reason = asyncio.run(_Server(config, Locks(descriptor)).run())
+        with exported_traces(), closing(Systemd()) as systemd:
+            systemd.address = ""  # The service is the program, which tells systemd itself.
+            reload = partial(reload_settings, config, partial(_read_again, source))
+            server = _Hosted(config, reload, systemd, Locks(descriptor))
+            asyncio.run(server.serve())
+        reason = server.why_it_ended
+        _log.info("the server has ended: %s", reason)
     except QuorateError as error:
         reason = advise(error, config)
         _log.error("%s", reason)
@@ -65,63 +78,83 @@ def main(descriptor: int, settings: str) -> None:
     Folder(config.data_dir).write(ERROR, reason)
 
 
-class _Server:
-    def __init__(self, config: NodeConfig, locks: Locks) -> None:
-        self._node = Node(config)
+def _read_again(source: str) -> NodeConfig:
+    given = json.loads(source)
+    return read_settings(NodeConfig(**given) if isinstance(given, dict) else given, warns=False)
+
+
+class ApplicationServer(ServerProcess):
+    """A server beside an application, which learns its state from the locks and notes of folder.py."""
+
+    def __init__(self, config: NodeConfig, reload: Callable[[], None], systemd: Systemd, locks: Locks) -> None:
+        super().__init__(config, reload, systemd)
         self._folder = Folder(config.data_dir)
+        self._locks = locks
         on_recovery(self._node, self._folder.note_recovery)
+
+    def _announce_start(self) -> None:
+        warn_if_left_open(self._node.config)
+        self._locks.take(Flag.SERVING)
+
+    def _announce_stop(self) -> None:
+        self._locks.free(Flag.READY)
+
+    def _chores(self) -> list[Chore]:
+        return [self._show_readiness(), *super()._chores()]
+
+    async def _show_readiness(self) -> None:
+        while True:
+            is_ready = False
+            with suppress(ClientError):  # The gateway is being restarted.
+                is_ready = (await self._node.health())["ready"]
+            if is_ready:
+                self._locks.take(Flag.READY)
+            else:
+                self._locks.free(Flag.READY)
+            await asyncio.sleep(_HEALTH_POLL_S)
+
+
+class _Hosted(ApplicationServer):
+    """Stops after the last worker, or a while after a signal."""
+
+    def __init__(self, config: NodeConfig, reload: Callable[[], None], systemd: Systemd, locks: Locks) -> None:
+        super().__init__(config, reload, systemd, locks)
         self._is_new = not os.path.exists(config.data_dir / RAFT_DB) or bool(self._folder.read(NEW))
         if self._is_new:
             self._folder.write(NEW, "yes")  # This start may make the files, and then fail.
-        self._locks = locks
         self._signalled_at = inf
-        self._stop = asyncio.Event()
-        self._wants_reload = False
+        self._is_stopped = False
+        self.why_it_ended = "it was stopped"
 
-    async def run(self) -> str:
-        """Serve; returns why the server has ended."""
-        loop = asyncio.get_running_loop()
+    def _listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-            loop.add_signal_handler(number, self._on_stop_signal)
-        loop.add_signal_handler(signal.SIGUSR1, self._on_reload_signal)
+            loop.add_signal_handler(number, self._on_stop_signal, number)
         # In a thread, so that a server whose loop hangs does not outlive its program.
         threading.Thread(target=self._watch_workers, args=(loop,), name="workers", daemon=True).start()
-        async with self._node as node:
-            gc.collect()
-            gc.freeze()
-            _log.info("serving at %s as process %d, from %s", node.identity.address, os.getpid(), node.config.data_dir)
-            warn_if_left_open(node.config)
-            if self._is_new:
-                _log.warning(_NO_DATA, node.config.data_dir)
-                self._folder.remove(NEW)
-            self._locks.take(Flag.SERVING)
-            ends = [loop.create_task(node.wait()), loop.create_task(self._stop.wait())]
-            while not any(end.done() for end in ends):
-                await self._do_chores()
-                await asyncio.wait(ends, timeout=_HEALTH_POLL_S, return_when=asyncio.FIRST_COMPLETED)
-            self._locks.free(Flag.READY)
-            reason = "it was stopped"
-            if ends[0].done():
-                reason = f"it gave up: {as_variables(why_it_gave_up(node))}" if ends[0].result() else HOSTED_SERVER_LEFT
-        _log.info("the server has ended: %s", reason)
-        return reason
 
-    async def _do_chores(self) -> None:
-        if self._wants_reload:
-            self._wants_reload = False
-            await self._node.reload()
-        with suppress(ClientError):  # The gateway is being restarted.
-            if (await self._node.health())["ready"]:
-                self._locks.take(Flag.READY)
-                return
-        self._locks.free(Flag.READY)
+    def _announce_start(self) -> None:
+        node = self._node
+        _log.info("serving at %s as process %d, from %s", node.identity.address, os.getpid(), node.config.data_dir)
+        if self._is_new:
+            _log.warning(_NO_DATA, node.config.data_dir)
+            self._folder.remove(NEW)
+        super()._announce_start()
 
-    def _on_stop_signal(self) -> None:
+    def _announce_stop(self) -> None:
+        if why := why_it_gave_up(self._node):
+            self.why_it_ended = f"it gave up: {as_variables(why)}"
+        elif not self._is_stopped:
+            self.why_it_ended = HOSTED_SERVER_LEFT
+        super()._announce_stop()
+
+    def _on_stop_signal(self, number: signal.Signals) -> None:
+        audit_stop(number.name)
         _log.info("got a signal: stopping after the last worker, or in %g s", DRAIN_S)
         self._signalled_at = min(self._signalled_at, time.monotonic())
 
-    def _on_reload_signal(self) -> None:
-        self._wants_reload = True
+    def _stop(self) -> None:
+        self._is_stopped = True
+        self._node.request_stop()
 
     def _watch_workers(self, loop: asyncio.AbstractEventLoop) -> None:
         needed_at = time.monotonic()
@@ -133,7 +166,7 @@ class _Server:
             time.sleep(_WORKERS_POLL_S)
         signal.alarm(int(self._node.config.stop_timeout) + OVERTIME_S)
         with suppress(RuntimeError):  # The loop has ended.
-            loop.call_soon_threadsafe(self._stop.set)
+            loop.call_soon_threadsafe(self._stop)
 
     def _lingers(self, alone_s: float) -> bool:
         return self._signalled_at == inf and alone_s < LINGER_S and self._folder.expects_workers()

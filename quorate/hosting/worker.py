@@ -31,6 +31,7 @@ from transport.system.forks import in_uwsgi_workers, is_uwsgi_master, notice_for
 from transport.system.greenlets import original
 from transport.system.processes import DESCRIPTORS, IS_FORK_SAFE
 from transport.telemetry.logs import logger
+from transport.util.paths import expand_home
 
 _POLL_S: Final = 0.02
 _WATCH_S: Final = 0.25
@@ -58,7 +59,7 @@ import os, sys
 sys.path[:] = os.environ.pop("_QUORATE_PATH").split(os.pathsep)
 os.closerange(4, max(map(int, os.listdir("{DESCRIPTORS}"))) + 1)
 from quorate.hosting.server import main
-main(3, os.environ.pop("_QUORATE_SETTINGS"))
+main(3, os.environ.pop("_QUORATE_SETTINGS"), os.environ.pop("_QUORATE_SOURCE"))
 """
 
 _log = logger("quorate.hosted")
@@ -70,9 +71,12 @@ if not IS_WINDOWS:  # Django's tests import this module there too.
 
 
 class Worker:
-    """This process's hold on the server of a data directory.  Forked children share it."""
+    """This process's hold on the server of a data directory.  Forked children share it.
 
-    def __init__(self, config: NodeConfig) -> None:
+    source: the argument of `hosted`, from which the server reads its settings again at a reload.
+    """
+
+    def __init__(self, config: NodeConfig, source: NodeConfig | str | os.PathLike[str] | None = None) -> None:
         self.failure = ""
         """Why the server does not serve; "" while it does."""
         self._manager = find_manager()
@@ -94,8 +98,8 @@ class Worker:
             raise QuorateError(advise(DataDirError(reason), config)) from None
         except DataDirError as error:
             raise DataDirError(advise(error, config)) from None
-        settings = asdict(self.config)
-        self._settings = json.dumps(settings, default=lambda v: dict(v) if isinstance(v, Mapping) else str(v))
+        self._settings = _as_json(self.config)
+        self._source = _as_json(source)
         tell_forks(self)
 
     def join(self) -> Iterator[float]:
@@ -178,7 +182,7 @@ class Worker:
                 if locks.take(Flag.ALIVE):
                     self._folder.remove(ERROR)
                     self._folder.write(SETTINGS, self._settings)
-                    _spawn(locks, self._settings)
+                    _spawn(locks, {"_QUORATE_SETTINGS": self._settings, "_QUORATE_SOURCE": self._source})
         except OSError as error:
             raise QuorateError(f"the hosted server cannot start: {error}") from None
 
@@ -226,7 +230,13 @@ class Worker:
             self._start_server()
 
 
-def _spawn(locks: Locks, settings: str) -> None:
+def _as_json(settings: NodeConfig | str | os.PathLike[str] | None) -> str:
+    if isinstance(settings, NodeConfig):
+        return json.dumps(asdict(settings), default=lambda v: dict(v) if isinstance(v, Mapping) else str(v))
+    return json.dumps(os.path.abspath(expand_home(os.fspath(settings))) if settings else None)
+
+
+def _spawn(locks: Locks, variables: Mapping[str, str]) -> None:
     """Start the server's process in a session of its own, so that Ctrl-C reaches only the workers."""
     python = sys.executable
     if not Path(python).name.startswith("python"):  # A web server that embeds Python names itself there.
@@ -234,7 +244,7 @@ def _spawn(locks: Locks, settings: str) -> None:
     launcher = original("os", "posix_spawn")(
         python,
         [python, "-c", *([_LAUNCHER + _SERVER] if IS_FORK_SAFE else [_LAUNCHER + _ANEW, _SERVER])],
-        {**os.environ, "_QUORATE_PATH": os.pathsep.join(map(str, sys.path)), "_QUORATE_SETTINGS": settings},
+        {**os.environ, "_QUORATE_PATH": os.pathsep.join(map(str, sys.path)), **variables},
         file_actions=[
             (os.POSIX_SPAWN_DUP2, locks.descriptor, 3),
             (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDWR, 0),

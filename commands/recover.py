@@ -24,7 +24,7 @@ from actors.raft.core.witnesses import describe
 from actors.raft.recovery import Peer, Recovery, RecoveryError, Standing, names, plan_recovery
 from commands.common.printing import plain, say_lines
 from commands.common.remote import Remote
-from quorate.settings.environment import KeySetting, environment
+from quorate.settings.environment import KeySetting, Setting, environment
 from quorate.settings.option_types import FILE, FOLDER, TEXT, TIMEOUT
 from quorate.settings.server_options import DEFAULTS
 from storage.disk.raft_db import FILE_NAME as RAFT_DB
@@ -55,6 +55,7 @@ RESTART_S: Final = 300.0
 @click.command()
 @click.option(
     "--data-dir",
+    cls=Setting,
     type=FOLDER,
     default=DEFAULTS.data_dir,
     show_default=True,

@@ -14,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from transport.util.text import decoded_text
+
 KEY_TEXT: Final = "QUORATE_KEY_TEXT"
 """The variable that stands in for QUORATE_KEY."""
 
@@ -22,7 +24,8 @@ NOT_A_NAME: Final = f"this is the text of a key, not the name of a file: put it 
 _VARIABLE: Final = re.compile(r"env:(\w+)", re.ASCII)
 _PART_OF_A_KEY: Final = re.compile(r"# Quorate key |secret\s*=\s*\\?\"|IyBRdW9yYXRlIGtl")
 """The last is the first in base64."""
-_BASE64: Final = re.compile(rb"[A-Za-z0-9+/=\s]{200,}")
+_BASE64: Final = re.compile(r"[A-Za-z0-9+/=\s]{200,}")
+_COMMENTED: Final = re.compile(r"(\S{200,})\s+#.*")
 
 
 def variable_of(key_file: str | Path) -> str:
@@ -43,7 +46,9 @@ def one_line(content: str) -> str:
 
 def file_content(text: str) -> bytes:
     """The content of the key file in a variable's text, without what platforms add: quotes, blanks and escapes."""
-    text = text.strip()
+    text = text.replace("\ufeff", "").strip()
+    if commented := _COMMENTED.fullmatch(text):
+        text = commented[1]
     if len(text) > 1 and text[0] == text[-1] and text[0] in "\"'":
         text = text[1:-1].strip()
     if "\n" not in text:
@@ -56,9 +61,9 @@ def file_content(text: str) -> bytes:
 
 
 def decoded(data: bytes) -> bytes:
-    """What `one_line` has encoded, also if it was wrapped; anything else as it is."""
-    if _BASE64.fullmatch(data):
-        with suppress(ValueError):
+    """What `one_line` has encoded, also if an editor has wrapped or recoded it; anything else as it is."""
+    with suppress(ValueError):
+        if _BASE64.fullmatch(text := decoded_text(data).strip().strip("\"'")):
             # Parsers of NAME=VALUE may have cut the padding off.
-            return b64decode(b"".join(data.split()).rstrip(b"=") + b"==")
+            return b64decode("".join(text.split()).rstrip("=") + "==")
     return data

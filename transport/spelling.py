@@ -19,12 +19,15 @@ from transport.util.text import shortened
 
 T = TypeVar("T")
 
+COMMENT_OR_NAME: Final = "has a # that may begin a comment: remove the comment, or put quotes around the whole name"
+
 _BLANKS: Final = " \t\r\n\xa0\u200b\u202f\ufeff"
 _QUOTED: Final = re.compile(r"""(?:"([^"]*)"|'([^']*)'|\u201c([^\u201d]*)\u201d|\u2018([^\u2019]*)\u2019)(?:\s+#.*)?""")
 _COMMENT: Final = re.compile(r"(?:(?<=\s)#|^#(?=\s)).*")
+_HASH_WORD: Final = re.compile(r"\s#+[^\s#]")
 _LIST: Final = re.compile(r"\[(?![0-9a-fA-F]*:[0-9a-fA-F]*:)(.*)\]", re.DOTALL)
 """As in JSON, TOML or YAML.  The brackets of an IPv6 address are no list."""
-_HOST_ALONE: Final = re.compile(r"(?!\d+$)[\w.*-]+|\[.*\]")
+_HOST_ALONE: Final = re.compile(r"(?!(\d+|true|false|yes|no|on|off|none|null)$)[\w.*-]+|\[.*\]", re.IGNORECASE)
 _TRUE: Final = ("true", "yes", "on", "1", "t", "y")
 _FALSE: Final = ("false", "no", "off", "0", "f", "n")
 
@@ -49,6 +52,19 @@ def unquoted(text: str) -> str:
 def plain(text: str) -> str:
     """The value in a text.  A comment begins with a # after a blank, outside of quotes."""
     return unquoted(text if _QUOTED.fullmatch(trimmed(text)) else _COMMENT.sub("", text))
+
+
+def may_be_comment(text: str) -> bool:
+    """Whether the end of a name may be a part of it as well as a comment, as in `shop #2`."""
+    comment = _COMMENT.search(text)
+    if comment is None or _QUOTED.fullmatch(trimmed(text)):
+        return False
+    return _HASH_WORD.match(text, comment.start() - 1) is not None
+
+
+def free_text(text: str) -> str:
+    """A name or a password.  Only a # with blanks on both sides begins a comment there."""
+    return trimmed(text) if may_be_comment(text) else plain(text)
 
 
 def words(text: str) -> list[str]:
@@ -80,17 +96,26 @@ def addresses(text: str) -> list[str]:
 
 
 def path(text: str) -> str:
-    """The file or folder that a text names.  Raises SpellingError.
+    """The file or folder that a text names.  Raises SpellingError."""
+    if is_key_text(text):
+        return text
+    typed, literal = expand_home(text), expand_home(trimmed(text))
+    parent = os.path.dirname(literal)
+    while parent and not os.path.lexists(parent):
+        parent = os.path.dirname(parent)
+    if _COMMENT.search(parent) or (may_be_comment(text) and os.path.lexists(literal)):
+        return existing(typed, literal)
+    if may_be_comment(text) and not os.path.lexists(typed):
+        raise SpellingError(f"{shortened(text)} {COMMENT_OR_NAME}")
+    return existing(typed, expand_home(plain(text)))
 
-    A name may really have a blank or quotes in it.  So the text counts as it is typed if there is data under it.
-    """
-    typed, meant = expand_home(text), expand_home(plain(text))
-    if typed == meant or is_key_text(text):
+
+def existing(typed: str, meant: str) -> str:
+    """The path as it is typed if there is data under it, since a name may really have blanks or quotes in it."""
+    if typed == meant or _has_data(typed):
         return typed
-    if not _has_data(typed):
-        # An empty folder may be a volume that was mounted for this.
-        return typed if os.path.lexists(typed) and not os.path.lexists(meant) else meant
-    return typed
+    # An empty folder may be a volume that was mounted for this.
+    return typed if os.path.lexists(typed) and not os.path.lexists(meant) else meant
 
 
 def _has_data(name: str) -> bool:

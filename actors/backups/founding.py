@@ -11,17 +11,20 @@ import asyncio
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, BinaryIO, Final
 
 from actors.app import STORE
 from actors.backups.mark import Claimant, how_to_skip
 from actors.backups.mark_messages import News
+from actors.config import ConfigError
 from actors.raft.core.messages import EndRestore, FoundingStep, StoreRequest
 from actors.runtime.actor import AskError
+from storage.backup.catalog import backups_in
 from storage.backup.file_format import BackupError, BackupReader
 from storage.backup.staging import Begin, Commit, Part, Step, StorePlan
-from storage.backup.target import in_thread
+from storage.backup.target import TargetError, in_thread, open_target
 from storage.backup.upload import Survey, next_epoch, upload_of_keys, upload_of_state
 from transport.protocol import encode_payload
 from transport.util.text import amount, counted, shortened
@@ -33,12 +36,25 @@ if TYPE_CHECKING:
 
 STEP_TIMEOUT_S: Final = 600.0
 """The commit waits for the `restore` of a program's class."""
+_FIRST_LOOK_S: Final = 3.0
 _RETRY_S: Final = 0.05
 _UNITS: Final = (("day", 86_400), ("hour", 3_600), ("minute", 60))
 
 
 class InterruptedRestoreError(AskError):
     """Raft has not taken a step, as after a change of leader.  The restore has to begin again."""
+
+
+async def check_first_start(place: str) -> None:
+    """Raise ConfigError if a server without peers and data could only wait: its backups may be somewhere else.
+
+    Founders with peers may still join a cluster.  The actor `mark` refuses them, and this one if the target fails now.
+    """
+    target = open_target(place)
+    if why := target.why_no_first_start():
+        with suppress(TargetError, TimeoutError):
+            if not backups_in(await asyncio.wait_for(target.entries(), _FIRST_LOOK_S)):
+                raise ConfigError(why)
 
 
 async def restore_latest(

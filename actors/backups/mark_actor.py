@@ -307,6 +307,8 @@ class MarkActor(Actor):
             return found, []  # another founder was first, or the cluster is ending
         backups = backups_in(await self._target.entries()) if change or needs_listing(me, found) else []
         mark = claim(me, found, backups, place, is_stale=is_stale)
+        if me.is_empty and not backups and (why := self._target.why_no_first_start()):
+            raise MarkRefusedError(why)
         mark = change(mark, backups) if change else mark
         await self._target.put(NAME, mark.encode(), replaces=version)
         return mark, backups

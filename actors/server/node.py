@@ -253,6 +253,12 @@ class Node:
             self.tls = _read_certificates(config)
         warn_of_exposure(config)
         check_console_ports(config.monitor_port)
+        if config.backup_to and not (config.peers or self.identity.cluster_id):
+            from actors.backups.founding import check_first_start
+
+            await check_first_start(config.backup_to)
+            if not self._is_open:  # The node was stopped meanwhile.
+                raise asyncio.CancelledError
         # Both are made before either starts, so that mail between their actors is kept.
         edge, root = self._wiring.edge(), self._wiring.root(found_cluster=found_cluster)
         self._supervisors = [edge, root]

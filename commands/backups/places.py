@@ -44,7 +44,9 @@ class OutputPlace(InputPlace, OutputPath):
 def split(bucket: Bucket) -> tuple[Target, str]:
     """The target, and the name of the backup there; "" if the URL names none."""
     prefix, _, name = bucket.prefix.rpartition("/")
-    return (BucketTarget(evolve(bucket, prefix=prefix)), name) if name.endswith(SUFFIX) else (BucketTarget(bucket), "")
+    if not name.endswith(SUFFIX):
+        return BucketTarget(bucket), ""
+    return BucketTarget(evolve(bucket, prefix=prefix, typed_prefix="")), name
 
 
 def backups_at(target: Target) -> list[Backup]:

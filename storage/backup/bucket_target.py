@@ -25,6 +25,8 @@ from storage.backup.target import (
     Stored,
     Target,
 )
+from transport import spelling
+from transport.telemetry.logs import logger
 from transport.util.text import escaped
 
 if TYPE_CHECKING:
@@ -41,6 +43,22 @@ _SERVER: Final = re.compile(r"(https?://[^/\s]+)")
 _CAUSE: Final = re.compile(r'(?:message|error): "([^"]+)"')
 _REASON_CHARS_MAX: Final = 400
 
+_S3_ENDPOINT: Final = "AWS_ENDPOINT_URL_S3"
+_ENDPOINTS: Final = (_S3_ENDPOINT, "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+_IN_HEADERS: Final = ("access_key_id", "session_token", "region", "default_region")
+_OTHER_OPTIONS: Final = (
+    "secret_access_key",
+    "role_arn",
+    "role_session_name",
+    "web_identity_token_file",
+    "virtual_hosted_style_request",
+    "server_side_encryption",
+    "sse_kms_key_id",
+)
+"""These and `_IN_HEADERS` are options of obstore, which would take AWS_NAME with every stray character."""
+
+_log = logger("quorate.backups")
+
 
 class BucketTarget(Target):
     """The objects directly under one prefix."""
@@ -49,28 +67,58 @@ class BucketTarget(Target):
         super().__init__(str(bucket))
         self._bucket = bucket
 
+    def why_no_first_start(self) -> str:
+        """The backups may be at another prefix or service.  That service is not asked: it may be a stranger's."""
+        bucket, other = self._bucket, spelling.plain(os.environ.get(_S3_ENDPOINT, "")).rstrip("/")
+        if bucket.is_first_start:
+            return ""
+        if bucket.may_have_comment:
+            return f"--backup-to: {self} has no backup, and {spelling.COMMENT_OR_NAME}"
+        if bucket.endpoint and other and _service(other) != _service(bucket.endpoint):
+            return (
+                f"{self} has no backup at {bucket.endpoint}, the endpoint in --backup-to, but Quorate 0.4.0 has backed "
+                f"up to {escaped(_SECRET_IN_URL.sub('', other))} with these settings, the one in {_S3_ENDPOINT}: if "
+                "backups are there, copy them over or name that endpoint in the URL; to begin with an empty store, add "
+                "&first-start=true to the URL"
+            )
+        return ""
+
+    @cached_property
+    def _prefix(self) -> str:
+        """The prefix as it is typed if it has objects, or else as it is meant.  A failed listing decides nothing."""
+        typed = self._bucket.typed_prefix
+        if not typed:
+            return self._bucket.prefix
+        shown = f"s3://{self._bucket.name}/{typed}"
+        try:
+            found = self._connect(typed, PATIENCE_S * 0.75).list_with_delimiter()["objects"]
+        except Exception as error:
+            raise OSError(f"it is typed as {shown!r}, which may have backups: {self._explain(error)}") from None
+        if not found:
+            return self._bucket.prefix
+        _log.warning("%r is used as it is typed, since it has data: move that before you correct the URL", shown)
+        self._shown = shown
+        return typed
+
     @cached_property
     def _store(self) -> S3Store:
-        return self._connect(PATIENCE_S * 0.75)
+        return self._connect(self._prefix, PATIENCE_S * 0.75)
 
     @cached_property
     def _transfers(self) -> S3Store:
-        return self._connect(PATIENCE_S * TRANSFER_PATIENCE)
+        return self._connect(self._prefix, PATIENCE_S * TRANSFER_PATIENCE)
 
-    def _connect(self, timeout_s: float) -> S3Store:
+    def _connect(self, prefix: str, timeout_s: float) -> S3Store:
         from obstore.store import S3Store
 
         bucket = self._bucket
-        variables = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
-        endpoint = bucket.endpoint or next(filter(None, map(os.environ.get, variables)), "")
-        if "@" in endpoint:
-            raise OSError("the endpoint has credentials: put them into AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
-        if endpoint and not endpoint.startswith(("http://", "https://")):
-            raise OSError("the endpoint in AWS_ENDPOINT_URL must begin with https:// or http://")
-        given: dict[str, Any] = {"endpoint": endpoint, "region": bucket.region}
+        endpoint = bucket.endpoint or _endpoint_of_variables()
+        # obstore prefers AWS_ENDPOINT_URL_S3 to its option `endpoint`.
+        given = _options_of_variables() | {"endpoint": endpoint, "aws_endpoint_url_s3": endpoint}
+        given["region"] = bucket.region or given["region"] or given["default_region"]
         return S3Store(
             bucket.name,
-            prefix=bucket.prefix or None,
+            prefix=prefix or None,
             client_options={"allow_http": endpoint.startswith("http://"), "timeout": timedelta(seconds=timeout_s)},
             # Few and quick: the callers try again by themselves, and say meanwhile what is wrong.
             retry_config={"max_retries": 3, "retry_timeout": timedelta(seconds=PATIENCE_S / 4)},
@@ -121,7 +169,7 @@ class BucketTarget(Target):
         with suppress(FileNotFoundError):
             self._store.delete(name)
 
-    def _explain(self, error: Exception) -> str:
+    def _explain(self, error: BaseException) -> str:
         """The service's own words, or the root cause of a failed connection, or the library's first line."""
         text = str(error)
         if answer := _ANSWER.search(text):
@@ -131,9 +179,34 @@ class BucketTarget(Target):
         else:
             reason = text.partition("\n")[0]
         for variable, value in os.environ.items():
-            if value.strip() and _SECRET_VARIABLE.fullmatch(variable):
-                reason = reason.replace(value.strip(), f"${variable}")
+            if _SECRET_VARIABLE.fullmatch(variable) and (secret := spelling.free_text(value)):
+                reason = reason.replace(secret, f"${variable}")
         return escaped(_SECRET_IN_URL.sub("", reason)[:_REASON_CHARS_MAX])
+
+
+def _endpoint_of_variables() -> str:
+    for variable in _ENDPOINTS:
+        if endpoint := spelling.variable(variable, spelling.plain):
+            if "@" in endpoint:
+                raise OSError("the endpoint has credentials: put them into AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+            if not re.fullmatch(r"https?://[\w.:/%~+=\[\]-]+", endpoint, re.ASCII):
+                raise OSError(f"the endpoint in {variable} must begin with https:// or http://, and be one URL")
+            return endpoint
+    return ""
+
+
+def _options_of_variables() -> dict[str, Any]:
+    options = {name: spelling.variable(f"AWS_{name.upper()}", spelling.free_text) for name in _OTHER_OPTIONS}
+    for name in _IN_HEADERS:
+        value = options[name] = spelling.variable(f"AWS_{name.upper()}", spelling.plain)
+        if value and not value.isprintable():
+            raise OSError(f"AWS_{name.upper()} has characters that cannot be printed, as a line end: leave them out")
+    return options
+
+
+def _service(endpoint: str) -> str:
+    """An endpoint in a form that can be compared."""
+    return endpoint.lower().removesuffix(":443" if endpoint.startswith("https") else ":80")
 
 
 def _version(e_tag: str | None) -> str:

@@ -12,10 +12,11 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import parse_qsl, unquote
 
-from attrs import frozen
+from attrs import evolve, field, frozen
 
+from transport import spelling
 from transport.errors import QuorateError
-from transport.util.paths import expand_home, is_quoted, lacks_home
+from transport.util.paths import is_quoted, lacks_home
 
 _URL: Final = re.compile(r"\W*([a-z][a-z0-9+.-]*)://(.*)", re.IGNORECASE | re.DOTALL)
 _BUCKET: Final = re.compile(r"[A-Za-z0-9][\w.-]*", re.ASCII)
@@ -31,12 +32,21 @@ class LocationError(QuorateError):
 
 @frozen
 class Bucket:
-    """A prefix in a bucket of S3 or its kin. endpoint, region: "" for what the AWS_* variables say."""
+    """A prefix in a bucket of S3 or its kin.
+
+    endpoint, region: "" for what the AWS_* variables say.
+    is_first_start: the URL confirms that founders may begin with an empty store.
+    typed_prefix: the prefix with the blanks or the comment that were typed after it, if any.  Backups may be there.
+    may_have_comment: the end of the prefix may have been meant as a comment.
+    """
 
     name: str
     prefix: str = ""
     endpoint: str = ""
     region: str = ""
+    is_first_start: bool = False
+    typed_prefix: str = field(default="", eq=False)
+    may_have_comment: bool = field(default=False, eq=False)
 
     def __str__(self) -> str:
         return f"s3://{self.name}/{self.prefix}".rstrip("/")
@@ -49,17 +59,48 @@ def is_url(text: str) -> bool:
 
 def parse_location(text: str) -> Path | Bucket:
     """The folder or the bucket. Raises LocationError, also if the extra for buckets is missing."""
-    if not text.isprintable():
+    plain = spelling.plain(text)
+    if not plain.isprintable():
         raise LocationError("it has characters that cannot be printed, such as a line end: leave them out")
-    if is_quoted(text):
-        raise LocationError("it has quotes around it, which are part of it: leave them out")
+    if text and not plain:
+        raise LocationError("it has only blanks, quotes or a comment: name a place, or leave it out")
+    if not is_url(plain):
+        return _parse_folder(text)
+    meant, typed = _parse_url(plain), _as_typed(text)
+    if isinstance(meant, Path):
+        return Path(spelling.existing(str(typed or meant), str(meant)))
+    meant = evolve(meant, prefix=spelling.trimmed(meant.prefix).strip("/"))
+    if not isinstance(typed, Bucket) or typed == meant:
+        return meant
+    if spelling.may_be_comment(text) or evolve(typed, prefix=meant.prefix) != meant:
+        return evolve(typed, may_have_comment=True)
+    return evolve(meant, typed_prefix=typed.prefix)
+
+
+def _parse_folder(text: str) -> Path:
+    if spelling.plain(text).lower().startswith("s3:"):
+        raise LocationError("a bucket's URL begins with s3://, as in s3://BUCKET/PREFIX")
+    try:
+        folder = spelling.path(text)
+    except spelling.SpellingError:
+        raise LocationError(f"it {spelling.COMMENT_OR_NAME}") from None
+    if lacks_home(folder):
+        raise LocationError("this user has no home folder, so name the folder without ~")
+    return Path(folder)
+
+
+def _as_typed(text: str) -> Path | Bucket | None:
+    """The place that 0.4.0 has used for this URL, which took every character for a part of it."""
+    text = text.strip("\r\n\ufeff")
+    try:
+        return _parse_url(text) if text.isprintable() and not is_quoted(text) else None
+    except LocationError:
+        return None
+
+
+def _parse_url(text: str) -> Path | Bucket:
     url = _URL.match(text)
-    if url is None:
-        if text.lower().startswith("s3:"):
-            raise LocationError("a bucket's URL begins with s3://, as in s3://BUCKET/PREFIX")
-        if lacks_home(text):
-            raise LocationError("this user has no home folder, so name the folder without ~")
-        return Path(expand_home(text))
+    assert url is not None
     scheme, rest = url[1].lower(), url[2]
     if scheme == "file" and rest.startswith("/"):
         return Path(unquote(rest))
@@ -76,18 +117,21 @@ def parse_location(text: str) -> Path | Bucket:
 
 def anchored(text: str) -> str:
     """The same place for a process with another working directory."""
-    return str(Path(expand_home(text)).absolute()) if text and not is_url(text) else text
+    return str(_parse_folder(text).absolute()) if text and not is_url(text) else text
 
 
 def _parse_bucket(text: str) -> Bucket:
     path, _, query = text.partition("?")
     name, _, prefix = path.partition("/")
-    options = dict(parse_qsl(query, keep_blank_values=True))
-    if "@" in text or options.keys() - {"endpoint", "region"}:
+    pairs = parse_qsl(query, keep_blank_values=True)
+    options = dict(pairs)
+    if "@" in text or options.keys() - {"endpoint", "region", "first-start"}:
         raise LocationError(
-            "a bucket's URL takes only ?endpoint=URL&region=NAME, and no credentials: put those into "
+            "a bucket's URL takes only ?endpoint=URL&region=NAME&first-start=true, and no credentials: put those into "
             "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
         )
+    if twice := [option for option, value in pairs if options[option] != value]:
+        raise LocationError(f"the URL has two values for {twice[0]}: leave one out")
     if not _BUCKET.fullmatch(name):
         raise LocationError("the URL names no bucket: write s3://BUCKET/PREFIX, and give a host as ?endpoint=URL")
     parts = [part for part in prefix.split("/") if part]
@@ -97,4 +141,9 @@ def _parse_bucket(text: str) -> Bucket:
         raise LocationError("the endpoint is not the URL of a server: write ?endpoint=https://HOST:PORT")
     if not _REGION.fullmatch(options.get("region", "")):
         raise LocationError("the region is not a name such as eu-west-1")
-    return Bucket(name, "/".join(parts), options.get("endpoint", "").rstrip("/"), options.get("region", ""))
+    try:
+        is_first_start = spelling.truth(options.get("first-start", "false"))
+    except spelling.SpellingError:
+        raise LocationError("first-start is neither true nor false: write &first-start=true") from None
+    endpoint = options.get("endpoint", "").rstrip("/")
+    return Bucket(name, "/".join(parts), endpoint, options.get("region", ""), is_first_start)

@@ -94,6 +94,10 @@ class Target(ABC):
     def __str__(self) -> str:
         return self._shown
 
+    def why_no_first_start(self) -> str:
+        """Why founders that find no backup here must not begin with an empty store, and what to do; "" if they may."""
+        return ""
+
     async def read(self, name: str) -> Stored | None:
         """A small object; None only if it is certainly absent."""
         return await self._run(f"read {name} at", lambda _: self._read(name))
@@ -138,7 +142,7 @@ class Target(ABC):
                 return work(call)
             except (LostRaceError, MemoryError):
                 raise
-            except Exception as error:
+            except BaseException as error:  # A panic of obstore is no Exception.
                 raise TargetError(f"cannot {what} {self}: {self._explain(error)}") from None
             finally:
                 self._threads.release()
@@ -159,7 +163,7 @@ class Target(ABC):
             call.is_abandoned = True
             outcome.cancel()
 
-    def _explain(self, error: Exception) -> str:
+    def _explain(self, error: BaseException) -> str:
         """Why a call has failed, in one line without credentials."""
         return (error.strerror if isinstance(error, OSError) else "") or str(error)
 

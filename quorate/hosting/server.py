@@ -136,7 +136,8 @@ class _Hosted(ApplicationServer):
         node = self._node
         _log.info("serving at %s as process %d, from %s", node.identity.address, os.getpid(), node.config.data_dir)
         if self._is_new:
-            _log.warning(_NO_DATA, node.config.data_dir)
+            if not (node.config.peers or node.config.backup_to):  # Otherwise its data comes from there.
+                _log.warning(_NO_DATA, node.config.data_dir)
             self._folder.remove(NEW)
         super()._announce_start()
 

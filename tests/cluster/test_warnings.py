@@ -1,0 +1,149 @@
+"""A server warns before its container harms it, and an ordinary life gives no warning."""
+
+import re
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.command import environment, run
+from tests.support.hosting import HOLD, Host
+from tests.support.patient import PATIENT
+from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.cluster
+
+CONTAINER = ("unshare", "--user", "--map-root-user", "--pid", "--kill-child", "--mount-proc")
+BUSY_MACHINE = re.compile(r"took \d+ ms|has been handling|has been blocked|disk is slow")
+ASK = "from transport.system.processes import shell_that_drops_sigterm as ask; print(ask())"
+WAITING_INIT = """
+import signal, subprocess, sys
+heard = {signal.SIGTERM, signal.SIGCHLD}
+signal.pthread_sigmask(signal.SIG_BLOCK, heard)
+subprocess.Popen(sys.argv[1:])
+signal.sigwait(heard)
+"""
+
+
+def alarms(*logs):
+    lines = [line for log in logs for line in log.splitlines() if re.search(" (WARNING|ERROR|CRITICAL) ", line)]
+    return [line for line in lines if not BUSY_MACHINE.search(line)]
+
+
+def start(*servers):
+    for server in servers:
+        server.start()
+    wait_until("all are ready", lambda: all(server.ask("health")["ready"] for server in servers))
+
+
+def stop(*servers):
+    for server in servers:
+        server.signal(signal.SIGTERM)
+    assert {server.wait_exit() for server in servers} == {0}
+
+
+@pytest.mark.parametrize(
+    ("shell", "script", "named"),
+    [
+        ("sh", '"$@"; exit', "sh"),
+        ("bash", '("$@"; exit); exit', "bash"),
+        ("sh", 'trap "" TERM; "$@"; exit', "sh"),
+        ("sh", 'exec "$@"', ""),
+        ("bash", 'trap "kill $!" TERM; "$@" & wait', ""),
+        ("sh", f'exec "$1" -c "{WAITING_INIT}" "$@"', ""),
+    ],
+    ids=["no exec", "subshell", "ignored", "exec", "trap", "init in sigwait"],
+)
+def test_only_a_shell_that_drops_sigterm_is_named(tmp_path, shell, script, named):
+    entrypoint = tmp_path / "entrypoint"
+    entrypoint.write_text(f"#!/bin/{shell}\n{script}\n")
+    entrypoint.chmod(0o700)
+    said = subprocess.check_output([*CONTAINER, entrypoint, sys.executable, "-c", ASK], env=environment({}), text=True)
+    assert said.strip() == named
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "program",
+    [("-m", "quorate", "start"), ("-m", "quorate", "run", "--", "sleep", "600"), ("-c", HOLD)],
+    ids=["start", "run", "hosted"],
+)
+def test_both_dangers_are_in_the_log_and_in_health_and_the_server_stays_ready(tmp_path, program):
+    host, groups = Host(tmp_path / "host"), tmp_path / "cgroup"
+    (groups / "memory").mkdir(parents=True)
+    for limit in (groups / "memory.max", groups / "memory/memory.limit_in_bytes"):
+        limit.write_text(f"{1000 << 20}\n")
+    script = 'mount --bind ../cgroup /sys/fs/cgroup && "$@"; exit'
+    with host.running(*program, under=(*CONTAINER, "sh", "-c", script, "sh")):
+        wait_until("the log names the shell", lambda: "drops SIGTERM" in str(alarms(host.log)))
+        assert "memory is near" not in host.log
+        (groups / "memory.stat").write_text(f"anon {900 << 20}\n")
+        (groups / "memory/memory.stat").write_text(f"total_rss {900 << 20}\n")
+        wait_until("the log warns of memory", lambda: "900 of 1000 MiB" in str(alarms(host.log)))
+        wait_until("it is ready", lambda: run("health", "--ready", "--address", host.address).code == 0)
+        health = run("health", "--address", host.address)
+        (host.data_dir / "lock").write_text("0")  # The number in it means another process out here.
+    assert health.code == 0
+    assert "[!]warning: process 1 is the shell sh" in health.out
+    assert "[!]warning: memory is near" in health.out
+
+
+@pytest.mark.slow
+def test_replicas_without_volumes_start_roll_stop_and_return_without_a_warning(cluster, tmp_path):
+    cluster.program = PATIENT
+    (tmp_path / "backups").mkdir()
+    options = "--leave-on-stop", "--backup-to", str(tmp_path / "backups"), "--stop-timeout", "60"
+
+    def found(first):
+        peers = [f"--peer=127.0.0.1:{cluster.port(first + step)}" for step in range(3)]
+        founders = [cluster.add() for _ in peers]
+        for server in founders:
+            server.options = [*peers, "--bootstrap-expect", "3", *options]
+        start(*founders)
+        return founders
+
+    old = found(0)
+    old[0].put("order", "paid")
+    for server in old:
+        server.wait_log("empty store")
+        start(cluster.add(*options, join=server))
+        stop(server)
+    new = cluster.running
+    stop(*new)
+    assert found(6)[0].get("order") == b"paid"
+
+    assert not alarms(*(server.log_text() for server in cluster.servers))
+    assert not [server for server in new if "empty store" in server.log_text()]
+
+
+@pytest.mark.slow
+def test_restarts_and_stops_give_no_warning_and_a_later_kill_does(cluster):
+    cluster.program = PATIENT
+    start(*(cluster.add("--stop-timeout", "60") for _ in range(3)))
+    cluster.agree()
+    for server in cluster.servers:
+        stop(server)
+        for other in cluster.running:
+            other.wait_log(rf"{server.name} at \S+ has stopped")
+        start(server)
+        cluster.agree()
+    leader, (witness, killed) = cluster.leader(), cluster.followers()
+    assert not alarms(*(server.log_text() for server in cluster.servers))
+
+    killed.kill()
+    for server in (leader, witness):
+        server.wait_log(rf"WARNING .* {killed.name} at \S+ is failed")
+    stop(witness)
+    stop(leader)
+    assert len(alarms(leader.log_text(), witness.log_text())) == 2
+
+
+@pytest.mark.slow
+def test_a_hosted_replica_that_joins_is_not_called_empty(cluster, tmp_path):
+    [first] = cluster.form(1).servers
+    host = Host(tmp_path / "host")
+    host.variables |= {"QUORATE_PEER": first.address, "QUORATE_NAME": "joiner"}
+    with host.running("-c", HOLD):
+        wait_until("it has entered", lambda: "entered" in host.log)
+    assert not alarms(host.log)

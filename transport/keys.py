@@ -168,7 +168,7 @@ def _pair_lines(public: bytes, pair: KeyPair | None) -> list[str]:
     return [*lines, f'secret = "{pair.secret.decode()}"'] if pair else lines
 
 
-def load(path: str | Path) -> ClusterKey:
+def load(path: str | Path, *, warns: bool = True) -> ClusterKey:
     """The key in a file, or in the variable `env:NAME`. Raises KeyFileError, which says what is wrong and what to try.
 
     A file that other users can read is used, with a warning: mounted secrets often are.
@@ -190,7 +190,7 @@ def load(path: str | Path) -> ClusterKey:
         raise KeyFileError(f"{path} is not a key file: {error}") from None
     key = parse(decoded(data), str(path))
     # Only now: to close a file that is no key, such as /etc/passwd, would be bad advice.
-    if is_open_to_others(mode):
+    if warns and is_open_to_others(mode):
         _log.warning("key file %s is open to other users; chmod 600 %s", path, path)
     return key
 

@@ -30,8 +30,11 @@ class Keyring:
         )
 
     def has_granted(self, grant: Grant) -> bool:
-        """Whether a grant was made with one of this server's keys."""
-        keys = self.ring.accepted if self.ring is not None else ()
+        """Whether a grant was made with one of this server's keys.
+
+        A retired key counts until the sockets drop it.  Its clients then connect anew, and lose no call to a refusal.
+        """
+        keys = [key for ring in (self.ring, self.applied) if ring is not None for key in ring.accepted]
         return any(key.server is not None and grant.is_proven(key.server.secret) for key in keys)
 
 

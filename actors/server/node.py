@@ -583,6 +583,12 @@ def on_recovery(node: Node, tell: Callable[[str, str], None]) -> None:
     node._on_recovered = tell
 
 
+def accepted_keys(node: Node) -> list[str]:
+    """The fingerprints of the keys that a started node accepts."""
+    ring = node._keyring.ring
+    return [key.fingerprint for key in ring.accepted] if ring else []
+
+
 def why_it_gave_up(node: Node) -> str:
     """Why a supervisor of the node has given up, in one line, or ""."""
     return node._gave_up

@@ -25,6 +25,8 @@ RUN: Final = "run"
 """The note that describes the server of `quorate run`."""
 NEW: Final = "new"
 """The note that a server has found the directory empty, and none has said so yet."""
+ACCEPTED: Final = "accepted"
+"""The note with the fingerprints of the keys that the server accepts."""
 MANAGER: Final = "manager-"
 """With a process's name, a note which says that this process may start more workers."""
 

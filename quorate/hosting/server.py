@@ -20,11 +20,11 @@ from typing import Final
 
 from actors.config import NodeConfig
 from actors.exposure import warn_if_left_open
-from actors.server.node import on_recovery, why_it_gave_up
+from actors.server.node import accepted_keys, on_recovery, why_it_gave_up
 from actors.server.process import Chore, ServerProcess, audit_stop
 from actors.server.systemd import Systemd
 from quorate.hosting.advice import advise, as_variables
-from quorate.hosting.folder import ERROR, NEW, Flag, Folder, Locks
+from quorate.hosting.folder import ACCEPTED, ERROR, NEW, Flag, Folder, Locks
 from quorate.settings.log_setup import configure_logs
 from quorate.settings.reloading import reload_settings
 from quorate.settings.server_options import read_settings
@@ -107,6 +107,8 @@ class ApplicationServer(ServerProcess):
             is_ready = False
             with suppress(ClientError):  # The gateway is being restarted.
                 is_ready = (await self._node.health())["ready"]
+            if (accepted := " ".join(accepted_keys(self._node))) != self._folder.read(ACCEPTED):
+                self._folder.write(ACCEPTED, accepted)
             if is_ready:
                 self._locks.take(Flag.READY)
             else:

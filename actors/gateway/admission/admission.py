@@ -94,7 +94,7 @@ class Admission:
         self.identity = identity
         self._keyring = keyring or Keyring(None)
         self._proven: dict[KeyGrant, str] = {}
-        self._proven_by = self._keyring.ring
+        self._proven_by = (self._keyring.ring, self._keyring.applied)
         self.memory = Memory()
         self.etcd_watchers = Slots()
         self.open_calls: dict[Caller, Serving] = {}
@@ -104,8 +104,8 @@ class Admission:
 
     def key_file_name(self, grant: KeyGrant) -> str:
         """The name under which limits count a limited key file.  Its proof is checked once for each ring of keys."""
-        if self._proven_by is not self._keyring.ring:
-            self._proven_by, self._proven = self._keyring.ring, {}
+        if self._proven_by != (rings := (self._keyring.ring, self._keyring.applied)):
+            self._proven_by, self._proven = rings, {}
         name = self._proven.get(grant)
         if name is None:
             if not self._keyring.has_granted(grant):

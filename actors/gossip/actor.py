@@ -21,7 +21,6 @@ from actors.gossip.member import Claim, Intent, Liveness, Member, Status, claim_
 from actors.gossip.state import CLOCK_RESERVE, RESERVE
 from actors.gossip.tags import TagsError, changed, tags_at_start, tags_error
 from actors.identity import Identity
-from actors.reconciler.messages import StopNotice
 from actors.runtime.actor import Actor, AskError, Context, Sender, Timer, handles
 from storage.disk.serf_db import KnownMember, SerfLoad, SerfLoaded, SerfWrite, SerfWritten, merged
 from transport.address import parse_address
@@ -150,8 +149,8 @@ class GossipActor(Actor):
         if (should_answer or not self._identity.cluster_id) and self._no_link_rate.take("no link") is not None:
             _log.warning("this server needs %s, and has no link to it: %s", msg.address, msg.reason)
 
-    @handles(StopNotice)
-    def _on_stop_notice(self, msg: StopNotice, sender: Sender) -> None:
+    @handles(messages.MemberStops)
+    def _on_member_stops(self, msg: messages.MemberStops, sender: Sender) -> None:
         if any(member.id == msg.id for member in self._swim.report.members(self.context.now())):
             self._stops[msg.id] = msg.incarnation
 

@@ -520,6 +520,14 @@ class SuspectDead(Struct, frozen=True):
     reason: str
 
 
+@message("gossip.member_stops", urgent=True)
+class MemberStops(Struct, frozen=True):
+    """A member has announced its stop in this incarnation, so its end is no cause for a warning."""
+
+    id: str
+    incarnation: int
+
+
 @message("gossip.no_link")
 class NoLink(Struct, frozen=True):
     """There is no link to `address`, for this reason.  That is no evidence of a failure."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from actors.events.messages import Decided
-from actors.gossip.messages import MemberChanged, MembersRequest, MembersView
+from actors.gossip.messages import MemberChanged, MembersRequest, MemberStops, MembersView
 from actors.raft.core.messages import Configure, LeaderChanged, ProbeDisks, RaftView, SetSeal, ViewRequest, WhoLeads
 from actors.reconciler.messages import ReadinessRequest, ReconcilerStatusRequest, RemoveServer, StopNotice, WhoStops
 from actors.reconciler.plan import Decision, Planner, Policy
@@ -83,7 +83,7 @@ class Reconciler(Actor):
     @handles(StopNotice)
     def _on_stop_notice(self, msg: StopNotice, sender: Sender) -> None:
         self._notices.add(self.context.now(), msg)
-        self.context.ref("gossip").tell(msg)
+        self.context.ref("gossip").tell(MemberStops(msg.id, msg.incarnation))
         self._woken.set()
 
     @handles(WhoStops)

@@ -11,7 +11,7 @@ from actors.gossip.config import LAN, GossipConfig
 from actors.gossip.context import Beginning, Source, Wanted
 from actors.gossip.core import Swim
 from actors.gossip.member import Accusation, Claim, Intent, Liveness
-from actors.gossip.messages import Ack, Effect, Gossip, MemberChanged, Note, Ping, Send
+from actors.gossip.messages import Ack, Effect, Gossip, Join, MemberChanged, Note, Ping, Send
 from actors.gossip.state import RESERVE
 
 M = TypeVar("M")
@@ -101,6 +101,11 @@ class Lone:
     def get(self, message: object, sender: str = "peer") -> list[Effect]:
         """A message arrives."""
         return self.do(self.core.handle(self.now, Source(f"id-{sender}", f"{sender}:1"), message))
+
+    def ask_to_join(self, name: str = "peer") -> int:
+        """Send a Join; returns the nonce that its answer has."""
+        ((_, join),) = sent(self.do(self.core.join(self.now, [f"{name}:1"])), Join)
+        return join.nonce
 
     def hear(self, *claims: Claim, teller: str = "peer") -> list[Effect]:
         """Gossip arrives."""

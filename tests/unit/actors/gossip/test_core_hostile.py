@@ -153,7 +153,7 @@ def test_accusers_do_not_pile_up() -> None:
 def test_no_clock_that_a_disk_cannot_hold_is_kept() -> None:
     """A welcome with clocks beyond all limits."""
     lone = Lone(cluster_id="")
-    effects = lone.get(Joined(1, "c0", [], 2**63, 2**64 - 1))
+    effects = lone.get(Joined(lone.ask_to_join(), "c0", [], 2**63, 2**64 - 1))
 
     assert [effect for effect in effects if isinstance(effect, StoreEventClocks)] == [
         StoreEventClocks(events=COUNTER_MAX),

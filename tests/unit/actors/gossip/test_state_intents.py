@@ -296,7 +296,7 @@ def test_a_rejoin_that_knows_nothing_of_its_leave() -> None:
     lone = Lone(cluster_id="")
     known = claim("me", 2, lamport=40, intent=LEFT)
 
-    effects = lone.get(Joined(1, "c0", [claim("a"), known]), "a") + lone.wait(0)
+    effects = lone.get(Joined(lone.ask_to_join("a"), "c0", [claim("a"), known]), "a") + lone.wait(0)
 
     assert lone.status("me") == "alive"
     assert told(effects, "me")[0].lamport > 40

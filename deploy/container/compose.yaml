@@ -27,6 +27,8 @@ x-server: &server
   stop_grace_period: 30s
 
 x-settings: &settings
+  # The name above, or that of `docker compose --project-name`.
+  QUORATE_CLUSTER_NAME: ${COMPOSE_PROJECT_NAME}
   QUORATE_BIND: 0.0.0.0:7946
   QUORATE_PEER: one:7946 two:7946 three:7946
   QUORATE_BOOTSTRAP_EXPECT: "3"

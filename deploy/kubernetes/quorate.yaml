@@ -99,6 +99,9 @@ spec:
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - {name: DOMAIN, value: "quorate-peers.$(NAMESPACE).svc"}
+            # Servers of another namespace never join these, even with a copy of the key.
+            - name: QUORATE_CLUSTER_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - {name: QUORATE_BIND, value: "0.0.0.0:7946"}
             - {name: QUORATE_ADVERTISE, value: "$(QUORATE_NAME).$(DOMAIN):7946"}
             # The founders are named one by one: a name for all could show each of them different servers.

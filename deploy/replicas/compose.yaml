@@ -33,6 +33,8 @@ services:
       default: {aliases: [app.internal]}
     ports: ["127.0.0.1::8000"]
     environment:
+      # The name above, or that of `docker compose --project-name`.
+      QUORATE_CLUSTER_NAME: ${COMPOSE_PROJECT_NAME}
       # A volume ends with this machine. For a bucket, give its URL here, with AWS_ACCESS_KEY_ID and so on.
       QUORATE_BACKUP_TO: /var/backups/bookings
       # A little less than stop_grace_period.

@@ -88,6 +88,11 @@ spec:
           imagePullPolicy: IfNotPresent
           # The other settings, and the command, are those of the image.
           env:
+            # Servers of another namespace never join these, even with a copy of the key.
+            - name: QUORATE_CLUSTER_NAME
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            # A mount at the image's /run/secrets would leave no place for a service account's token.
+            - {name: QUORATE_KEY, value: /etc/bookings/quorate}
             - {name: QUORATE_PEER, value: "bookings-peers:7946"}
             - {name: QUORATE_BACKUP_TO, value: "s3://bucket/app"}
             - {name: QUORATE_GRACE, value: "25"}
@@ -126,7 +131,7 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/bookings}
-            - {name: key, mountPath: /run/secrets, readOnly: true}
+            - {name: key, mountPath: /etc/bookings, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: key

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shlex
 import signal
 from pathlib import Path
@@ -38,9 +39,18 @@ def volume(image, path, folder):
     return folder
 
 
-def compose_services(folder):
+def compose_services(folder, *options):
     """The services of the compose file in a folder, as Compose reads them."""
-    return json.loads(call(COMPOSE, "config", "--format=json", cwd=folder))["services"]
+    return json.loads(call(COMPOSE, *options, "config", "--format=json", cwd=folder))["services"]
+
+
+def pod_variables(container, fields):
+    """The variables of a manifest's container, as a kubelet gives them to a pod with these fields."""
+    env = {}
+    for variable in container["env"]:
+        value = variable.get("value") or fields.get(variable["valueFrom"]["fieldRef"]["fieldPath"], "")
+        env[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], value)
+    return env
 
 
 class Container:
@@ -67,6 +77,8 @@ class Container:
         root = self._image.files
         shared = {path: (path, True) for path in ("/dev", "/etc/hosts", "/etc/resolv.conf")}
         (root / "etc/hosts").touch()
+        for path in self._mounts:
+            Path(f"{root}{path}").mkdir(parents=True, exist_ok=True)
         lines = [
             f"mount --bind -o {'ro' if is_read_only else 'rw'} {source} {root}{path}"
             for path, (source, is_read_only) in {"/": (root, True), **shared, **self._mounts}.items()

@@ -5,6 +5,7 @@ The namespaces have no names and end with their processes, so the machine keeps 
 
 from __future__ import annotations
 
+import copy
 import ctypes
 import os
 import subprocess
@@ -87,6 +88,14 @@ class Hosts:
         script = f"ip address add {NETWORK}.1/24 dev eth0; ip link set eth0 up; ip link set lo up"
         subprocess.run(["sh", "-ec", script], check=True)
         return f"{NETWORK}.1"
+
+    def with_own_names(self, file):
+        """The same network, for hosts that look names up in this file."""
+        other = copy.copy(self)
+        other.names = self.folder / file
+        other.names.touch()
+        other.publish({})
+        return other
 
     def add(self, name):
         """One more host.  Its port at the switch has its name."""

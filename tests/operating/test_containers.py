@@ -13,7 +13,7 @@ import pytest
 import trustme
 import yaml
 
-from tests.operating.containers import Container, Image, compose_services, volume
+from tests.operating.containers import Container, Image, compose_services, pod_variables, volume
 from tests.operating.debian import call
 from tests.support.command import ROOT, typed
 from tests.support.waiting import wait_until
@@ -127,10 +127,7 @@ class StatefulSet:
 
     def add(self):
         name = f"{SET['metadata']['name']}-{len(self.pods)}"
-        fields, env = {"metadata.name": name, "metadata.namespace": "shop"}, {}
-        for variable in SERVER["env"]:
-            value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
-            env[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], value)
+        env = pod_variables(SERVER, {"metadata.name": name, "metadata.namespace": "shop"})
         volumes = {"secret": self.secret, "data": self._volume(f"data-{name}"), "tmp": self._volume(f"tmp-{name}")}
         mounts = {one["mountPath"]: (volumes[one["name"]], one.get("readOnly")) for one in SERVER["volumeMounts"]}
         command = self._image.config["Entrypoint"] + SERVER["args"]

@@ -10,11 +10,12 @@ import re
 import shutil
 import signal
 from itertools import count
+from pathlib import Path
 
 import pytest
 import yaml
 
-from tests.operating.containers import Container, Image, compose_services, volume
+from tests.operating.containers import Container, Image, compose_services, pod_variables, volume
 from tests.operating.debian import call
 from tests.replicas.recipe import COMMAND, RECIPES, VARIABLES
 from tests.support.command import typed
@@ -106,15 +107,40 @@ def test_the_manifests_are_valid_and_fit_together(file):
     assert headless["spec"]["publishNotReadyAddresses"]
 
 
+@pytest.mark.parametrize(("folder", "default"), [("replicas", "bookings"), ("container", "quorate")])
+def test_compose_names_the_cluster_after_its_project(folder, default):
+    """The default project has to stay, since the volumes are named after it."""
+
+    def names(*options):
+        services = compose_services(RECIPES.parent / folder, *options).values()
+        return {one["environment"]["QUORATE_CLUSTER_NAME"] for one in services if one.get("network_mode") != "none"}
+
+    assert names() == {default}
+    assert names("--project-name=staging") == {"staging"}
+
+
+@pytest.mark.parametrize("file", [*MANIFESTS, "../kubernetes/quorate.yaml"])
+def test_a_pod_has_its_namespace_as_cluster_name_and_room_for_a_token(file):
+    """A kubelet mounts the token below /run/secrets, and cannot make that folder in a read-only volume."""
+    *_, workload = yaml.safe_load_all((RECIPES / file).read_text("utf-8"))
+    pod = workload["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    (secret,) = (one["name"] for one in pod["volumes"] if "secret" in one)
+    mounts = {one["name"]: one["mountPath"] for one in container["volumeMounts"]}
+    env = pod_variables(container, {"metadata.namespace": "staging"})
+
+    assert env["QUORATE_CLUSTER_NAME"] == "staging"
+    assert Path(env["QUORATE_KEY"]).parent == Path(mounts[secret])
+    assert not [path for path in mounts.values() if path.startswith(("/run", "/var/run"))]
+
+
 @pytest.mark.parametrize("file", MANIFESTS)
 def test_pods_come_back(image, hosts, tmp_path, file):
     """At new addresses: with volumes after SIGKILL of all, and without them from the final backup."""
     headless, _, _, workload = yaml.safe_load_all((RECIPES / file).read_text("utf-8"))
     pod, has_volumes = workload["spec"]["template"]["spec"], "volumeClaimTemplates" in workload["spec"]
     (app,) = pod["containers"]
-    numbers, env = count(), {}
-    for variable in app["env"]:
-        env[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda found: env[found[1]], variable.get("value", ""))
+    numbers, env = count(), pod_variables(app, {"metadata.namespace": "shop"})
     env["QUORATE_BACKUP_TO"] = BACKUPS
 
     def folder(name):

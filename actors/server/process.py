@@ -149,7 +149,7 @@ class ServerProcess(ABC):
     """Starts a server, reloads it at SIGUSR1, and stops it.  A subclass says what stops it, and whom it tells."""
 
     def __init__(self, config: NodeConfig, reload_settings: Callable[[], None], systemd: Systemd) -> None:
-        self._node = Node(config)
+        self.node = Node(config)
         self._reload_settings = reload_settings
         self._systemd = systemd
         self._wants_reload = asyncio.Event()
@@ -159,43 +159,44 @@ class ServerProcess(ABC):
 
         Raises QuorateError when it cannot start.
         """
-        node, loop = self._node, asyncio.get_running_loop()
+        node, loop = self.node, asyncio.get_running_loop()
         raise_open_files()
         loop.add_signal_handler(signal.SIGUSR1, self._wants_reload.set)
         # Before the start, since other servers know of this one before its start has ended.
-        self._listen_for_stop(loop)
+        self.listen_for_stop(loop)
         try:
             await node.start()
         except StoppedEarlyError:
             return EXIT_OK
-        tasks = [loop.create_task(chore) for chore in self._chores()]
+        tasks = [loop.create_task(chore) for chore in self.chores()]
         try:
             # The objects that exist now will stay: the garbage collector need not search them.
             gc.collect()
             gc.freeze()
-            self._announce_start()
+            self.announce_start()
             code = await node.wait()
         finally:
             for task in tasks:
                 task.cancel()
-            self._announce_stop()
+            self.announce_stop()
             stop_code = await node.stop()
         return code or stop_code
 
     @abstractmethod
-    def _listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
+    def listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Set up the signal handlers or threads that ask the node to stop."""
 
     @abstractmethod
-    def _announce_start(self) -> None:
+    def announce_start(self) -> None:
         """Tell that the server answers.  It may not be ready yet."""
 
     @abstractmethod
-    def _announce_stop(self) -> None:
+    def announce_stop(self) -> None:
         """Tell that the server is about to stop."""
 
-    def _chores(self) -> list[Chore]:
-        return [self._systemd.feed_watchdog(), self._systemd.report(self._node.health), self._reload_when_asked()]
+    def chores(self) -> list[Chore]:
+        """The work to run from the end of the start until the stop."""
+        return [self._systemd.feed_watchdog(), self._systemd.report(self.node.health), self._reload_when_asked()]
 
     async def _reload_when_asked(self) -> None:
         while await self._wants_reload.wait():
@@ -203,7 +204,7 @@ class ServerProcess(ABC):
             with self._systemd.reloading():
                 try:
                     self._reload_settings()
-                    await self._node.reload()
+                    await self.node.reload()
                 except Exception:
                     # Otherwise this task would end unseen, and systemd would wait for it.
                     _log.exception("the reload failed")
@@ -230,7 +231,7 @@ async def run(config: NodeConfig, reload_settings: Callable[[], None] = lambda: 
 class _Standalone(ServerProcess):
     """Stops at a signal, and tells its terminal and systemd."""
 
-    def _listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
+    def listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         for number in _stop_signals():
             loop.add_signal_handler(number, self._on_stop_signal, number)
         if self._systemd.address:
@@ -238,14 +239,14 @@ class _Standalone(ServerProcess):
 
     def _on_stop_signal(self, number: signal.Signals) -> None:
         audit_stop(number.name)
-        self._node.request_stop()
+        self.node.request_stop()
 
-    def _announce_start(self) -> None:
-        node = self._node
+    def announce_start(self) -> None:
+        node = self.node
         text = banner(node.config, node.identity, node.remembered, node.newer_key)
         _print(_as_json_log(text) if node.config.log_format == "json" else text)
 
-    def _announce_stop(self) -> None:
+    def announce_stop(self) -> None:
         self._systemd.notify("STOPPING=1", "STATUS=")
 
 

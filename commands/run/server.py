@@ -92,7 +92,7 @@ class _Supervised(ApplicationServer):
         super().__init__(config, reload, systemd, Folder(config.data_dir).open_locks())
         self._channel = channel
 
-    def _listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
+    def listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         # systemd may signal all processes at once, and the application needs this one for its last requests.
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
             loop.add_signal_handler(number, _log.info, "got %s: the server stops after the application", number.name)
@@ -100,24 +100,24 @@ class _Supervised(ApplicationServer):
         # In a thread, so that a server whose loop hangs does not outlive the supervisor.
         threading.Thread(target=self._await_stop, args=(loop,), name="supervisor", daemon=True).start()
 
-    def _announce_start(self) -> None:
-        identity, config = self._node.identity, self._node.config
+    def announce_start(self) -> None:
+        identity, config = self.node.identity, self.node.config
         _log.info(
             "serving as %s at %s, with HTTP %s, as process %d, from %s",
             *(identity.name, identity.address, config.http_address or "off", os.getpid(), config.data_dir),
         )
-        self._folder.remove(ERROR)
-        super()._announce_start()
+        self.folder.remove(ERROR)
+        super().announce_start()
         self._channel.send("serving")
 
-    def _announce_stop(self) -> None:
-        if why := why_it_gave_up(self._node):
-            self._folder.write(ERROR, f"it gave up: {why}")
-        super()._announce_stop()
+    def announce_stop(self) -> None:
+        if why := why_it_gave_up(self.node):
+            self.folder.write(ERROR, f"it gave up: {why}")
+        super().announce_stop()
 
     def _stop_by(self, until: float) -> None:
         audit_stop("run")
-        node = self._node
+        node = self.node
         node.config = evolve(node.config, stop_timeout=max(until - time.monotonic() - _EXIT_S, _EXIT_S))
         node.request_stop()
 
@@ -127,7 +127,7 @@ class _Supervised(ApplicationServer):
         while self._channel.is_open and not messages:
             select.select([self._channel.socket], [], [])
             messages = self._channel.receive()
-        until: float = messages[0][0] if messages else time.monotonic() + self._node.config.stop_timeout
+        until: float = messages[0][0] if messages else time.monotonic() + self.node.config.stop_timeout
         signal.setitimer(signal.ITIMER_REAL, max(until - time.monotonic(), 0) + 1)
         with suppress(RuntimeError):  # The loop has ended.
             loop.call_soon_threadsafe(self._stop_by, until)

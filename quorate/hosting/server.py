@@ -88,27 +88,30 @@ class ApplicationServer(ServerProcess):
 
     def __init__(self, config: NodeConfig, reload: Callable[[], None], systemd: Systemd, locks: Locks) -> None:
         super().__init__(config, reload, systemd)
-        self._folder = Folder(config.data_dir)
+        self.folder = Folder(config.data_dir)
         self._locks = locks
-        on_recovery(self._node, self._folder.note_recovery)
+        on_recovery(self.node, self.folder.note_recovery)
 
-    def _announce_start(self) -> None:
-        warn_if_left_open(self._node.config)
+    def announce_start(self) -> None:
+        """Let the waiting workers go on."""
+        warn_if_left_open(self.node.config)
         self._locks.take(Flag.SERVING)
 
-    def _announce_stop(self) -> None:
+    def announce_stop(self) -> None:
+        """Make `is_ready()` false."""
         self._locks.free(Flag.READY)
 
-    def _chores(self) -> list[Chore]:
-        return [self._show_readiness(), *super()._chores()]
+    def chores(self) -> list[Chore]:
+        """Also keep the lock READY and the note of the accepted keys up to date."""
+        return [self._show_readiness(), *super().chores()]
 
     async def _show_readiness(self) -> None:
         while True:
             is_ready = False
             with suppress(ClientError):  # The gateway is being restarted.
-                is_ready = (await self._node.health())["ready"]
-            if (accepted := " ".join(accepted_keys(self._node))) != self._folder.read(ACCEPTED):
-                self._folder.write(ACCEPTED, accepted)
+                is_ready = (await self.node.health())["ready"]
+            if (accepted := " ".join(accepted_keys(self.node))) != self.folder.read(ACCEPTED):
+                self.folder.write(ACCEPTED, accepted)
             if is_ready:
                 self._locks.take(Flag.READY)
             else:
@@ -121,34 +124,34 @@ class _Hosted(ApplicationServer):
 
     def __init__(self, config: NodeConfig, reload: Callable[[], None], systemd: Systemd, locks: Locks) -> None:
         super().__init__(config, reload, systemd, locks)
-        self._is_new = not os.path.exists(config.data_dir / RAFT_DB) or bool(self._folder.read(NEW))
+        self._is_new = not os.path.exists(config.data_dir / RAFT_DB) or bool(self.folder.read(NEW))
         if self._is_new:
-            self._folder.write(NEW, "yes")  # This start may make the files, and then fail.
+            self.folder.write(NEW, "yes")  # This start may make the files, and then fail.
         self._signalled_at = inf
         self._is_stopped = False
         self.why_it_ended = "it was stopped"
 
-    def _listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
+    def listen_for_stop(self, loop: asyncio.AbstractEventLoop) -> None:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             loop.add_signal_handler(number, self._on_stop_signal, number)
         # In a thread, so that a server whose loop hangs does not outlive its program.
         threading.Thread(target=self._watch_workers, args=(loop,), name="workers", daemon=True).start()
 
-    def _announce_start(self) -> None:
-        node = self._node
+    def announce_start(self) -> None:
+        node = self.node
         _log.info("serving at %s as process %d, from %s", node.identity.address, os.getpid(), node.config.data_dir)
         if self._is_new:
             if not (node.config.peers or node.config.backup_to):  # Otherwise its data comes from there.
                 _log.warning(_NO_DATA, node.config.data_dir)
-            self._folder.remove(NEW)
-        super()._announce_start()
+            self.folder.remove(NEW)
+        super().announce_start()
 
-    def _announce_stop(self) -> None:
-        if why := why_it_gave_up(self._node):
+    def announce_stop(self) -> None:
+        if why := why_it_gave_up(self.node):
             self.why_it_ended = f"it gave up: {as_variables(why)}"
         elif not self._is_stopped:
             self.why_it_ended = HOSTED_SERVER_LEFT
-        super()._announce_stop()
+        super().announce_stop()
 
     def _on_stop_signal(self, number: signal.Signals) -> None:
         audit_stop(number.name)
@@ -157,7 +160,7 @@ class _Hosted(ApplicationServer):
 
     def _stop(self) -> None:
         self._is_stopped = True
-        self._node.request_stop()
+        self.node.request_stop()
 
     def _watch_workers(self, loop: asyncio.AbstractEventLoop) -> None:
         needed_at = time.monotonic()
@@ -167,9 +170,9 @@ class _Hosted(ApplicationServer):
             elif not self._lingers(now - needed_at) and self._locks.take(Flag.WORKERS):
                 break
             time.sleep(_WORKERS_POLL_S)
-        signal.alarm(int(self._node.config.stop_timeout) + OVERTIME_S)
+        signal.alarm(int(self.node.config.stop_timeout) + OVERTIME_S)
         with suppress(RuntimeError):  # The loop has ended.
             loop.call_soon_threadsafe(self._stop)
 
     def _lingers(self, alone_s: float) -> bool:
-        return self._signalled_at == inf and alone_s < LINGER_S and self._folder.expects_workers()
+        return self._signalled_at == inf and alone_s < LINGER_S and self.folder.expects_workers()

@@ -82,7 +82,10 @@ class Kinship:
         return not (is_meant or kin is Kin.SAME_LIST or (kin is Kin.SAME_NAME and self._resolves_alike(leads)))
 
     def _resolves_alike(self, leads: Leads) -> bool:
-        """Whether a name gives both mostly the same addresses.  Neighbours that swap addresses share a few."""
+        """Whether a name gives both mostly the same addresses, and not because neighbours have just swapped them."""
+        lag_s = self._shared.config.dns_lag_s
+        if leads.used.get(self._address, lag_s) < lag_s:
+            return False
         answers = (({*self._names.get(peer).addresses}, {*leads.peers.get(peer, ())}) for peer in self._peers)
         return any(2 * len(ours & theirs) > len(ours | theirs) for ours, theirs in answers)
 

@@ -8,7 +8,6 @@ from actors.gossip.messages import Join, Joined
 from tests.simulation.neighbours import Neighbours, Service
 from tests.simulation.replicas import NAME, Replicas
 from tests.unit.actors.gossip.simnet import Net
-from tests.unit.actors.gossip.test_second_cluster import clusters, five, founders, remove, reports
 
 
 class OlderCallers(Neighbours):
@@ -17,6 +16,11 @@ class OlderCallers(Neighbours):
     def unpacked(self, kind, body, message):
         is_older = isinstance(message, Join) and message.claim.name.startswith("production")
         return replace(message, leads=None, expects=()) if is_older else message
+
+
+def reports(net, host):
+    """What a server says of other clusters."""
+    return host.core.report.other_clusters(net.now)
 
 
 def serve(net, service):
@@ -59,7 +63,7 @@ def test_founders_in_doubt_wait_and_say_how_to_decide():
     new = [net.launch(staging, address) for address in (net.remove(serve(net, production)[0]), "", "")]
     net.run(15)
 
-    assert clusters(new) == {""}
+    assert not any(host.disk.cluster_id for host in new)
     assert "its own --cluster-name or --backup-to" in new[0].core.report.status(net.now)["mustering"][0]
     net.settle(production, staging)
 
@@ -85,7 +89,7 @@ def test_a_replacement_joins_a_cluster_that_lacks_its_mark_after_a_while():
     host = net.launch(production)
     net.run(10)
 
-    assert clusters([host]) == {""}
+    assert not host.disk.cluster_id
     net.settle(production)
 
 
@@ -99,18 +103,6 @@ def test_two_services_that_start_at_once_found_two_clusters():
         net.launch(service)
 
     net.settle(production, staging)
-
-
-def test_a_cluster_at_one_address_of_anothers_list_is_not_joined_or_reported():
-    """They have one key."""
-    net = Net(6)
-    named, _ = five(net)
-    remove(net, named[:1], "kill")
-    unrelated = founders(net, "axy", ["a:7946", "x:7946", "y:7946"])
-    net.run(15)
-
-    assert net.agree(unrelated)
-    assert not any(reports(net, host) for host in net.up())
 
 
 def test_a_first_server_that_founds_anew_is_reported():
@@ -158,4 +150,4 @@ def test_a_welcome_for_the_last_server_at_an_address_is_not_taken():
     host = net.add("x", peers=["y:7946"])
     host.receive(Source(member.id, member.address), Joined(7, "c0", [member.core.own]))
 
-    assert clusters([host]) == {""}
+    assert not host.disk.cluster_id

@@ -193,6 +193,18 @@ def test_without_keys_a_cluster_that_reuses_one_port_stays_apart() -> None:
     assert clusters(unrelated).isdisjoint(clusters(named))
 
 
+def test_a_cluster_at_one_address_of_anothers_list_is_not_joined_or_reported():
+    """They have one key."""
+    net = Net(6)
+    named, _ = five(net)
+    remove(net, named[:1], "kill")
+    unrelated = founders(net, "axy", ["a:7946", "x:7946", "y:7946"])
+    net.run(15)
+
+    assert net.agree(unrelated)
+    assert not any(reports(net, host) for host in net.up())
+
+
 def test_a_cluster_of_another_app_holds_no_founder_back() -> None:
     """It would never let them in."""
     net = Net(7)

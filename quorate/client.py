@@ -9,13 +9,17 @@ import asyncio
 from collections.abc import Coroutine
 from contextvars import Context
 from functools import cached_property
+from pathlib import Path
 from typing import Any, TypeVar
 
 from quorate.key_value import KeyValue, check_key, value_bytes
 from quorate.lease import Lease
 from quorate.lock import Lock, check_name, holder_of
+from quorate.settings.destination import from_environment
 from storage.kv.protocol import Found
 from transport.client.client import Client as TransportClient
+from transport.client.requests import CallLimits
+from transport.keys import ClusterKey
 
 T = TypeVar("T")
 
@@ -29,7 +33,8 @@ class Client(TransportClient):
     It needs the address of one server and finds the others.  `kv` is the key-value store; `propose` and `read` are for
     a state machine of your own.  Many tasks can use one client at the same time.
 
-    addresses: servers as HOST:PORT.  Give several, so that it can start while one is down.
+    addresses: servers as HOST:PORT.  Give several, so that it can start while one is down.  Without any, it takes
+    QUORATE_ADDRESS, or else 127.0.0.1:7946; `key` then defaults to QUORATE_KEY or QUORATE_KEY_TEXT.
     key: the path of the cluster's key file, or of a client's.
     timeout_s: how long a call may take with all its retries, unless the call has a `timeout_s` of its own.
     exactly_once: send a write again when its answer is lost; the servers apply it only once.  With False, such a write
@@ -38,6 +43,19 @@ class Client(TransportClient):
 
     Every call raises a ClientError when it fails.
     """
+
+    def __init__(
+        self,
+        *addresses: str,
+        key: ClusterKey | str | Path | None = None,
+        timeout_s: float = 5.0,
+        exactly_once: bool = True,
+        limits: CallLimits | None = None,
+    ) -> None:
+        if not addresses:
+            addresses, key_file, self._meant = from_environment(needs_key=key is None)
+            key = key_file if key is None else key
+        super().__init__(*addresses, key=key, timeout_s=timeout_s, exactly_once=exactly_once, limits=limits)
 
     @cached_property
     def kv(self) -> KeyValue:

@@ -16,11 +16,13 @@ from weakref import WeakSet, ref
 
 from quorate.client import Client
 from quorate.memory import AsyncMemoryClient, client_of
+from quorate.settings.destination import Destination
 from quorate.sync_client import SyncClient
 from quorate.watch import Watch
 from storage.kv.protocol import Changes
 from transport.client.blocking import CLOSED, ClientThread
 from transport.client.errors import Unreachable
+from transport.client.meant_cluster import MeantCluster
 from transport.client.own_server import OWN
 from transport.system.forks import notice_fork
 
@@ -65,8 +67,40 @@ def second_client(client: Client) -> SyncClient:
     """A client of the same servers with a loop of its own.  Any thread may call this."""
     if isinstance(client, AsyncMemoryClient):
         return client_of(client._memory)
-    addresses = dict.fromkeys([*map(str, client._seeds), *client._links.copy()])
-    return SyncClient(*addresses, key=client._key, timeout_s=client._timeout_s)
+    addresses = dict.fromkeys([*map(str, client._seeds), *(() if client._meant else client._links.copy())])
+    second = SyncClient(*addresses, key=client._key, timeout_s=client._timeout_s)
+    # A server of another cluster may have one of these addresses by now, and answer first.
+    second._meant = client._meant or MeantCluster(cluster_id=client._calls.origin.cluster_id)
+    return second
+
+
+def client_to(destination: Destination, timeout_s: float) -> Client:
+    """A client that keeps to the cluster that is meant."""
+    client = Client(*destination.addresses, key=destination.key_file, timeout_s=timeout_s)
+    client._meant = destination.meant
+    return client
+
+
+def sync_client_to(destination: Destination, timeout_s: float) -> SyncClient:
+    """`client_to` for threads."""
+    client = SyncClient(*destination.addresses, key=destination.key_file, timeout_s=timeout_s)
+    client._meant = destination.meant
+    return client
+
+
+def begin_connecting(client: Client) -> None:
+    """`connect` without its wait for a server."""
+    client._open_here()
+
+
+async def find_server(destination: Destination, timeout_s: float) -> str:
+    """The address of one server of the cluster that is meant: the leader, or else the one that has applied most."""
+    async with client_to(destination, timeout_s) as client:
+        cluster_id = (await client.status())["cluster_id"]
+        own = {address: one for address, one in client._found.items() if one["cluster_id"] == cluster_id}
+        if not own:
+            raise Unreachable(client._trouble())
+        return max(own, key=lambda address: (own[address]["role"] == "leader", own[address]["applied_index"]))
 
 
 def loop_of(client: Client) -> asyncio.AbstractEventLoop:

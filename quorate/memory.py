@@ -25,6 +25,7 @@ from quorate.sync_client import SyncClient
 from storage.kv.protocol import Changes, Leased, Watch, decode_query, decode_result, encode, grant, revoke
 from storage.kv.timers import EXPIRY_MAX_MS
 from transport.client.blocking import CLOSED, ClientThread
+from transport.client.client import DEFAULT_ADDRESS
 from transport.client.entered_loop import EnteredLoop, SocketlessLoop
 from transport.client.errors import BadRequest, ClientError, Unreachable
 from transport.client.requests import COMMANDS, SESSION_COMMANDS, WATCH, Call, checked_body
@@ -45,7 +46,7 @@ class MemoryClient(SyncClient):
     """
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(DEFAULT_ADDRESS)  # It never connects, and must not read the environment's key.
         self._use(MemoryStore())
 
     def _use(self, memory: MemoryStore) -> None:
@@ -124,7 +125,7 @@ class AsyncMemoryClient(Client):
 
     def __init__(self, memory: MemoryStore) -> None:
         self._memory = memory
-        super().__init__()
+        super().__init__(DEFAULT_ADDRESS)
 
     def lease(self, ttl_s: float = 10.0) -> Lease:
         """A lease that no move of the clock ends."""

@@ -19,11 +19,12 @@ from quorate.client import Client
 from quorate.key_value import KeyValue
 from quorate.lease import ENTERED_TWICE, Lease
 from quorate.lock import Lock, holder_of
+from quorate.settings.destination import from_environment
 from quorate.watch import Update, Watch
 from storage.kv.protocol import Answered, Compare, Found, Leased, Op, Page
 from transport.address import parse_addresses
 from transport.client.blocking import Answer, BlockingClient, ClientThread
-from transport.client.client import DEFAULT_ADDRESS
+from transport.client.meant_cluster import MeantCluster
 from transport.client.one_server import OneServerClient
 from transport.keys import ClusterKey, load
 from transport.protocol import Stale
@@ -45,7 +46,8 @@ class SyncClient(BlockingClient[Client]):
 
     It connects at the first call, and ends with its `with`, with `close`, or when it is garbage-collected.
 
-    address, addresses: servers as HOST:PORT.  Give several, so that it can start while one is down.
+    address, addresses: servers as HOST:PORT.  Give several, so that it can start while one is down.  Without any, it
+    takes QUORATE_ADDRESS, or else 127.0.0.1:7946; `key` then defaults to QUORATE_KEY or QUORATE_KEY_TEXT.
     key: the path of the cluster's key file, or of a client's.
     timeout_s: how long a call may take with all its retries, unless the call has a `timeout_s` of its own.
     exactly_once: send a write again when its answer is lost; the servers apply it only once.  With False, such a write
@@ -56,12 +58,18 @@ class SyncClient(BlockingClient[Client]):
 
     def __init__(
         self,
-        address: str = DEFAULT_ADDRESS,
+        address: str | None = None,
         *addresses: str,
         key: ClusterKey | str | Path | None = None,
         timeout_s: float = 5.0,
         exactly_once: bool = True,
     ) -> None:
+        self._meant: MeantCluster | None = None
+        if address is None:
+            if addresses:
+                raise TypeError("an address must be str, HOST:PORT, not None")
+            found, key_file, self._meant = from_environment(needs_key=key is None)
+            address, key = ",".join(found), key_file if key is None else key
         self._again = partial(type(self), address, *addresses, key=key, timeout_s=timeout_s, exactly_once=exactly_once)
         known = load(key) if isinstance(key, str | Path) else key
         make = partial(Client, address, *addresses, key=known, timeout_s=timeout_s, exactly_once=exactly_once)
@@ -72,15 +80,23 @@ class SyncClient(BlockingClient[Client]):
         self._address = str(parse_addresses(address)[0])
         super().__init__(make)
 
-    def __reduce__(self) -> tuple[Callable[[], SyncClient], tuple[()]]:
-        """Pickle the arguments only, so that another process gets a client of its own."""
-        return self._again, ()
+    def __reduce__(self) -> tuple[Callable[[], SyncClient], tuple[()], dict[str, Any]]:
+        """Pickle the arguments and which cluster is meant, so that another process gets a client of its own."""
+        return self._again, (), {"_meant": self._meant}
+
+    def _new_client(self) -> Client:
+        client = self._make()
+        client._meant = self._meant
+        return client
 
     def call(self, op: str, arguments: Any = None, *, timeout_s: float | None = None) -> Any:
         """Run an operation by its name, such as "raft.peers", at the first address; returns the answer as plain data.
 
-        It is sent once, and to no other server: many operations are about the one that is asked.
+        It is sent once, and to no other server: many operations are about the one that is asked.  With
+        QUORATE_CLIENT_ONLY there is no first address, and any server of the cluster answers.
         """
+        if self._meant is not None:
+            return self._thread().ask(op, {} if arguments is None else arguments, timeout_s)
 
         def ask() -> Any:
             with OneServerClient(self._address, key=self._key, timeout_s=self._timeout_s) as server:

@@ -14,11 +14,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
+from click.core import ParameterSource
 from msgspec import Struct
 from msgspec.structs import replace
 
 from commands.common.printing import plain, say, say_json, say_lines
-from quorate.settings.config_file import CLIENT_TABLE, Command, config_option
+from quorate.settings.config_file import CLIENT_TABLE, CONFIG_FILE, Command, config_option
+from quorate.settings.destination import CLIENT_ONLY, Destination, is_client_only, of_client_only
 from quorate.settings.environment import CLIENT_OPTIONS, KeySetting, environment, unknown_variables
 from quorate.settings.option_types import FILE, TIMEOUT, Choice
 
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
 
 DEFAULT_TIMEOUT_S: Final = 5.0
 FORMATS: Final = ("table", "json", "jsonl")
+_CHANGE_THEIR_SERVER: Final = ("join", "leave", "tags set", "tags unset", "actors kill")
+"""The commands for which not any server will do."""
 
 
 class Remote(Struct, frozen=True):
@@ -38,6 +42,8 @@ class Remote(Struct, frozen=True):
     key_file: Path | None
     timeout_s: float
     form: str
+    peers: Destination | None = None
+    """Where `address` was found, with QUORATE_CLIENT_ONLY."""
 
     def client(self) -> OneServerClient:
         """A client of this one server, to be used in a `with`."""
@@ -53,14 +59,13 @@ class Remote(Struct, frozen=True):
     @asynccontextmanager
     async def cluster_client(self) -> AsyncIterator[Client]:
         """A client of the whole cluster, which goes on at another server when this one dies."""
-        from quorate.client import Client
+        from quorate.internals import client_to
         from transport.client.errors import Unreachable
 
+        destination = self.peers or Destination((self.address,), self.key_file)
         async with AsyncExitStack() as stack:
             try:
-                client = await stack.enter_async_context(
-                    Client(self.address, key=self.key_file, timeout_s=self.timeout_s)
-                )
+                client = await stack.enter_async_context(client_to(destination, self.timeout_s))
             except Unreachable:
                 # It has tried until its deadline and cannot say why; a client of one server can.
                 replace(self, timeout_s=min(self.timeout_s, 1.0)).ask("status")
@@ -134,6 +139,21 @@ def _warn_of_misspelt_variables() -> None:
             say(f"{variable} is not used: did you mean {near}?", err=True)
 
 
+def _among_peers(remote: Remote, context: click.Context) -> Remote:
+    """A server that the peers lead to, for a command in a container that has none."""
+    import asyncio
+
+    from quorate.internals import find_server
+    from quorate.settings.server_options import read_settings
+
+    if any(context.command_path.endswith(f" {name}") for name in _CHANGE_THEIR_SERVER):
+        raise click.UsageError(f"this command changes one server, and with {CLIENT_ONLY} none is here: give --address")
+    peers = of_client_only(read_settings(context.meta.get(CONFIG_FILE), warns=False, checks=False))
+    peers = peers._replace(key_file=remote.key_file or peers.key_file)
+    address = asyncio.run(find_server(peers, remote.timeout_s))
+    return replace(remote, address=address, key_file=peers.key_file, peers=peers)
+
+
 def remote_command(*, timeout_s: float = DEFAULT_TIMEOUT_S) -> Callable[[Command], Command]:
     """Give a command the options of all commands for a server, and a `Remote` as its first argument."""
 
@@ -170,7 +190,10 @@ def remote_command(*, timeout_s: float = DEFAULT_TIMEOUT_S) -> Callable[[Command
         @wraps(command)
         def run(address: str, key_file: Path | None, timeout: float, form: str, **arguments: Any) -> Any:
             _warn_of_misspelt_variables()
-            return command(Remote(address, key_file, timeout, form), **arguments)
+            remote, context = Remote(address, key_file, timeout, form), click.get_current_context()
+            if context.get_parameter_source("address") is ParameterSource.DEFAULT and is_client_only():
+                remote = _among_peers(remote, context)
+            return command(remote, **arguments)
 
         return run
 

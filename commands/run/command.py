@@ -8,7 +8,7 @@ import shutil
 import signal
 import sys
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import click
 from click.core import ParameterSource
@@ -17,6 +17,7 @@ from actors.config import STOP_TIMEOUT_MAX_S, ConfigError, NodeConfig
 from commands.run import supervisor
 from commands.start import ARGUMENTS, LoggedCommand
 from quorate.hosting.guest import VARIABLE, announce
+from quorate.settings.destination import is_client_only, of_client_only
 from quorate.settings.environment import Setting, environment
 from quorate.settings.option_types import Seconds
 from quorate.settings.server_options import SERVER, closed_by_default, config_of, environment_warnings
@@ -74,7 +75,13 @@ def run(command: tuple[str, ...], grace: float, **options: Any) -> None:
 
     On SIGTERM the application stops first, and then the server hands over.  The application's own end stops the server
     too.  The exit code is the application's, or the server's if only that has failed.
+
+    With QUORATE_CLIENT_ONLY=true no server starts, as for a worker or a task: hosted() connects to QUORATE_ADDRESS, or
+    else to the peers.
     """
+    if is_client_only():
+        _check_command(command[0])
+        _become_supervisor(_plan_without_server(grace, options), command, {})
     context = click.get_current_context()
     given = [name for name in options if context.get_parameter_source(name) is not ParameterSource.DEFAULT]
     config = config_of(**closed_by_default(options))
@@ -92,10 +99,31 @@ def run(command: tuple[str, ...], grace: float, **options: Any) -> None:
         is_quiet=config.log_level in ("warning", "error"),
     )
     os.set_inheritable(lock, True)
+    _become_supervisor(plan, command, {VARIABLE: variables[VARIABLE]})
+
+
+def _plan_without_server(grace: float, options: dict[str, Any]) -> supervisor.Plan:
+    """The application gets the whole grace, and the settings that lead to the cluster."""
+    names = ("data_dir", "peers", "key_file", "cluster_name")
+    config = NodeConfig(**{name: options[name] for name in names if options[name]})
+    key_file = of_client_only(config).key_file
+    told = {"--peer": " ".join(config.peers), "--key": key_file, "--cluster-name": config.cluster_name}
+    return supervisor.Plan(
+        server=[],
+        variables={environment(option): str(value) for option, value in told.items() if value},
+        application_s=grace - MARGIN_S,
+        total_s=grace - MARGIN_S,
+        lock=None,
+        log_format=options["log_format"],
+        is_quiet=options["log_level"] in ("warning", "error"),
+    )
+
+
+def _become_supervisor(plan: supervisor.Plan, command: tuple[str, ...], variables: dict[str, str]) -> NoReturn:
     signal.pthread_sigmask(signal.SIG_BLOCK, supervisor.HEARD)
     # A new interpreter, without this one's imports, takes a quarter of the memory.
     line = [sys.executable, *LEAN_PYTHON, supervisor.__file__, *command]
-    os.execve(sys.executable, line, {**os.environ, VARIABLE: variables[VARIABLE], supervisor.PLAN: json.dumps(plan)})
+    os.execve(sys.executable, line, {**os.environ, **variables, supervisor.PLAN: json.dumps(plan)})
 
 
 def _application_share(grace: float, stop_timeout: float | None) -> float:

@@ -69,17 +69,17 @@ _KILL_S: Final = 0.5
 class Plan(NamedTuple):
     """What `run` has worked out.
 
-    server: the server's command line.
+    server: the server's command line; empty with QUORATE_CLIENT_ONLY.
     variables: what the application gets beside the environment of `run`.
     application_s, total_s: how long after the begin of a stop the application is killed, and the server.
-    lock: the descriptor whose lock tells `hosted` that `run` lives.
+    lock: the descriptor whose lock tells `hosted` that `run` lives; None without a server.
     """
 
     server: list[str]
     variables: dict[str, str]
     application_s: float
     total_s: float
-    lock: int
+    lock: int | None
     log_format: str
     is_quiet: bool
 
@@ -117,7 +117,8 @@ class Channel:
 def main(command: list[str]) -> int:
     """Run the unit; returns the exit code.  The signals of HEARD are blocked since before this program."""
     plan = Plan(*json.loads(os.environ.pop(PLAN)))
-    os.set_inheritable(plan.lock, False)
+    if plan.lock is not None:
+        os.set_inheritable(plan.lock, False)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     below = Descendants()
     parent = os.getppid()
@@ -213,6 +214,8 @@ class Supervisor:
     def run(self) -> int:
         """Run both until one ends or a signal says so; returns the exit code."""
         self._hear_signals()
+        if not self._plan.server:
+            return self._run_without_server()
         self._start_server()
         self._wait(lambda: self._serves_since < inf or not self._server or self._stop_at < inf)
         if not self._server:
@@ -226,6 +229,19 @@ class Supervisor:
             self._begin_stop()
             self._end_application()
         self._end_server()
+        _kill(self._below)
+        return self._outcome()
+
+    def _run_without_server(self) -> int:
+        """Run the application alone.  A replica's unit of systemd expects the notifications of a server."""
+        self._application = self._spawn(self._command, self._prepare_application)
+        self._front.send("READY=1")
+        watchdog_us = os.environ.get("WATCHDOG_USEC", "")
+        feed_s = (int(watchdog_us) / 3e6 if watchdog_us.isdecimal() else 0) or inf
+        while not self._wait(lambda: self._code is not None or self._stop_at < inf, time.monotonic() + feed_s):
+            self._front.send("WATCHDOG=1")
+        self._begin_stop()
+        self._end_application()
         _kill(self._below)
         return self._outcome()
 
@@ -327,7 +343,7 @@ class Supervisor:
         """Wait for the application, then end the processes that it has left.  What overstays is killed."""
         until = self._stop_at + self._plan.application_s
         if self._wait(lambda: self._code is not None, until):
-            if self._code not in _CLEAN_ENDS and not self._stop_signal:
+            if self._code not in _CLEAN_ENDS and not self._stop_signal and self._plan.server:
                 self._log("warning", f"the application has ended with exit code {self._code}: stopping the server")
             self._signal_application(signal.SIGTERM)
             self._signal_application(signal.SIGCONT)

@@ -18,12 +18,14 @@ from attrs import asdict, evolve
 from actors.config import ConfigError, NodeConfig
 from quorate.client import Client
 from quorate.hosting.advice import as_variables
+from quorate.hosting.client_only import ClientOnly, refuse_stray_store
 from quorate.hosting.django_tests import store_of_tests
 from quorate.hosting.guest import Guest, find_run, local_address
 from quorate.hosting.worker import Worker
 from quorate.internals import HostedClient, SharingClient, async_client, hosted_sync_client
 from quorate.memory import AsyncMemoryClient, client_of
 from quorate.memory_store import MemoryStore
+from quorate.settings.destination import is_client_only
 from quorate.settings.environment import PREFIX
 from quorate.settings.server_options import read_settings
 from quorate.sync_client import SyncClient
@@ -44,7 +46,8 @@ def hosted(config: NodeConfig | str | PathLike[str] | None = None, *, timeout_s:
 
     Processes with the same data directory share the server.  It is restarted if it dies, and stops after the last one.
     Under `quorate run` they use the server of `run`.  Under Django's tests no server starts: the client is a
-    `quorate.testing.MemoryClient`, and each test finds it empty.
+    `quorate.testing.MemoryClient`, and each test finds it empty.  With QUORATE_CLIENT_ONLY=true none starts either:
+    the client connects to QUORATE_ADDRESS, or else to the peers.
 
     config: the server's settings, or a TOML file of them.  The QUORATE_… variables of `quorate start` win over both.
     timeout_s: how long each call of the client may take.
@@ -62,7 +65,7 @@ class Hosted:
     def __init__(self, config: NodeConfig | str | PathLike[str] | None, timeout_s: float) -> None:
         self._config = config
         self._timeout_s = timeout_s
-        self._worker: Worker | Guest | None = None
+        self._worker: Worker | Guest | ClientOnly | None = None
         self._is_in_memory = False
 
     def start(self) -> SyncClient:
@@ -84,7 +87,10 @@ class Hosted:
         return SharingClient(started.client, started.sharers)
 
     def is_ready(self) -> bool:
-        """Whether this host's server is in a cluster with a quorum, and has caught up.  It never waits."""
+        """Whether this host's server is in a cluster with a quorum, and has caught up.  It never waits.
+
+        With QUORATE_CLIENT_ONLY: whether the client reaches its cluster, and that has a quorum.
+        """
         return self._is_in_memory or (self._worker is not None and self._worker.is_ready())
 
     def __enter__(self) -> SyncClient:
@@ -95,8 +101,13 @@ class Hosted:
         with ExitStack() as stack:
             stack.callback(_run, self._leave())
             _run(worker.join())
-            config = worker.config
-            client = hosted_sync_client(worker, local_address(config), key=config.key_file, timeout_s=self._timeout_s)
+            if isinstance(worker, ClientOnly):
+                client = worker.sync_client(self._timeout_s)
+            else:
+                config = worker.config
+                client = hosted_sync_client(
+                    worker, local_address(config), key=config.key_file, timeout_s=self._timeout_s
+                )
             stack.enter_context(client)
             async_client(client)  # It connects now, to know the other hosts before this one's server dies.
             self._stack = stack.pop_all()
@@ -113,9 +124,13 @@ class Hosted:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(_run_async, self._leave())
             await _run_async(worker.join())
-            config = worker.config
-            client = HostedClient(worker, local_address(config), key=config.key_file, timeout_s=self._timeout_s)
-            await stack.enter_async_context(client)
+            if isinstance(worker, ClientOnly):
+                client = worker.open_client(self._timeout_s)
+                stack.push_async_callback(client.close)
+            else:
+                config = worker.config
+                client = HostedClient(worker, local_address(config), key=config.key_file, timeout_s=self._timeout_s)
+                await stack.enter_async_context(client)
             self._async_stack = stack.pop_all()
         return client
 
@@ -127,17 +142,21 @@ class Hosted:
         self._is_in_memory = memory is not None
         return memory
 
-    def _make_worker(self) -> Worker | Guest:
-        require_posix("the server of hosted()")
+    def _make_worker(self) -> Worker | Guest | ClientOnly:
         if self._worker is not None:
             raise RuntimeError("this hosted() is in use already: share its client, or call hosted() again")
         try:
+            if is_client_only():
+                self._worker = ClientOnly(read_settings(self._config, warns=False, checks=False))
+                return self._worker
+            require_posix("the server of hosted()")
             if guest := find_run(self._config):
                 self._worker = guest
                 return guest
             config = read_settings(self._config)
         except ConfigError as error:
             raise ConfigError(as_variables(str(error))) from None
+        refuse_stray_store(config)
         # The program may change its directory before a restart of the server.
         paths: dict[str, Any] = {name: one.absolute() for name, one in asdict(config).items() if isinstance(one, Path)}
         if config.key_file and variable_of(config.key_file):

@@ -322,9 +322,12 @@ SERVER: Final = click.Command("start", params=_OPTIONS)
 config_option()(SERVER)
 
 
-def read_settings(given: NodeConfig | str | os.PathLike[str] | None, *, warns: bool = True) -> NodeConfig:
+def read_settings(
+    given: NodeConfig | str | os.PathLike[str] | None, *, warns: bool = True, checks: bool = True
+) -> NodeConfig:
     """The settings of a program's own server: those given, or those of a file, with the environment's over them.
 
+    checks: refuse settings with which no server can start.
     Raises ConfigError.
     """
     arguments = []
@@ -341,7 +344,8 @@ def read_settings(given: NodeConfig | str | os.PathLike[str] | None, *, warns: b
         name_origin(error)
         raise ConfigError(error.format_message() if isinstance(error, click.UsageError) else str(error)) from None
     config = evolve(given if isinstance(given, NodeConfig) else DEFAULTS, **options)
-    config.check()
+    if checks:
+        config.check()
     for line in environment_warnings(config) if warns else ():
         _log.warning("%s", line)
     return config

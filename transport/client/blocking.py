@@ -257,7 +257,7 @@ class BlockingClient(Generic[C]):
         if thread is not None and thread.pid == os.getpid() and not thread.loop.is_closed():
             if thread.loop.is_held() and thread.loop.is_interrupted():
                 # The loop stands still until the signal's handler returns, so the handler's calls need another.
-                self._spare = self._spare or BlockingClient(self._make)
+                self._spare = self._spare or BlockingClient(self._new_client)
                 return self._spare._thread()
             return thread
         notice_fork()
@@ -275,7 +275,10 @@ class BlockingClient(Generic[C]):
             raise
 
     def _start_thread(self) -> ClientThread[C]:
-        return ClientThread(self._make())
+        return ClientThread(self._new_client())
+
+    def _new_client(self) -> C:
+        return self._make()
 
     # --- calls --------------------------------------------------------------------------------------------------------
 

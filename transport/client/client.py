@@ -15,13 +15,14 @@ from math import inf
 from pathlib import Path
 from threading import get_ident
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
 from attrs import evolve
 from tenacity import RetryCallState, Retrying
 from tenacity.wait import wait_random_exponential
 
-from transport.address import DEFAULT_PORT, parse_address, parse_addresses
+from transport.address import DEFAULT_PORT, Address, parse_address, parse_addresses
+from transport.address_choice import servers_of
 from transport.client.connection import ClientLink, asks_for_keys
 from transport.client.dealer import FAILED_HANDSHAKES_MAX, key_trouble, make_context
 from transport.client.errors import (
@@ -35,6 +36,7 @@ from transport.client.errors import (
     Unreachable,
 )
 from transport.client.frames import of_cluster
+from transport.client.meant_cluster import MeantCluster, Status
 from transport.client.own_server import OWN, OwnReads
 from transport.client.quorum_reads import QuorumReads
 from transport.client.requests import (
@@ -66,9 +68,6 @@ from transport.system.forks import tell_forks
 from transport.telemetry import tracing
 from transport.wire import CLIENT
 
-if TYPE_CHECKING:
-    from transport.address import Address
-
 DEFAULT_ADDRESS: Final = f"127.0.0.1:{DEFAULT_PORT}"
 LINKS_MAX: Final = 16
 TICK_S: Final = 0.05
@@ -79,7 +78,12 @@ REFRESH_PAUSE_S: Final = 0.2
 REFRESH_TIMEOUT_S: Final = 1.0
 REPLACED_S: Final = 2.0
 """If only another cluster answers for this long, calls wait no longer for the client's own."""
+MEANT_REFRESH_S: Final = 1.0
+"""How often a process without a server asks whether its cluster serves, or searches for it."""
+SEARCH_S: Final = 2.0
+"""How long a search waits for the addresses that do not answer."""
 
+_BOTH_FAMILIES: Final = Address("::", DEFAULT_PORT)
 _back_off = wait_random_exponential(multiplier=0.02, max=0.5)
 _REACHABLE: Final = frozenset({"alive", "suspect", "leaving"})
 _TRANSIENT: Final = (NoLeader, Overloaded, Unreachable, OutcomeUnknown)
@@ -90,8 +94,11 @@ class Client:
     """A client of one cluster, for a state machine whose commands are bytes.  quorate.Client says what its arguments
     are.
 
-    It belongs to the cluster that answers first.
+    It belongs to the cluster that answers first, unless it is told which one is meant.
     """
+
+    _meant: MeantCluster | None = None
+    """Set before it connects, in a process that has no server."""
 
     def __init__(
         self,
@@ -140,6 +147,10 @@ class Client:
         self._key_check: asyncio.Task[None] | None = None
         self._replaced_at = inf
         """Since when only servers of another cluster are connected."""
+        self._found: dict[str, Status] = {}
+        """The answers to the latest search, by address."""
+        self._question: tuple[str, Call] | None = None
+        """The latest question for one server of this cluster, with its address."""
         self._home = 0
         """The thread of its event loop, if that is a program's own."""
         self.is_open = False
@@ -160,14 +171,17 @@ class Client:
 
     async def connect(self) -> None:
         """Connect to a server; `async with` does it.  Raises Unreachable when none answers in time."""
-        tell_forks(self)
-        self._open(asyncio.get_running_loop())
-        self._home = get_ident()
+        self._open_here()
         try:
             async with asyncio.timeout(self._timeout_s):
                 await self._up.wait()
         except TimeoutError:
             raise Unreachable(self._trouble()) from None
+
+    def _open_here(self) -> None:
+        tell_forks(self)
+        self._open(asyncio.get_running_loop())
+        self._home = get_ident()
 
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
         """Start connecting in the background.  Calls wait until there is a connection."""
@@ -181,6 +195,8 @@ class Client:
         self._up = asyncio.Event()
         self._look_around = asyncio.Event()
         self.is_open = True
+        if self._meant is not None and self._meant.cluster_id and self._calls.origin is CLIENT:
+            self._calls.origin = of_cluster(self._meant.cluster_id)
         for seed in self._seeds:
             self._open_link(seed)
         self._discovery = loop.create_task(self._discover(), name="quorate client")
@@ -357,6 +373,9 @@ class Client:
             self._own_reads.answered(self._loop.time(), response)
             return
         refused_by = self._calls.answered(self._loop.time(), response)
+        if refused_by and self._meant is not None and self._question and self._question[0] == refused_by:
+            # Strangers at all known addresses would delay the search by a timeout each.
+            self._question[1].fail(NoLeader(response.message))
         if refused_by and refused_by == self._preferred:
             self._prefer_another_server()
         if self._calls.has_queued:
@@ -423,20 +442,33 @@ class Client:
     def _check_cluster(self, now: float) -> None:
         """End all calls if another cluster has taken the place of this client's. A watch would wait for ever."""
         said = [link.other_cluster for link in self._links.values() if link.is_up]
+        if self._meant is not None and not self._is_place_taken(self._meant):
+            said = []
         self._replaced_at = min(self._replaced_at, now) if said and all(said) else inf
         if now >= self._replaced_at + REPLACED_S:
             why = f"the cluster was replaced, as by a restore or a recovery ({said[0]})"
             self._calls.end(ClusterReplaced(f"{why}: restart the program, or make a new client"))
+
+    def _is_place_taken(self, meant: MeantCluster) -> bool:
+        """Whether the seeds lead to a cluster that may have succeeded this client's, and has no name to prove it."""
+        return any(
+            meant.may_be(one)
+            and one["cluster_id"] != self._calls.origin.cluster_id
+            and one.get("cluster_name") not in meant.names
+            for one in self._found.values()
+        )
 
     def _successor(self, cluster_id: str) -> str:
         """The cluster to go on with in place of this one.  Only a client that has a server of its own can know one."""
         return ""
 
     def _follow_recovery(self) -> None:
-        """Begin anew in the cluster that has succeeded this client's.  Nothing of the old one is sent there."""
         is_refused = any(link.other_cluster for link in self._links.values())
-        if not is_refused or not (successor := self._successor(self._calls.origin.cluster_id)):
-            return
+        if is_refused and (successor := self._successor(self._calls.origin.cluster_id)):
+            self._move_to(successor)
+
+    def _move_to(self, successor: str) -> None:
+        """Begin anew in the cluster that has succeeded this client's.  Nothing of the old one is sent there."""
         self._calls.end(ClusterReplaced("the cluster was recovered, and may lack its latest writes: read again"))
         self._calls.origin, self._calls.session, self._calls.session_trouble = of_cluster(successor), None, None
         self._leader, self._followers, self._preferred = "", [], ""
@@ -468,6 +500,8 @@ class Client:
             self._calls.end(TurnedAway(key_trouble(link.where, self._key)))
 
     def _trouble(self) -> str:
+        if self._meant is not None and self._found and self._calls.origin is CLIENT:
+            return self._meant.why_none(self._found)
         troubles = [link.trouble for link in self._links.values() if not link.is_up]
         return "; ".join(troubles[:3]) or "no server took the request in time"
 
@@ -475,6 +509,8 @@ class Client:
 
     def _best(self) -> ClientLink | None:
         """The leader if it is connected, else the server asked so far, else any."""
+        if self._meant is not None and self._calls.origin is CLIENT:
+            return None  # A server of any cluster would take the request.
         for address in (self._leader, self._preferred, *self._links):
             link = self._links.get(address)
             if link is not None and link.is_up:
@@ -505,18 +541,83 @@ class Client:
         """Keep the member list and the leader up to date."""
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(REFRESH_S):
+                async with asyncio.timeout(REFRESH_S if self._meant is None else MEANT_REFRESH_S):
                     await self._look_around.wait()
             self._look_around.clear()
-            up = [link.address for link in self._links.values() if link.is_up]
-            # A server that stands still would only use up the time.
-            lively = [address for address in up if not self._is_stalled(address)] or up
-            # The preferred server comes last: it may be the one in trouble, and not know.
-            for address in sorted(lively, key=lambda address: address == self._preferred):
-                if await self._learn_from(address):
-                    break
-            self._follow_recovery()
+            if self._meant is None:
+                await self._refresh()
+                self._follow_recovery()
+            else:
+                await self._keep_to(self._meant)
             await asyncio.sleep(REFRESH_PAUSE_S)
+
+    async def _refresh(self) -> str:
+        """Ask servers for their members until one knows a leader; returns its address, or ""."""
+        up = [link for link in self._links.values() if link.is_up]
+        # A server that stands still would only use up the time.
+        lively = [link for link in up if not self._is_stalled(link.address)] or up
+        # The preferred server comes last of its cluster: it may be the one in trouble, and not know.
+        for link in sorted(lively, key=lambda link: (bool(link.other_cluster), link.address == self._preferred)):
+            if await self._learn_from(link.address):
+                return link.address
+        return ""
+
+    async def _keep_to(self, meant: MeantCluster) -> None:
+        """Note whether the cluster serves.  If no known server has a leader, search at the seeds."""
+        if self._calls.origin is not CLIENT and (address := await self._refresh()):
+            leader = self._links.get(self._leader)
+            with contextlib.suppress(ClientError):
+                meant.hear(await self._ask_server(leader.address if leader and leader.is_up else address, "status"))
+            return
+        meant.hear({})
+        own = self._calls.origin.cluster_id
+        if chosen := await self._search(meant, own):
+            if not own:
+                meant.cluster_id, self._calls.origin = chosen, of_cluster(chosen)
+            self._preferred = next(at for at, status in self._found.items() if status["cluster_id"] == chosen)
+            meant.hear(self._found[self._preferred])
+            self._pump_soon()
+            await self._learn_from(self._preferred)
+        elif own and (successor := meant.successor(self._found)):
+            others = [link for link in self._links.values() if link.is_up and link.address not in self._found]
+            if all(link.other_cluster for link in others):
+                meant.cluster_id = successor
+                self._move_to(successor)
+
+    async def _search(self, meant: MeantCluster, own: str) -> str:
+        """Ask all addresses of the seeds for their cluster.  Returns the client's own or first one, if it is there."""
+        listed = await self._link_to_seeds()
+        found: dict[str, Status] = {}
+        until = self._loop.time() + min(SEARCH_S, self._timeout_s / 2)
+        while True:
+            up = [at for at in listed if at not in found and at in self._links and self._links[at].is_up]
+            for at in up:
+                with contextlib.suppress(ClientError):
+                    found[at] = await self._ask_server(at, "status", of_any_cluster=True)
+            is_final = len(found) == len(listed) or self._loop.time() >= until
+            if own:
+                chosen = own if any(one["cluster_id"] == own for one in found.values()) else ""
+            else:
+                chosen = meant.choose(found, len(listed), is_final=is_final)
+            if chosen or is_final:
+                self._found = found
+                return chosen
+            await asyncio.sleep(TICK_S)
+
+    async def _link_to_seeds(self) -> list[str]:
+        """Look the seeds up anew, and connect to each of their addresses.  A link to a name reaches only one."""
+        addresses: dict[str, Address] = {}
+        for seed in self._seeds:
+            with contextlib.suppress(OSError):  # The seed's own link reports that.
+                addresses |= {str(one): one for one in await servers_of(seed, _BOTH_FAMILIES)}
+        for at, link in [*self._links.items()]:
+            is_crowded = len(self._links.keys() | addresses.keys()) > LINKS_MAX
+            is_useless = link.other_cluster or (is_crowded and not link.is_up)
+            if is_useless and at not in addresses and link.where not in self._seeds:
+                self._close_link(at)
+        for address in addresses.values():
+            self._open_link(address)
+        return [at for at in addresses if at in self._links]
 
     async def _learn_from(self, address: str) -> bool:
         """Take over the members that one server knows. Returns whether it knows a leader."""
@@ -529,11 +630,13 @@ class Client:
         except ClientError:
             return False
 
-    async def _ask_server(self, address: str, op: str) -> Any:
+    async def _ask_server(self, address: str, op: str, *, of_any_cluster: bool = False) -> Any:
         """Ask one server, and no other."""
         promise = self._loop.create_future()
         now = self._loop.time()
-        if not self._calls.send_to(now, address, [Call(op, {}, now + REFRESH_TIMEOUT_S, promise)]):
+        call = Call(op, {}, now + REFRESH_TIMEOUT_S, promise)
+        self._question = None if of_any_cluster else (address, call)
+        if not self._calls.send_to(now, address, [call], origin=CLIENT if of_any_cluster else None):
             raise Unreachable(f"there is no connection to {address}")
         if not self._tick_due:
             self._tick_soon()

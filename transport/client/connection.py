@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
@@ -23,6 +24,7 @@ from transport.client.dealer import (
     read_news,
 )
 from transport.client.frames import decode_answer
+from transport.host_names import Answer, probe
 from transport.liveness import Progress, stays_on_host
 from transport.protocol import OF_OTHER_CLUSTER, Code, Response
 from transport.system.loops import add_reader, remove_reader
@@ -57,6 +59,19 @@ async def asks_for_keys(address: Address) -> bool:
     except (OSError, EOFError):  # also when the time is over
         return False
     return theirs[:1] == _SIGNATURE[:1] and theirs[len(_SIGNATURE + _VERSION) :].startswith(_MECHANISM)
+
+
+def is_server_at(address: Address) -> bool:
+    """Whether a server listens there, whatever its key.  A proxy without a server hangs up instead.  Blocks."""
+    found = probe(address, _PATIENCE_S)
+    if not isinstance(found, Answer):
+        return False
+    try:
+        with socket.create_connection((found.at.host, found.at.port), _PATIENCE_S) as connection:
+            connection.sendall(_SIGNATURE)
+            return connection.recv(1) == _SIGNATURE[:1]
+    except OSError as error:
+        return isinstance(error, TimeoutError)  # The server may be paused or very busy.
 
 
 BATCH_FRAMES: Final = 256

@@ -494,7 +494,9 @@ class Calls:
         self._last_id += 1
         return self._last_id
 
-    def send_to(self, now: float, address: str, calls: list[Call], *, leads: bool = False) -> bool:
+    def send_to(
+        self, now: float, address: str, calls: list[Call], *, leads: bool = False, origin: Origin | None = None
+    ) -> bool:
         """Send calls that fit into one request to this very server; False when there is no connection to it."""
         self._last_id += 1
         op, payload = _encode_calls(calls)
@@ -515,7 +517,7 @@ class Calls:
             timeout_s = max(timeout_s - _WATCH_MARGIN_S, timeout_s / 2)
         traces = tracing.chosen(tuple(one for call in calls for one in call.traces)) if first.traces else ()
         request = Request(self._last_id, op, payload, max(1, round(timeout_s * 1000)), traces, "", first.for_store)
-        if not self.send(address, encode_request(request, self.origin, self.grant)):
+        if not self.send(address, encode_request(request, origin or self.origin, self.grant)):
             return False
         self._sent[request.id] = _Sent(address, calls, len(payload), now, now + travel_s, ends, leads)
         self._sizes[address] = size

@@ -1,0 +1,80 @@
+"""`hosted` in a worker or a task, which uses the servers of other hosts and must not get a store of its own."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+
+from actors.config import ConfigError, NodeConfig
+from quorate.client import Client
+from quorate.hosting.guest import VARIABLE
+from quorate.hosting.sigterm import call_at_sigterm, forget_at_sigterm
+from quorate.internals import async_client, begin_connecting, client_to, sync_client_to
+from quorate.settings.destination import ADDRESS, CLIENT_ONLY, given_addresses, of_client_only
+from quorate.settings.server_options import DEFAULTS
+from quorate.sync_client import SyncClient
+from storage.disk.raft_db import FILE_NAME as RAFT_DB
+from transport.address import parse_address
+from transport.client.connection import is_server_at
+from transport.client.errors import Unreachable
+from transport.errors import AddressError
+from transport.spelling import SpellingError
+
+
+class ClientOnly:
+    """This process's use of a cluster in which it has no server.  Raises ConfigError or SpellingError."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        self._destination = of_client_only(config)
+        self._client: SyncClient | None = None
+
+    def sync_client(self, timeout_s: float) -> SyncClient:
+        """The client for `with` and `start()`."""
+        self._client = sync_client_to(self._destination, timeout_s)
+        return self._client
+
+    def open_client(self, timeout_s: float) -> Client:
+        """The client for `async with`.  It waits for no server: a worker may start before the replicas."""
+        client = client_to(self._destination, timeout_s)
+        begin_connecting(client)
+        return client
+
+    def join(self) -> Iterator[float]:
+        """Have SIGTERM end the program as it does in a replica, also as process 1.  There is nothing to wait for."""
+        call_at_sigterm(self._forget_client)
+        return iter(())
+
+    def leave(self) -> Iterator[float]:
+        """Undo `join`."""
+        forget_at_sigterm(self._forget_client)
+        return iter(())
+
+    def is_ready(self) -> bool:
+        """Whether the client has lately heard from its cluster that it has a quorum."""
+        try:
+            if self._client is not None:
+                async_client(self._client)  # A forked child may get probes before its first call.
+        except Unreachable:
+            return False
+        meant = self._destination.meant
+        return meant is not None and meant.is_ready()
+
+    def _forget_client(self) -> None:
+        self._client = None
+
+
+def refuse_stray_store(config: NodeConfig) -> None:
+    """Raise ConfigError if these settings make a new lone store by default, while the environment names a server."""
+    database = config.data_dir / RAFT_DB
+    if config.peers or config.data_dir != DEFAULTS.data_dir or os.environ.get(VARIABLE) == "":
+        return
+    with suppress(AddressError, SpellingError):  # Such a text names no server.
+        for address in () if os.path.exists(database) else given_addresses():
+            # Another worker may have started this folder's server meanwhile, and that one may have answered.
+            if is_server_at(parse_address(address)) and not os.path.exists(database):
+                raise ConfigError(
+                    f"hosted() would make a new, empty store in {config.data_dir.absolute()}, but {ADDRESS} names a "
+                    f"running server, {address}: set {CLIENT_ONLY}=true to use that one, or set QUORATE_DATA_DIR or an "
+                    f"empty {VARIABLE} for a store of its own"
+                )

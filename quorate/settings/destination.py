@@ -1,0 +1,67 @@
+"""Where a client connects if its program gives no address: the environment says so.
+
+Every client and command imports this module, so it imports a server's settings only when it needs them.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from transport import spelling
+from transport.address import DEFAULT_PORT
+from transport.key_text import variable_of
+
+if TYPE_CHECKING:
+    from actors.config import NodeConfig
+    from transport.client.meant_cluster import MeantCluster
+
+ADDRESS: Final = "QUORATE_ADDRESS"
+CLIENT_ONLY: Final = "QUORATE_CLIENT_ONLY"
+
+
+class Destination(NamedTuple):
+    """The servers that a client begins with.  `meant` is set in a process that is a client only."""
+
+    addresses: tuple[str, ...]
+    key_file: Path | None
+    meant: MeantCluster | None = None
+
+
+def is_client_only() -> bool:
+    """Whether this process is to start no server.  Raises SpellingError."""
+    return bool(spelling.variable(CLIENT_ONLY, spelling.truth))
+
+
+def given_addresses() -> tuple[str, ...]:
+    """The addresses in QUORATE_ADDRESS.  Raises SpellingError."""
+    return tuple(spelling.variable(ADDRESS, spelling.addresses) or ())
+
+
+def from_environment(*, needs_key: bool) -> Destination:
+    """The destination of `Client()`.  Raises ConfigError or SpellingError."""
+    if is_client_only():
+        from quorate.settings.server_options import read_settings
+
+        return of_client_only(read_settings(None, warns=False, checks=False))
+    key_file = spelling.key_file() if needs_key else None
+    return Destination(
+        given_addresses() or (f"127.0.0.1:{DEFAULT_PORT}",), _anchored(Path(key_file) if key_file else None)
+    )
+
+
+def of_client_only(config: NodeConfig) -> Destination:
+    """The destination of a process with a replica's settings and no server.  Raises ConfigError or SpellingError."""
+    from actors.config import ConfigError
+    from transport.client.meant_cluster import MeantCluster
+
+    addresses = given_addresses() or config.peers
+    if not addresses:
+        raise ConfigError(f"{CLIENT_ONLY} starts no server, and none is named: set {ADDRESS} or QUORATE_PEER")
+    names = frozenset(filter(None, (config.cluster_name or "").split(":")))
+    return Destination(addresses, _anchored(config.key_file), MeantCluster(names))
+
+
+def _anchored(key_file: Path | None) -> Path | None:
+    """A child, or the reader of a pickle, may have another working directory."""
+    return key_file.absolute() if key_file and not variable_of(key_file) else key_file

@@ -1,0 +1,90 @@
+"""Which cluster a process without a server means.  It knows only addresses, and another cluster may reuse those.
+
+client.py looks the names up, asks every address for its `status`, and lets this module choose.  Each later request
+has the chosen cluster's id, so a server of another cluster refuses it.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any, Final
+
+from attrs import define, field
+
+from transport.util.text import shortened
+
+Status = Mapping[str, Any]
+
+READY_S: Final = 5.0
+"""How long a report of a quorum holds if no other follows."""
+
+
+@define
+class MeantCluster:
+    """What a process knows of its cluster.  Its clients share it, and forks and pickles inherit it.
+
+    names: those that the cluster may have; two while it is renamed, and none if that is not known.
+    """
+
+    names: frozenset[str] = frozenset()
+    cluster_id: str = ""
+    _ready_until: float = field(default=0.0, init=False)
+
+    def choose(self, answers: Mapping[str, Status], asked: int, *, is_final: bool) -> str:
+        """The id of the cluster to begin with; "" if the answers of so many addresses leave that open.
+
+        is_final: no more answers will come.
+        """
+        possible = [one for one in answers.values() if self.may_be(one)]
+        named = [one for one in possible if one.get("cluster_name") in self.names]
+        counts = Counter(str(one["cluster_id"]) for one in named or possible)
+        if not counts or (self.names and not named and not is_final):
+            return ""
+        cluster_id, count = counts.most_common(1)[0]
+        return cluster_id if 2 * count > asked or (is_final and len(counts) == 1) else ""
+
+    def successor(self, answers: Mapping[str, Status]) -> str:
+        """The cluster that a restore or a recovery has put in the place of a lost one; "" if there is none.
+
+        Only its name tells such a cluster from a stranger.
+        """
+        named = [one for one in answers.values() if one.get("cluster_name") in self.names and self.may_be(one)]
+        ids = {str(one["cluster_id"]) for one in named}
+        return ids.pop() if len(ids) == 1 and any(map(_serves, named)) else ""
+
+    def may_be(self, status: Status) -> bool:
+        """Whether a server has a cluster, and its name does not rule that one out."""
+        name = status.get("cluster_name")
+        return bool(status.get("cluster_id")) and (not name or not self.names or name in self.names)
+
+    def why_none(self, answers: Mapping[str, Status]) -> str:
+        """Why none of these servers was chosen; "" if none has answered."""
+        found = "; ".join(f"{address} {_belonging(status)}" for address, status in sorted(answers.items()))
+        if not any(one.get("cluster_id") for one in answers.values()):
+            return found
+        meant = " or ".join(map(shortened, sorted(self.names))) or self.cluster_id
+        if meant:
+            return f"cluster {meant} was not found ({found}): check the address and QUORATE_CLUSTER_NAME"
+        return f"several clusters answer ({found}): name them, and set QUORATE_CLUSTER_NAME"
+
+    def hear(self, status: Status) -> None:
+        """Take the status of one of the cluster's servers; an empty one if none answers."""
+        self._ready_until = time.monotonic() + READY_S if _serves(status) else 0.0
+        if (name := status.get("cluster_name")) and name not in self.names:
+            self.names = frozenset({name})
+
+    def is_ready(self) -> bool:
+        """Whether the cluster has lately answered, and has a quorum."""
+        return time.monotonic() < self._ready_until
+
+
+def _serves(status: Status) -> bool:
+    return bool(status.get("quorum") and status.get("serves", True) and not status.get("sealed"))
+
+
+def _belonging(status: Status) -> str:
+    if not status.get("cluster_id"):
+        return "has no cluster yet"
+    return f"is of {shortened(status.get('cluster_name') or status['cluster_id'])}"

@@ -2,7 +2,7 @@
 
 - server_options.py: the options of a server, and the `NodeConfig` that they give
 - config_file.py: options from a TOML file
-- environment.py: the environment variables of options
+- environment.py: the class of options that are settings, and their environment variables
 - option_types.py: texts, words, tags, times and paths, as people write them
 - log_setup.py, trace_setup.py: the logging and tracing of a server's process
 """

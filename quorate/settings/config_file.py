@@ -6,6 +6,7 @@ The top level of the file is for `start`.  The table [client] is for the command
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, Final
@@ -14,7 +15,9 @@ import click
 from click.core import ParameterSource
 from click.types import BoolParamType, FloatParamType, IntParamType
 
+from quorate.settings.environment import Setting, doubts_of
 from quorate.settings.option_types import FILE, Seconds, Size, Tags
+from transport import spelling
 from transport.errors import QuorateError
 from transport.util.text import content_of, escaped, shortened, toml_of
 
@@ -23,6 +26,13 @@ Command = Callable[..., Any]
 CLIENT_TABLE: Final = "client"
 CONFIG_FILE: Final = "quorate.config"
 """The name under which a click context has the path of its configuration file."""
+
+OF_RUN: Final = ("grace",)
+"""The keys that only `run` uses.  Its server and `hosted` read the same file."""
+OF_BOTH: Final = frozenset({"key", "log-level", "monitor-port", "name", "tag"})
+"""The options of a server that some command for a server has too, so they may be under [client]."""
+_CHOOSE_THE_STORE: Final = frozenset({"backup-to", "bootstrap-expect", "data-dir", "peer"})
+_USUAL_TAGS: Final = frozenset({"app", "name", "profile"})
 
 _Kind = tuple[str, tuple[type, ...]]
 """What an option takes: in words, and as the Python types of such values in a TOML file."""
@@ -47,6 +57,7 @@ def config_option(*, table: str = "") -> Callable[[Command], Command]:
 
     return click.option(
         "--config",
+        cls=Setting,
         type=FILE,
         envvar="QUORATE_CONFIG",
         is_eager=True,
@@ -80,6 +91,11 @@ def defaults(command: click.Command, path: Path, table: str, root: click.Context
         if content and root is not None:
             _refuse_unknown_of_start(root, path, content, options)
         content = client_content
+    else:
+        doubts = _check_tables(path, content, client_content, [*options, *OF_RUN])
+        if root is not None:
+            doubts_of(root).extend(doubts)
+        content = {key: value for key, value in content.items() if key in options or key not in OF_RUN}
     where = f"[{table}] " if table else ""
     for key in content:
         if key not in options:
@@ -87,6 +103,27 @@ def defaults(command: click.Command, path: Path, table: str, root: click.Context
     return {
         str(options[key].name): _value(f"{path}: {where}{key}", value, options[key]) for key, value in content.items()
     }
+
+
+def _check_tables(path: Path, top: Mapping[str, Any], client: Mapping[str, Any], settings: list[str]) -> list[str]:
+    """Refuse a server's setting in a table, where a line at the end of a file lands.  Returns warnings."""
+    doubts = []
+    for table, keys in (CLIENT_TABLE, client), ("tag", top.get("tag")):
+        for key in keys if isinstance(keys, dict) else ():
+            name = key.lower().replace("_", "-")
+            name = name if name in settings else name.removesuffix("s")
+            if name not in settings:
+                continue
+            where, advice = f"{path}: {key} is under [{table}]", f"write {name} above the first table"
+            if table == CLIENT_TABLE and name not in OF_BOTH:
+                raise ConfigFileError(f"{where}, which a server does not read: {advice}")
+            if name in top or (table == "tag" and name in _USUAL_TAGS):
+                continue
+            if table == "tag" and name in _CHOOSE_THE_STORE:
+                raise ConfigFileError(f'{where}: for the setting, {advice}; for a tag, write tag = ["{key}=VALUE"]')
+            if (table, name) != (CLIENT_TABLE, "key"):
+                doubts.append(f"{where}, so it is no setting of this server: if it should be, {advice}")
+    return doubts
 
 
 def _read(path: Path) -> dict[str, Any]:
@@ -107,7 +144,6 @@ def _options(command: click.Command) -> dict[str, click.Parameter]:
     """The options that a file may set, by their long names without the dashes."""
     options = {option[2:]: parameter for parameter in command.params for option in parameter.opts if option[:2] == "--"}
     del options["config"]
-    options.pop("grace", None)  # `start` and `hosted` read the same file as `run`, and would refuse it.
     return options
 
 
@@ -120,7 +156,7 @@ def _refuse_unknown_of_start(
         return
     known = _options(start)
     for key in content:
-        if key in known:
+        if key in known or key in OF_RUN:
             continue
         why = f"for this command it belongs under [{CLIENT_TABLE}]" if key in options else _hint(key, known)
         raise ConfigFileError(f"{path}: unknown key {key!r}: {why}")
@@ -170,6 +206,12 @@ def _kind(parameter: click.Parameter) -> _Kind:
 def _checked(key: str, value: Any, kind: _Kind) -> Any:
     """The value, if it has the right type: click expects text, and fails or guesses with anything else."""
     wanted, types = kind
+    # Templates put quotes around every value.
+    with suppress(ValueError):
+        if types == (bool,) and isinstance(value, str | int):
+            value = spelling.truth(str(value))
+        elif str not in types and isinstance(value, str):
+            value = types[-1](spelling.plain(value))
     if type(value) not in types:  # not isinstance: True is an int
         raise ConfigFileError(f"{key} takes {wanted}, not {_shown(value)}")
     if isinstance(value, int) and value.bit_length() > INTEGER_BITS:

@@ -1,17 +1,25 @@
-"""The environment variables of options: QUORATE_DATA_DIR for --data-dir, and those that only look like one."""
+"""Settings: options that a flag, a variable or a file may give, with QUORATE_DATA_DIR for --data-dir.
+
+`Setting` reads the texts from all three by transport/spelling.py, before their type converts them.
+"""
 
 from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
-from typing import Final
+from typing import Any, Final
 
 import click
+from click.core import ParameterSource
 
-from transport.key_text import KEY_TEXT, variable_of
+from quorate.settings.option_types import HostPort, Line, Name, NonEmptyPath, Place, Tags
+from transport import spelling
+from transport.address import DEFAULT_PORT
+from transport.key_text import KEY_TEXT, is_key_text
 from transport.util.paths import expand_home
+from transport.util.text import shortened
 
 PREFIX: Final = "QUORATE_"
 CLIENT_OPTIONS: Final = ("--address", "--key", "--timeout", "--format", "--config")
@@ -22,7 +30,7 @@ _URL_OF_A_SERVICE: Final = re.compile(r"(tcp|udp|sctp)://")
 """Kubernetes describes each service to all containers beside it.  A service `quorate` becomes QUORATE_PORT=tcp://… and
 others, and `quorate-monitor` becomes QUORATE_MONITOR_PORT=tcp://…"""
 
-_FOR_COMMANDS: Final = re.compile(r"EVENT|RUN|GRACE|(LOCK|SELF|USER|QUERY|TAG)_\w+|(SOURCE|TARGET)_PASSWORD")
+_FOR_COMMANDS: Final = re.compile(r"EVENT|RUN|GRACE|CLIENT_ONLY|(LOCK|SELF|USER|QUERY|TAG)_\w+|(SOURCE|TARGET)_PASSWORD")
 """What Quorate tells the commands that `lock`, `run` and event handlers run, and settings of `move` and `run`."""
 
 
@@ -31,13 +39,88 @@ def environment(option: str) -> str:
     return PREFIX + option.lstrip("-").upper().replace("-", "_")
 
 
+def doubts_of(ctx: click.Context) -> list[str]:
+    """The warnings about the settings that a context has read.  A server logs them once its log is set up."""
+    doubts: list[str] = ctx.meta.setdefault("quorate.doubts", [])
+    return doubts
+
+
 class Setting(click.Option):
-    """An option that takes no value that Kubernetes has set for a service of such a name."""
+    """An option whose value is read as people type it."""
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
-        """The text of its environment variable, if it has one."""
-        value = super().resolve_envvar_value(ctx)
-        return None if value is not None and _URL_OF_A_SERVICE.match(value) else value
+        """The text of its environment variable, unless that has no value, or Kubernetes has set it for a service."""
+        text = super().resolve_envvar_value(ctx)
+        if text is None or _is_link(str(self.envvar), text):
+            return None
+        if spelling.plain(text) or is_key_text(text) or os.path.lexists(text):
+            return text
+        if spelling.unquoted(text):
+            doubts_of(ctx).append(f"{self.envvar} has only a comment, and counts as not set")
+        return None
+
+    def value_from_envvar(self, ctx: click.Context) -> Any:
+        """The variable's text, in a list for an option that can be given several times."""
+        text = self.resolve_envvar_value(ctx)
+        if text is None or not self.multiple:
+            return text
+        if isinstance(self.type, Tags | Line):
+            return [part for part in self.type.split_envvar_value(_assignment(text)) if spelling.trimmed(part)]
+        return [text]
+
+    def consume_value(self, ctx: click.Context, opts: Mapping[str, Any]) -> tuple[Any, ParameterSource]:
+        """The value in its plain spelling, and where it is from."""
+        value, source = super().consume_value(ctx, opts)
+        if source is ParameterSource.DEFAULT:
+            return value, source
+        ctx.set_parameter_source(str(self.name), source)
+        try:
+            if self.multiple:
+                return [self._read(part, ctx, opts) for given in value for part in self._split(given)], source
+            return self._read(value, ctx, opts), source
+        except spelling.SpellingError as error:
+            if ctx.resilient_parsing:
+                return value, source
+            raise click.BadParameter(str(error), ctx, self) from None
+
+    def _split(self, given: Any) -> list[Any]:
+        # A list without a value stays as it is, to be refused.
+        return [given] if isinstance(self.type, Tags | Line) else spelling.words(given) or [given]
+
+    def _read(self, value: Any, ctx: click.Context, opts: Mapping[str, Any]) -> Any:
+        # A place keeps its spelling until it is opened: only the bucket can tell where the data is.
+        if not isinstance(value, str) or isinstance(self.type, Place):
+            return value
+        if isinstance(self.type, Tags | Line):
+            return _assignment(value)
+        if isinstance(self.type, NonEmptyPath):
+            return self._path(value, ctx)
+        if isinstance(self.type, HostPort):
+            return self._address(value, ctx, opts) if self.type.is_of_a_server else spelling.address(value, None)
+        if self.is_bool_flag:
+            return spelling.truth(value)
+        return spelling.free_text(value) if isinstance(self.type, Name) else spelling.plain(value)
+
+    def _path(self, text: str, ctx: click.Context) -> str:
+        is_variable = ctx.get_parameter_source(str(self.name)) is ParameterSource.ENVIRONMENT
+        if spelling.may_be_comment(text) and not is_variable:
+            return text  # A shell and TOML have taken their comments off.
+        path = spelling.path(text)
+        if path == expand_home(text) and text != spelling.free_text(text) and os.path.lexists(path):
+            doubts_of(ctx).append(f"{self.opts[0]} {path!r} is used as it is typed, since that exists")
+        return path
+
+    def _address(self, text: str, ctx: click.Context, opts: Mapping[str, Any]) -> str:
+        found = ",".join(map(spelling.address, spelling.words(text)))
+        bind = next((one for one in ctx.command.params if one.name == "bind" and one.envvar and one is not self), None)
+        if bind is not None and found == f"{spelling.address(text, None)}:{DEFAULT_PORT}":
+            port = str(bind.consume_value(ctx, opts)[0]).rpartition(":")[2]
+            if port.isdigit() and port != str(DEFAULT_PORT):
+                raise spelling.SpellingError(
+                    f"{shortened(text)}: the port is missing, and may be the usual {DEFAULT_PORT}, or {port} as in "
+                    "--bind: write HOST:PORT"
+                )
+        return found
 
 
 class KeySetting(Setting):
@@ -45,9 +128,18 @@ class KeySetting(Setting):
 
     def resolve_envvar_value(self, ctx: click.Context) -> str | None:
         """The name of the key file, or of the variable with the key."""
-        file = super().resolve_envvar_value(ctx)
-        is_there = file and (variable_of(file) or os.path.lexists(expand_home(file)))
-        return f"env:{KEY_TEXT}" if os.environ.get(KEY_TEXT) and not is_there else file
+        found = spelling.key_file()
+        return found if found == f"env:{KEY_TEXT}" else super().resolve_envvar_value(ctx)
+
+
+def _assignment(text: str) -> str:
+    """A tag or a handler.  Its quotes, commas and # are its own, except for quotes around all of NAME=VALUE."""
+    bare = spelling.unquoted(text) if "=" in spelling.unquoted(text) else spelling.trimmed(text)
+    return text if bare.endswith("\\") else bare
+
+
+def _is_link(variable: str, value: str) -> bool:
+    return variable.endswith("_PORT") and _URL_OF_A_SERVICE.match(value) is not None
 
 
 def unknown_variables(options: Iterable[str], likeness: float = 0.6) -> dict[str, str]:
@@ -55,10 +147,11 @@ def unknown_variables(options: Iterable[str], likeness: float = 0.6) -> dict[str
     known = [variable.removeprefix(PREFIX) for variable in (*map(environment, options), KEY_TEXT)]
     unknown = {}
     for variable, value in sorted(os.environ.items()):
-        name = variable.removeprefix(PREFIX)
-        if name == variable or name in known or _URL_OF_A_SERVICE.match(value):
+        # An env file may leave a byte order mark, a blank or `export` in a name.
+        before, prefix, name = spelling.trimmed(variable).upper().removeprefix("EXPORT ").partition(PREFIX)
+        if before or not prefix or variable.removeprefix(PREFIX) in known or _is_link(variable, value):
             continue
         if not (_OF_A_SERVICE.fullmatch(name) or _FOR_COMMANDS.fullmatch(name)):
-            near = get_close_matches(name.upper(), known, n=1, cutoff=likeness)
-            unknown[variable] = PREFIX + near[0] if near else ""
+            near = get_close_matches(name, known, n=1, cutoff=likeness)
+            unknown[variable if variable.isidentifier() else ascii(variable)] = PREFIX + near[0] if near else ""
     return unknown

@@ -62,6 +62,24 @@ class Text(StringParamType):
             self.fail(str(error), param, ctx)
 
 
+class Name(Text):
+    """A setting that is free text, in which a # may be meant."""
+
+
+class Line(Text):
+    """A setting that is a command.  In the environment several of them are separated by line ends, not by blanks."""
+
+    envvar_list_splitter = "\n"
+
+
+class HostPort(Text):
+    """A setting that is an address.  is_of_a_server: it may leave out the port that servers usually have."""
+
+    def __init__(self, check: Callable[[str], Any] = str, *, is_of_a_server: bool = True) -> None:
+        super().__init__(check)
+        self.is_of_a_server = is_of_a_server
+
+
 def non_empty(text: str) -> str:
     """The text.  Raises EmptyError for an empty one."""
     # It comes from a shell variable that was not set.
@@ -117,6 +135,8 @@ def joined(tags: Iterable[Mapping[str, str]]) -> dict[str, str]:
 
 _UNITS_S: Final = {
     "ms": 0.001,
+    "msec": 0.001,
+    "millisecond": 0.001,
     "s": 1,
     "sec": 1,
     "second": 1,
@@ -124,18 +144,22 @@ _UNITS_S: Final = {
     "min": 60,
     "minute": 60,
     "h": 3600,
+    "hr": 3600,
     "hour": 3600,
     "d": 86_400,
     "day": 86_400,
+    "w": 604_800,
+    "wk": 604_800,
+    "week": 604_800,
 }
-_TIME: Final = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+)", re.ASCII | re.IGNORECASE)
+_TIME: Final = re.compile(r"\s*(\d+(?:\.\d+)?|\.\d+)\s*([a-z]+)", re.ASCII | re.IGNORECASE)
 
 
 def seconds_of(text: str) -> float:
     """The seconds in 2.5, 10 s, 5min, 72h or 1h30m.  Raises BadParameter."""
     with suppress(ValueError):
         return float(text)
-    total, rest = 0.0, text.rstrip()
+    total, rest = 0.0, " ".join(text.split())
     while part := _TIME.match(rest):
         # Only M is another unit than m: some programs write months so.
         unit = part[2] if part[2] == "M" else part[2].lower()

@@ -4,5 +4,6 @@
 - config_file.py: options from a TOML file
 - environment.py: the class of options that are settings, and their environment variables
 - option_types.py: texts, words, tags, times and paths, as people write them
+- reloading.py: what a running server takes from settings that it reads again
 - log_setup.py, trace_setup.py: the logging and tracing of a server's process
 """

@@ -5,11 +5,16 @@ import signal
 from io import BytesIO
 
 import pytest
+from attrs import evolve
 
+from storage.backup.bucket_target import BucketTarget
+from storage.backup.location import parse_location
 from storage.backup.target import TargetError, open_target
 from tests.ports import free_ports
 from tests.support.backups import backed_up, failing
+from tests.support.command import run
 from tests.support.seaweed import ACCESS_KEY, SECRET_KEY, seaweed
+from tests.support.server import Server
 from tests.support.target_promises import TargetPromises
 from tests.support.waiting import wait_until
 
@@ -100,3 +105,65 @@ def test_a_hanging_bucket_is_shown_and_holds_neither_writes_nor_the_stop(cluster
         assert server.stop() == 74
     finally:
         os.kill(s3.pid, signal.SIGCONT)
+
+
+@pytest.mark.parametrize("slip", [" ", " # production"])
+async def test_a_slip_after_the_url_opens_the_prefix_that_has_the_data(target, place, slip):
+    """That is the plain one, unless an earlier release has written under the odd one."""
+    await target.upload("plain", BytesIO(b"x"))
+    assert [entry.name for entry in await open_target(place + slip).entries()] == ["plain"]
+    await BucketTarget(evolve(parse_location(place), prefix=f"my app{slip}")).upload("odd", BytesIO(b"x"))
+    assert [entry.name for entry in await open_target(place + slip).entries()] == ["odd"]
+
+
+@pytest.mark.parametrize("spelling", ["{} ", "{}\r", "{}\n", '"{}"', "{} # production"])
+async def test_amazons_variables_are_read_as_people_type_them(s3, target, monkeypatch, spelling):
+    """The server checks the signature."""
+    for name, value in s3.environment.items():
+        monkeypatch.setenv(name, spelling.format(value) if name.startswith("AWS_") else value)
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", spelling.format(""))
+    assert await target.entries() == []
+
+
+@pytest.mark.parametrize("variable", ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])
+async def test_the_endpoint_in_the_url_wins_over_a_variable(s3, place, monkeypatch, variable):
+    """Only the variable that 0.4.0 has obeyed puts a first start in doubt."""
+    monkeypatch.setenv(variable, f"http://127.0.0.1:{free_ports(1)}")
+    target = open_target(f"{place}?endpoint={s3.endpoint}")
+    assert await target.entries() == []
+    assert bool(target.why_no_first_start()) == (variable == "AWS_ENDPOINT_URL_S3")
+    monkeypatch.setenv(variable, f"{s3.endpoint}/")
+    assert not target.why_no_first_start()
+
+
+def test_founders_refuse_an_empty_target_beside_another_endpoint_until_it_is_confirmed(cluster, s3, place, monkeypatch):
+    """A lone one ends, and those with peers wait.  Once a backup is there, nothing has to be confirmed."""
+    url, other = f"{place}?endpoint={s3.endpoint}", f"http://127.0.0.1:{free_ports(1)}"
+    monkeypatch.setenv("AWS_ENDPOINT_URL_S3", other)
+    named = s3.endpoint, other, "AWS_ENDPOINT_URL_S3", "&first-start=true"
+
+    def started(index, *options):
+        server = Server(cluster.folder, f"s{index}", cluster.port(index), "--backup-to", *options, key=cluster.key)
+        cluster.servers.append(server)
+        server.start()
+        return server
+
+    lone = ("--bind", f"127.0.0.1:{cluster.port(0)}", "--data-dir", str(cluster.folder / "lone"))
+    for doubtful, words in (url, named), (f"{place} #2?endpoint={s3.endpoint}", ["may begin a comment"]):
+        refused = run("start", *lone, "--backup-to", doubtful)
+        assert refused.code == 2
+        assert all(word in refused.err for word in words)
+
+    pair = [started(at, url, "--bootstrap-expect", "2", "--peer", f"127.0.0.1:{cluster.port(1 - at)}") for at in (0, 1)]
+    wait_until("a founder says why", lambda: any(all(word in one.log_text() for word in named) for one in pair))
+    for server in pair:
+        assert not server.ask("health")["ready"]
+        server.kill()
+
+    first = started(2, f"{url}&first-start=true")
+    wait_until("it is ready", lambda: first.ask("health")["ready"])
+    first.put("seat", "Ann")
+    assert first.stop() == 0
+    second = started(3, url)
+    wait_until("it has restored", lambda: second.ask("health")["ready"])
+    assert second.get("seat") == b"Ann"

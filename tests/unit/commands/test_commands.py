@@ -233,7 +233,7 @@ def test_exit_codes(play: Play, failure: BaseException, exit_code: int) -> None:
         (("kv", "put", "a"), "VALUE"),
         (("start", "--max-voters", "0"), "max-voters"),
         (("start", "--tag", "zone"), "KEY=VALUE"),
-        (("start", "--bind", "localhost"), "port is missing"),
+        (("start", "--bind", "localhost:"), "port is missing"),
         (("start", "--bind", "localhost:0"), "port 0"),
         (("start", "--bind", ""), "--bind"),
         (("start", "--http", "localhost:0"), "port 0"),

@@ -18,7 +18,8 @@ from quorate.settings.environment import environment
 from quorate.settings.log_setup import LEVELS
 from transport.errors import QuorateError
 
-WORDS = st.from_regex(r"[A-Za-zäß0-9_/\\'\"#$%{}\[\],.:-]{1,9}", fullmatch=True)
+WORDS = st.from_regex(r"[A-Za-zäß0-9_][A-Za-zäß0-9_/\\'\"#$%{}\[\],.:-]{0,8}", fullmatch=True)
+"""None begins a comment, a quotation or a list: test_spellings.py has those."""
 NAMES = WORDS.filter(lambda word: "," not in word)
 """A comma may stand between two tags, but not in a file's table."""
 LINES = st.lists(WORDS, min_size=1, max_size=3).map(" ".join)
@@ -26,7 +27,7 @@ GIVEN = st.fixed_dictionaries(
     {},
     optional={
         "name": LINES,
-        "bind": WORDS,
+        "bind": WORDS.map("{}:7946".format),
         "peer": st.lists(WORDS, min_size=1, max_size=3),
         "bootstrap-expect": st.integers(0, 9),
         "data-dir": LINES,

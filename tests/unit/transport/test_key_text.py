@@ -26,6 +26,7 @@ DELIVERIES = {
     "CRLF": lambda text: text.replace("\n", "\r\n"),
     "literal line ends": lambda text: f"{text}\n".replace("\n", "\\n"),
     "literal CRLF in quotes": lambda text: '"' + text.replace("\n", "\\r\\n") + '"',
+    "byte order mark": "\ufeff{}\r\n".format,
     "JSON": json.dumps,
 }
 
@@ -89,3 +90,10 @@ def test_the_line_of_a_limited_client_works_in_a_variable_and_in_a_file(monkeypa
     assert len(line.split()) == 1
     assert keys.load("env:SHOP") == keys.load(tmp_path / "shop.key")
     assert keys.load("env:SHOP").grant.prefixes == ("a\\n",)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_the_line_of_a_key_is_read_from_a_file_that_windows_has_saved(tmp_path, encoding):
+    """It begins with a byte order mark."""
+    (tmp_path / "key").write_text(f"{one_line(FILE)}\r\n", encoding)
+    assert keys.load(tmp_path / "key") == KEY

@@ -92,7 +92,7 @@ def test_lines_that_are_kept_have_a_date(capsys: pytest.CaptureFixture[str], mon
     ("options", "code", "words"),
     [
         (("--log-format", "json"), 1, "127.0.0.1:7946 is in use"),
-        (("--bind", "here", "--log-format=json"), 2, "the port is missing"),
+        (("--bind", "here:", "--log-format=json"), 2, "the port is missing"),
         (("--log-format", "json", "--tag", "zone"), 2, "write KEY=VALUE"),
         (("--log-format", "json", "--log-level", "loud"), 2, "'loud' is not one of"),
         (("--no-such-option", "--log-format", "json"), 2, "--no-such-option"),

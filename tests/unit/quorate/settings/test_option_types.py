@@ -191,23 +191,15 @@ def test_a_client_warns_of_a_misspelt_variable(play: Play) -> None:
     assert result.stderr == "QUORATE_ADRESS is not used: did you mean QUORATE_ADDRESS?\n"
 
 
-def test_quotes_around_a_variable_are_reported(
+def test_a_folder_with_quotes_in_its_name_is_used_and_reported(
     play: Play, started: list[NodeConfig], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Docker's --env-file keeps them.  No folder of such a name is made, but one from before is used."""
-    refused = play.run("start", env={"QUORATE_DATA_DIR": '"shop"'})
-    assert '"shop" has quotes around it, which are part of the name: leave them out' in refused.stderr
-    assert "line end of a file from Windows" in play.run("start", env={"QUORATE_DATA_DIR": "shop\r"}).stderr
-    assert started == []
-
+    """Docker's --env-file keeps them.  So an earlier release may have made such a folder."""
     Path('"shop"').mkdir()
     with caplog.at_level(logging.WARNING, "quorate"):
         assert play.run("start", env={"QUORATE_DATA_DIR": '"shop"', "QUORATE_NAME": "'one'"}).exit_code == 0
-    assert (started[0].data_dir, started[0].name) == (Path('"shop"'), "'one'")
-    assert [record.getMessage().partition(" has quotes")[0] for record in caplog.records] == [
-        "QUORATE_NAME",
-        "QUORATE_DATA_DIR",
-    ]
+    assert (started[0].data_dir, started[0].name) == (Path('"shop"'), "one")
+    assert caplog.messages == ["""--data-dir '"shop"' is used as it is typed, since that exists"""]
 
 
 def test_a_wrong_value_is_named_with_its_origin(play: Play, started: list[NodeConfig]) -> None:

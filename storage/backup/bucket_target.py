@@ -114,7 +114,8 @@ class BucketTarget(Target):
         bucket = self._bucket
         endpoint = bucket.endpoint or _endpoint_of_variables()
         # obstore prefers AWS_ENDPOINT_URL_S3 to its option `endpoint`.
-        given = _options_of_variables() | {"endpoint": endpoint, "aws_endpoint_url_s3": endpoint}
+        given = _options_of_variables()
+        given.update(endpoint=endpoint, aws_endpoint_url_s3=endpoint)
         given["region"] = bucket.region or given["region"] or given["default_region"]
         return S3Store(
             bucket.name,

@@ -193,6 +193,9 @@ def _endpoint_of_variables() -> str:
             if not re.fullmatch(r"https?://[\w.:/%~+=\[\]-]+", endpoint, re.ASCII):
                 raise OSError(f"the endpoint in {variable} must begin with https:// or http://, and be one URL")
             return endpoint
+    # It may come from a template that lacked a value, and Amazon would then get another service's backups.
+    if empty := [variable for variable in _ENDPOINTS if variable in os.environ]:
+        raise OSError(f"{empty[0]} is set and empty: give it the service's URL, or remove it for Amazon's")
     return ""
 
 

@@ -125,6 +125,14 @@ async def test_amazons_variables_are_read_as_people_type_them(s3, target, monkey
     assert await target.entries() == []
 
 
+@pytest.mark.parametrize(("name", "value"), [("ENDPOINT_URL", ""), ("ENDPOINT_URL", "a b"), ("REGION", "a\nb")])
+async def test_a_variable_that_cannot_be_sent_is_refused_by_name(target, monkeypatch, name, value):
+    """The library would panic."""
+    monkeypatch.setenv(f"AWS_{name}", value)
+    with pytest.raises(TargetError, match=f"AWS_{name}"):
+        await target.entries()
+
+
 @pytest.mark.parametrize("variable", ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])
 async def test_the_endpoint_in_the_url_wins_over_a_variable(s3, place, monkeypatch, variable):
     """Only the variable that 0.4.0 has obeyed puts a first start in doubt."""

@@ -21,8 +21,8 @@ from msgspec.structs import replace
 from commands.common.printing import plain, say, say_json, say_lines
 from quorate.settings.config_file import CLIENT_TABLE, CONFIG_FILE, Command, config_option
 from quorate.settings.destination import CLIENT_ONLY, Destination, is_client_only, of_client_only
-from quorate.settings.environment import CLIENT_OPTIONS, KeySetting, environment, unknown_variables
-from quorate.settings.option_types import FILE, TIMEOUT, Choice
+from quorate.settings.environment import CLIENT_OPTIONS, KeySetting, Setting, environment, unknown_variables
+from quorate.settings.option_types import FILE, TIMEOUT, Choice, HostPort
 
 if TYPE_CHECKING:
     from quorate.client import Client
@@ -123,6 +123,7 @@ def show(form: str, value: Any, view: Callable[[Any], str], *, err: bool = False
 format_option = click.option(
     "--format",
     "form",
+    cls=Setting,
     type=Choice(FORMATS),
     default=FORMATS[0],
     envvar=environment("--format"),
@@ -160,6 +161,8 @@ def remote_command(*, timeout_s: float = DEFAULT_TIMEOUT_S) -> Callable[[Command
     def decorate(command: Command) -> Command:
         @click.option(
             "--address",
+            cls=Setting,
+            type=HostPort(),
             metavar="HOST:PORT",
             default="127.0.0.1:7946",
             envvar=environment("--address"),
@@ -178,6 +181,7 @@ def remote_command(*, timeout_s: float = DEFAULT_TIMEOUT_S) -> Callable[[Command
         )
         @click.option(
             "--timeout",
+            cls=Setting,
             type=TIMEOUT,
             default=timeout_s,
             envvar=environment("--timeout"),

@@ -61,7 +61,7 @@ _GRACE: Final = Setting(
     metavar="SECONDS",
     help="End within this time after SIGTERM: set it to the time after which your platform kills.  The server is sure "
     f"of --stop-timeout if that is given, else of half of it and at most {SERVER_SHARE_MAX_S:g} s.  An application "
-    "that needs more than the rest is killed.  It cannot be in the file of --config.",
+    "that needs more than the rest is killed.",
 )
 
 

@@ -30,7 +30,9 @@ _URL_OF_A_SERVICE: Final = re.compile(r"(tcp|udp|sctp)://")
 """Kubernetes describes each service to all containers beside it.  A service `quorate` becomes QUORATE_PORT=tcp://… and
 others, and `quorate-monitor` becomes QUORATE_MONITOR_PORT=tcp://…"""
 
-_FOR_COMMANDS: Final = re.compile(r"EVENT|RUN|GRACE|CLIENT_ONLY|(LOCK|SELF|USER|QUERY|TAG)_\w+|(SOURCE|TARGET)_PASSWORD")
+_FOR_COMMANDS: Final = re.compile(
+    r"EVENT|RUN|GRACE|CLIENT_ONLY|(LOCK|SELF|USER|QUERY|TAG)_\w+|(SOURCE|TARGET)_PASSWORD"
+)
 """What Quorate tells the commands that `lock`, `run` and event handlers run, and settings of `move` and `run`."""
 
 

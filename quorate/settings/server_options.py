@@ -21,7 +21,7 @@ from actors.config import (
     RaftTiming,
 )
 from quorate.settings.config_file import config_option, name_origin
-from quorate.settings.environment import CLIENT_OPTIONS, KeySetting, Setting, environment, unknown_variables
+from quorate.settings.environment import CLIENT_OPTIONS, KeySetting, Setting, doubts_of, environment, unknown_variables
 from quorate.settings.log_setup import FORMATS, LEVELS
 from quorate.settings.option_types import (
     FILE,
@@ -29,31 +29,26 @@ from quorate.settings.option_types import (
     NON_EMPTY,
     PLACE,
     TAGS,
-    TEXT,
     Choice,
+    HostPort,
+    Line,
+    Name,
     Seconds,
     Size,
-    Text,
     joined,
     non_empty,
 )
+from transport import spelling
 from transport.errors import QuorateError
 from transport.telemetry.logs import logger
-from transport.util.paths import is_quoted
 
 _log = logger("quorate.node")
 
 DEFAULTS: Final = NodeConfig(data_dir="quorate-data")
 
 
-class Line(Text):
-    """Text with blanks in it.  In the environment several of them are separated by line ends, not by blanks."""
-
-    envvar_list_splitter = "\n"
-
-
 def _http(text: str) -> str:
-    return "off" if text.lower() == "off" else non_empty(text)
+    return "off" if text.lower() in ("off", "false", "no") else non_empty(text)
 
 
 def _option(name: str, *more: str, **attributes: Any) -> click.Option:
@@ -65,7 +60,7 @@ def _option(name: str, *more: str, **attributes: Any) -> click.Option:
 _OPTIONS: Final[list[click.Parameter]] = [
     _option(
         "--name",
-        type=NON_EMPTY,
+        type=Name(non_empty),
         metavar="NAME",
         help=f"The server's name in the cluster.  [default: the host's name, with -PORT if that is not {DEFAULT_PORT}]",
     ),
@@ -78,13 +73,14 @@ _OPTIONS: Final[list[click.Parameter]] = [
     ),
     _option(
         "--bind",
+        type=HostPort(),
         show_default=True,
         metavar="HOST:PORT",
         help="The address to listen on.",
     ),
     _option(
         "--advertise",
-        type=NON_EMPTY,
+        type=HostPort(non_empty),
         metavar="HOST:PORT",
         help="The address at which others reach this server.  [default: that of --bind; for 0.0.0.0, the one that "
         "leads to the peers]",
@@ -92,7 +88,7 @@ _OPTIONS: Final[list[click.Parameter]] = [
     _option(
         "--peer",
         "peers",
-        type=TEXT,
+        type=HostPort(),
         multiple=True,
         metavar="HOST:PORT",
         help="The address of a server to join.  Can be given several times.",
@@ -130,7 +126,7 @@ _OPTIONS: Final[list[click.Parameter]] = [
     _option("--insecure", is_flag=True, help="The same as --insecure-port and --insecure-http together."),
     _option(
         "--http",
-        type=Text(_http),
+        type=HostPort(_http, is_of_a_server=False),
         metavar="HOST:PORT|off",
         help="The address for HTTP.  [default: the port after that of --bind, for this machine only]",
     ),
@@ -149,7 +145,10 @@ _OPTIONS: Final[list[click.Parameter]] = [
         "times.",
     ),
     _option(
-        "--etcd", type=NON_EMPTY, metavar="HOST:PORT", help="Serve etcd's API at this address.  etcd's port is 2379."
+        "--etcd",
+        type=HostPort(non_empty, is_of_a_server=False),
+        metavar="HOST:PORT",
+        help="Serve etcd's API at this address.  etcd's port is 2379.",
     ),
     _option(
         "--etcd-url",
@@ -331,7 +330,7 @@ def read_settings(
     Raises ConfigError.
     """
     arguments = []
-    if isinstance(given, str | os.PathLike) and not os.environ.get(environment("--config")):
+    if isinstance(given, str | os.PathLike) and not spelling.variable(environment("--config"), str):
         arguments = ["--config", os.fspath(given)]
     context = click.Context(SERVER)
     try:
@@ -346,7 +345,7 @@ def read_settings(
     config = evolve(given if isinstance(given, NodeConfig) else DEFAULTS, **options)
     if checks:
         config.check()
-    for line in environment_warnings(config) if warns else ():
+    for line in environment_warnings(config, context) if warns else ():
         _log.warning("%s", line)
     return config
 
@@ -364,8 +363,8 @@ def closed_by_default(options: dict[str, Any]) -> dict[str, Any]:
     return options if is_decided or options["key_file"] is None else options | {"closed": True}
 
 
-def environment_warnings(config: NodeConfig) -> list[str]:
-    """A line for each variable that looks like a setting and is none, or has quotes around its value.
+def environment_warnings(config: NodeConfig, context: click.Context | None = None) -> list[str]:
+    """A line for each variable that looks like a setting and is none, and for each value in doubt.
 
     Raises ConfigError if the server would start a cluster of its own, and a misspelt variable may have the others.
     """
@@ -380,8 +379,8 @@ def environment_warnings(config: NodeConfig) -> list[str]:
                 f"{variable} is not a setting: did you mean {near}? Without a peer this server would start a new "
                 "cluster; if it should, give --bootstrap-expect 1"
             )
-    quoted = [name for name in map(environment, options) if is_quoted(os.environ.get(name, ""))]
+    context = context or click.get_current_context(silent=True)
     return [
         *(f"{name} is not a setting{near and f': did you mean {near}?'}" for name, near in unknown.items()),
-        *(f"{name} has quotes around its value, and they are part of it: leave them out" for name in quoted),
+        *dict.fromkeys(doubts_of(context) if context else ()),
     ]

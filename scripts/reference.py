@@ -59,12 +59,13 @@ CONFIG_HEAD: Final = """\
 
 Every option of `start` can come from the command line, from an environment variable, or from the TOML file that
 `--config FILE` or `QUORATE_CONFIG` names. The command line wins over the environment, and that over the file. An
-unknown key is an error, and so is a value of a wrong type, such as a number in quotes. An option that can be given
-several times is a list in the file. In the environment its values are separated by spaces, those of
-`QUORATE_EVENT_HANDLER` by newlines. Tags are a table.
+unknown key is an error. An option that can be given several times is a list in the file, and tags are a table. In the
+environment, tags have spaces or commas between them, and handlers have one line each. The file may also have `grace`,
+which only `run` uses.
 
-A duration is a number of seconds, or text with units: `"500ms"`, `"10 s"`, `"5min"`, `"72h"`, `"1h30m"`, `"3d"`.
-A path may begin with `~`. Choices such as `info` are not case-sensitive.
+Write a server's settings above the first table. A server refuses them under `[client]`, unless a client's command has
+the same option. Under `[tag]` it refuses `peer`, `bootstrap-expect`, `data-dir` and `backup-to`, and warns of others
+except `name`, `app` and `profile`. For a tag of such a name, write `tag = ["peer=VALUE"]`.
 
 The server logs any unknown variable that begins with `QUORATE_`. If it looks like a misspelt `QUORATE_PEER` or
 `QUORATE_CONFIG`, a server without peers and data refuses to start, since it would found a second cluster.
@@ -83,6 +84,25 @@ zone = "b"
 address = "10.0.0.1:7946"
 key = "/etc/quorate/key"
 ```
+
+## Spellings
+
+Flags, variables and the file take the same spellings. Blanks, line ends, a byte order mark and quotes around a value
+are no part of it, nor is a `# comment` after a blank. A variable with nothing else counts as not set. Quotes, commas
+and `#` within a handler or a tag are kept.
+
+| Value | Accepted | Refused |
+|---|---|---|
+| a server's address | `db:7946`, `tcp://db:7946`, `db` | `7946`; a peer without a port, if `--bind` has another port |
+| peers, HTTP hosts | `a b`, `a,b`, `a;b`, `["a", "b"]` | |
+| duration | `90`, `500ms`, `10 s`, `5min`, `1hr`, `1h30m`, `3d`, `1w` | `1M`, which may be a month |
+| size | `4096`, `500MB`, `2 GiB` | `1,500MB` |
+| switch | `true`, `yes`, `on`, `1` and their opposites, in any case | |
+| choice | `info`, `INFO` | |
+| path | `~/shop`, `"shop #2"` | `shop #2` in a variable, unless it exists: `#2` may be a comment |
+
+A folder or a bucket's prefix that holds data under an odd spelling, as with a blank at its end, opens as it is typed.
+Move the data before you correct the setting. `NodeConfig` takes its values as they are, except for `backup_to`.
 
 ## Server settings
 

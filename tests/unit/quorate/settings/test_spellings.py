@@ -10,6 +10,7 @@ import pytest
 
 from actors.config import ConfigError
 from commands.root import root
+from commands.run import server
 from commands.run.command import run
 from commands.status import status
 from quorate.settings.config_file import OF_BOTH
@@ -155,7 +156,12 @@ def test_a_tag_that_may_be_a_setting_stays_a_tag_with_a_warning(caplog):
     config = from_file("grace = 25\n[client]\nkey = 'k'\n[tag]\napp = 'shop'\nquota = '1GB'")
     assert config.tags == {"app": "shop", "quota": "1GB"}
     assert [line.partition(",")[0] for line in caplog.messages] == ["q.toml: quota is under [tag]"]
+
+
+def test_run_takes_its_grace_from_the_file_that_its_server_reads_too():
+    """The server has no use for it."""
     assert read("file", "grace", 25) == 25
+    assert "grace" not in server._serve.make_context("server", ["--config", "q.toml"]).params
 
 
 def test_a_server_lets_every_option_of_a_client_stay_under_client():

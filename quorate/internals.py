@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Coroutine
 from contextvars import Context
 from functools import partial
-from pathlib import Path
 from typing import Any, Protocol, Self, TypeVar
 from weakref import WeakSet, ref
 
@@ -22,6 +21,7 @@ from quorate.watch import Watch
 from storage.kv.protocol import Changes
 from transport.client.blocking import CLOSED, ClientThread
 from transport.client.errors import Unreachable
+from transport.client.held_key import HeldKey
 from transport.client.meant_cluster import MeantCluster
 from transport.client.own_server import OWN
 from transport.system.forks import notice_fork
@@ -68,7 +68,7 @@ def second_client(client: Client) -> SyncClient:
     if isinstance(client, AsyncMemoryClient):
         return client_of(client._memory)
     addresses = dict.fromkeys([*map(str, client._seeds), *(() if client._meant else client._links.copy())])
-    second = SyncClient(*addresses, key=client._key, timeout_s=client._timeout_s)
+    second = SyncClient(*addresses, key=client._held_key.as_argument(), timeout_s=client._timeout_s)
     # A server of another cluster may have one of these addresses by now, and answer first.
     second._meant = client._meant or MeantCluster(cluster_id=client._calls.origin.cluster_id)
     return second
@@ -158,10 +158,10 @@ class HostedClient(Client):
         return self._own_server.recovered_as(cluster_id)
 
 
-def hosted_sync_client(server: OwnServer, address: str, *, key: Path | None, timeout_s: float) -> SyncClient:
+def hosted_sync_client(server: OwnServer, address: str, *, key: HeldKey, timeout_s: float) -> SyncClient:
     """A SyncClient that runs a `HostedClient`.  Its pickle is a plain SyncClient."""
-    client = SyncClient(address, key=key, timeout_s=timeout_s)
-    client._make = partial(HostedClient, server, address, key=client._key, timeout_s=timeout_s)
+    client = SyncClient(address, key=key.as_argument(), timeout_s=timeout_s)
+    client._make = partial(HostedClient, server, address, key=key, timeout_s=timeout_s)
     return client
 
 

@@ -24,9 +24,11 @@ from quorate.watch import Update, Watch
 from storage.kv.protocol import Answered, Compare, Found, Leased, Op, Page
 from transport.address import parse_addresses
 from transport.client.blocking import Answer, BlockingClient, ClientThread
+from transport.client.errors import TurnedAway
+from transport.client.held_key import held
 from transport.client.meant_cluster import MeantCluster
 from transport.client.one_server import OneServerClient
-from transport.keys import ClusterKey, load
+from transport.keys import ClusterKey
 from transport.protocol import Stale
 from transport.system.greenlets import run_apart
 
@@ -71,9 +73,9 @@ class SyncClient(BlockingClient[Client]):
             found, key_file, self._meant = from_environment(needs_key=key is None)
             address, key = ",".join(found), key_file if key is None else key
         self._again = partial(type(self), address, *addresses, key=key, timeout_s=timeout_s, exactly_once=exactly_once)
-        known = load(key) if isinstance(key, str | Path) else key
+        self._held_key = held(key)
+        known = self._held_key.as_argument()
         make = partial(Client, address, *addresses, key=known, timeout_s=timeout_s, exactly_once=exactly_once)
-        self._key = known
         self._timeout_s = timeout_s
         self._checks = make()
         """A client that never connects.  It validates arguments at once, instead of at the first call."""
@@ -98,11 +100,19 @@ class SyncClient(BlockingClient[Client]):
         if self._meant is not None:
             return self._thread().ask(op, {} if arguments is None else arguments, timeout_s)
 
-        def ask() -> Any:
-            with OneServerClient(self._address, key=self._key, timeout_s=self._timeout_s) as server:
+        def ask(key: ClusterKey | None) -> Any:
+            with OneServerClient(self._address, key=key, timeout_s=self._timeout_s) as server:
                 return server.call(op, arguments, timeout_s=timeout_s)
 
-        return run_apart(ask)
+        key = self._held_key.key
+        try:
+            return run_apart(partial(ask, key))
+        except TurnedAway:
+            if key is None or (successor := self._held_key.successor(key)) == key:
+                raise
+        answer = run_apart(partial(ask, successor))
+        self._held_key.key = successor
+        return answer
 
     @property
     def kv(self) -> SyncKeyValue:

@@ -21,6 +21,7 @@ from quorate.hosting.advice import as_variables
 from quorate.hosting.client_only import ClientOnly, refuse_stray_store
 from quorate.hosting.django_tests import store_of_tests
 from quorate.hosting.guest import Guest, find_run, local_address
+from quorate.hosting.host_key import HostKey
 from quorate.hosting.worker import Worker
 from quorate.internals import HostedClient, SharingClient, async_client, hosted_sync_client
 from quorate.memory import AsyncMemoryClient, client_of
@@ -66,6 +67,7 @@ class Hosted:
         self._config = config
         self._timeout_s = timeout_s
         self._worker: Worker | Guest | ClientOnly | None = None
+        self._key: HostKey | None = None
         self._is_in_memory = False
 
     def start(self) -> SyncClient:
@@ -84,13 +86,16 @@ class Hosted:
             _started.append(started)
             atexit.register(self._end_with_process)
         self._worker = self._worker or started.hosted._worker
+        self._key = self._key or started.hosted._key
         return SharingClient(started.client, started.sharers)
 
     def is_ready(self) -> bool:
-        """Whether this host's server is in a cluster with a quorum, and has caught up.  It never waits.
+        """Whether this host's server has a quorum, has caught up, and accepts the client's key.  It never waits.
 
         With QUORATE_CLIENT_ONLY: whether the client reaches its cluster, and that has a quorum.
         """
+        if self._key is not None and self._key.is_refused():
+            return False
         return self._is_in_memory or (self._worker is not None and self._worker.is_ready())
 
     def __enter__(self) -> SyncClient:
@@ -105,9 +110,8 @@ class Hosted:
                 client = worker.sync_client(self._timeout_s)
             else:
                 config = worker.config
-                client = hosted_sync_client(
-                    worker, local_address(config), key=config.key_file, timeout_s=self._timeout_s
-                )
+                self._key = HostKey(config.key_file, config.data_dir)
+                client = hosted_sync_client(worker, local_address(config), key=self._key, timeout_s=self._timeout_s)
             stack.enter_context(client)
             async_client(client)  # It connects now, to know the other hosts before this one's server dies.
             self._stack = stack.pop_all()
@@ -129,7 +133,8 @@ class Hosted:
                 stack.push_async_callback(client.close)
             else:
                 config = worker.config
-                client = HostedClient(worker, local_address(config), key=config.key_file, timeout_s=self._timeout_s)
+                self._key = HostKey(config.key_file, config.data_dir)
+                client = HostedClient(worker, local_address(config), key=self._key, timeout_s=self._timeout_s)
                 await stack.enter_async_context(client)
             self._async_stack = stack.pop_all()
         return client
@@ -161,11 +166,11 @@ class Hosted:
         paths: dict[str, Any] = {name: one.absolute() for name, one in asdict(config).items() if isinstance(one, Path)}
         if config.key_file and variable_of(config.key_file):
             del paths["key_file"]
-        self._worker = Worker(evolve(config, backup_to=anchored(config.backup_to), **paths))
+        self._worker = Worker(evolve(config, backup_to=anchored(config.backup_to), **paths), self._config)
         return self._worker
 
     def _leave(self) -> Iterator[float]:
-        worker, self._worker = self._worker, None
+        worker, self._worker, self._key = self._worker, None, None
         if worker is not None:
             yield from worker.leave()
 

@@ -36,6 +36,7 @@ from transport.client.errors import (
     Unreachable,
 )
 from transport.client.frames import of_cluster
+from transport.client.held_key import held
 from transport.client.meant_cluster import MeantCluster, Status
 from transport.client.own_server import OWN, OwnReads
 from transport.client.quorum_reads import QuorumReads
@@ -52,7 +53,7 @@ from transport.client.requests import (
     checked_body,
 )
 from transport.errors import AddressError
-from transport.keys import ClusterKey, load
+from transport.keys import ClusterKey
 from transport.protocol import (
     LINEARIZABLE,
     NONCE_BYTES,
@@ -114,21 +115,18 @@ class Client:
                     f"an address must be str, HOST:PORT, not {type(address).__name__}; several are separate arguments"
                 )
         self._seeds = [seed for text in addresses or (DEFAULT_ADDRESS,) for seed in parse_addresses(text)]
-        self._key = load(key) if isinstance(key, str | Path) else key
+        self._held_key = held(key)
         self._timeout_s = _checked_s(timeout_s)
         self._command_kind = SESSION_COMMANDS if exactly_once else COMMANDS
         """What a command is sent as."""
         self._trace: Callable[[Call], None] | None = None
         self._limits = limits or CallLimits()
-        if self._key is not None and self._key.grant is not None:
-            # Calls that share a request are refused together: one without the right to its key would take others along.
-            self._limits = evolve(self._limits, batch_commands_max=1)
         self._reset()
 
     def _reset(self) -> None:
         """Forget all servers and the session."""
         self._calls = Calls(self._limits, self._send, _pause_s)
-        self._calls.grant = self._key.grant if self._key is not None else None
+        self._use_key(self._held_key.key)
         self._quorum_reads = QuorumReads(self._calls)
         self._own_reads = OwnReads(self._calls)
         self._links: dict[str, ClientLink] = {}
@@ -383,6 +381,9 @@ class Client:
 
     def _on_change(self, link: ClientLink) -> None:
         if link.is_up:
+            if link.key is not None and link.key == self._offered_key:
+                self._held_key.key = link.key
+                self._use_key(link.key)
             self._up.set()
         else:
             self._calls.lost(link.address, "the connection broke")
@@ -480,6 +481,27 @@ class Client:
         for seed in self._seeds:
             self._open_link(seed)
 
+    def _use_key(self, key: ClusterKey | None) -> None:
+        self._key = key
+        self._offered_key: ClusterKey | None = None
+        """The successor of `_key` that was tried last.  It takes that one's place when a server accepts it."""
+        self._failed_key: ClusterKey | None = None
+        """A successor that was refused too."""
+        grant = self._calls.grant = key.grant if key is not None else None
+        # Calls that share a request are refused together: one without the right to its key would take others along.
+        self._calls.limits = self._limits if grant is None else evolve(self._limits, batch_commands_max=1)
+
+    def _next_key(self, refused: ClusterKey | None) -> ClusterKey | None:
+        """The key for a link's next connection.  While both are refused, the key and its successor take turns."""
+        if refused is not None and refused == self._key:
+            self._offered_key = self._held_key.successor(refused)
+            return self._offered_key
+        self._failed_key = refused or self._failed_key
+        return self._key
+
+    def _has_untried_key(self) -> bool:
+        return self._key is not None and self._held_key.successor(self._key) not in (self._key, self._failed_key)
+
     def _check_key_soon(self) -> None:
         """If no server lets this client in, find out whether one ever will."""
         if self._up.is_set() or self._key_check is not None:
@@ -495,7 +517,7 @@ class Client:
         link.refusals = 0
         self._key_check = None
         # A server asked for keys twice, and a handshake failed in between. So no proxy hung up in a server's absence.
-        if asked_before and link.asks_for_keys and not self._up.is_set():
+        if asked_before and link.asks_for_keys and not self._up.is_set() and not self._has_untried_key():
             # Most likely the key was retired. A watch, or a wait for a lock, has no deadline that would tell.
             self._calls.end(TurnedAway(key_trouble(link.where, self._key)))
 
@@ -684,7 +706,13 @@ class Client:
         if str(address) not in self._links and len(self._links) < LINKS_MAX:
             try:
                 link = ClientLink(
-                    self._context, address, self._key, self._loop, on_answer=self._on_answer, on_change=self._on_change
+                    self._context,
+                    address,
+                    self._key,
+                    self._loop,
+                    on_answer=self._on_answer,
+                    on_change=self._on_change,
+                    next_key=self._next_key,
                 )
             except Unreachable:
                 if not self._links:

@@ -22,6 +22,7 @@ from transport.client.dealer import (
     handshake_trouble,
     make_client_socket,
     read_news,
+    use_key,
 )
 from transport.client.frames import decode_answer
 from transport.host_names import Answer, probe
@@ -89,7 +90,8 @@ class ClientLink:
     ZeroMQ itself only repeats connects that fail. When a connection has ended, this link makes a new one: after a
     refused handshake ZeroMQ would never try again, or ten times a second.
 
-    on_answer(response) is called for every answer, on_change(link) when `is_up` has changed. Raises Unreachable when
+    on_answer(response) is called for every answer, on_change(link) when `is_up` has changed. next_key(refused) gives
+    the key for each new connection; `refused` is that of the last one, if its handshake failed. Raises Unreachable when
     too few file descriptors are free.
     """
 
@@ -102,6 +104,7 @@ class ClientLink:
         *,
         on_answer: Callable[[Response], None],
         on_change: Callable[[ClientLink], None],
+        next_key: Callable[[ClusterKey | None], ClusterKey | None] = lambda _: None,
     ) -> None:
         self.address = str(address)
         self.is_up = False
@@ -114,7 +117,9 @@ class ClientLink:
         """What the server has said on this connection, if it is of another cluster than the client."""
         self.is_on_this_host = False
         self.where = address
-        self._key = key
+        self.key = key
+        self._next_key = next_key
+        self._is_key_refused = False
         self._loop = loop
         self._on_answer = on_answer
         self._on_change = on_change
@@ -227,7 +232,8 @@ class ClientLink:
                 continue
             is_lost = bool(event & DISCONNECTED)
             if is_lost and not self.is_up:
-                self.trouble = handshake_trouble(self.where, self._key)
+                self.trouble = handshake_trouble(self.where, self.key)
+                self._is_key_refused = True
                 has_hung_up = self._loop.time() - self._opened_at < HUNG_UP_WITHIN_S
                 self.refusals = self.refusals + 1 if has_hung_up else 0
             self._set_up(is_up=not is_lost)
@@ -245,6 +251,10 @@ class ClientLink:
     def _dial_again(self) -> None:
         self._is_pausing = False
         if not self._closed:
+            if key := self._next_key(self.key if self._is_key_refused else None):
+                self.key = key
+                use_key(self._socket, key)
+            self._is_key_refused = False
             self._route.connect()
 
     def _note_trouble(self, text: str) -> None:

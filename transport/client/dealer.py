@@ -126,10 +126,15 @@ def _make_dealer(ctx: zmq.SyncContext, key: ClusterKey | None) -> zmq.SyncSocket
     notice_silence(socket, SILENCE_MS)
     socket.setsockopt(zmq.HANDSHAKE_IVL, _HANDSHAKE_MS)
     if key is not None:
-        socket.setsockopt(zmq.CURVE_SERVERKEY, key.server_public)
-        socket.setsockopt(zmq.CURVE_PUBLICKEY, key.client.public)
-        socket.setsockopt(zmq.CURVE_SECRETKEY, key.client.secret)
+        use_key(socket, key)
     return socket
+
+
+def use_key(socket: zmq.SyncSocket, key: ClusterKey) -> None:
+    """Set the key for the socket's next connect."""
+    socket.setsockopt(zmq.CURVE_SERVERKEY, key.server_public)
+    socket.setsockopt(zmq.CURVE_PUBLICKEY, key.client.public)
+    socket.setsockopt(zmq.CURVE_SECRETKEY, key.client.secret)
 
 
 def read_event(monitor: zmq.SyncSocket) -> int:

@@ -78,7 +78,7 @@ def test_the_environment_leads_clients_to_its_server_and_hosted_makes_no_second_
     pickled = pickle.dumps(SyncClient(timeout_s=DEADLINE_S))
 
     monkeypatch.setenv("QUORATE_KEY", "missing.key")
-    with pickle.loads(pickled) as copy, SyncClient(key=site.key, timeout_s=DEADLINE_S) as keyed:
+    with pickle.loads(pickled) as copy, SyncClient(key=site.key, timeout_s=DEADLINE_S) as keyed:  # noqa: S301
         copy.kv.put("pickled", "1")
         keyed.kv.put("keyed", "1")
     assert set(server.state()) == {"async", "pickled", "keyed"}
@@ -122,7 +122,7 @@ def test_a_worker_follows_its_cluster_past_a_stranger_at_the_old_address(site):
         wait_until("the worker is not ready", lambda: not store.is_ready())
         with pytest.raises(ClusterReplaced):
             client.kv.put("lost", "1")
-        with pickle.loads(pickle.dumps(client)) as copy, pytest.raises(ClientError):
+        with pickle.loads(pickle.dumps(client)) as copy, pytest.raises(ClientError):  # noqa: S301
             copy.kv.put("lost", "1", timeout_s=1)
 
         production = site.start("production", 2)

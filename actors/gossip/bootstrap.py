@@ -86,6 +86,8 @@ class _Place(Struct):
 class _Call(Struct, frozen=True):
     join: Join
     called_at: float
+    is_from_peer: bool
+    """Whether the own peers gave the caller's address then.  Later they may give it for its next holder."""
 
     @property
     def cluster_id(self) -> str:
@@ -271,7 +273,7 @@ class Bootstrap:
         if join.app != self._config.app or differ(join.cluster_name, self._shared.cluster_name.written):
             return
         self._calls_heard.pop(source.address, None)
-        self._calls_heard[source.address] = _Call(join, now)
+        self._calls_heard[source.address] = _Call(join, now, self._kinship.leads_to(source.address))
         if len(self._calls_heard) > CALLERS_MAX:
             del self._calls_heard[next(iter(self._calls_heard))]
         self._consider(now)
@@ -295,7 +297,7 @@ class Bootstrap:
         """Follow the callers that are meant.  The others are weighed again, since DNS and the mark may tell more."""
         self._doubts = []
         for address, call in list(self._calls_heard.items()):
-            is_meant, claim = self._is_meant(address, call.join), call.join.claim
+            is_meant, claim = call.is_from_peer or self._is_meant(call.join), call.join.claim
             if is_meant is None:
                 self._doubts.append(f"{address}: has called for cluster {call.cluster_id}, {_IN_DOUBT}")
             elif not is_meant:
@@ -307,10 +309,10 @@ class Bootstrap:
                     self._joiner.call_back(now, address, claim.id)
                 self._callers[address] = self._calls_heard.pop(address)
 
-    def _is_meant(self, address: str, join: Join) -> bool | None:
+    def _is_meant(self, join: Join) -> bool | None:
         """Whether the caller's cluster is the one for this server; None if the evidence does not tell."""
         kin = self._kinship.of(join)
-        if kin is Kin.SAME_LIST or self._kinship.leads_to(address):
+        if kin is Kin.SAME_LIST:
             return True
         if not self._is_gated:
             return None if kin is Kin.UNSURE else kin >= Kin.LIKELY

@@ -333,7 +333,7 @@ class Joiner:
 
     def _expected_at(self, target: JoinTarget) -> tuple[str, ...]:
         if self._shared.cluster_id:
-            holder = self._roster.holder_of_address(target.address)
+            holder = self._roster.last_holders().get(target.address)
             return (holder.id,) if holder else ()
         if target.asked:
             return ()

@@ -87,7 +87,10 @@ class Kinship:
         if leads.used.get(self._address, lag_s) < lag_s:
             return False
         answers = (({*self._names.get(peer).addresses}, {*leads.peers.get(peer, ())}) for peer in self._peers)
-        return any(2 * len(ours & theirs) > len(ours | theirs) for ours, theirs in answers)
+        return any(
+            self._address not in ours - theirs and 2 * len(ours & theirs) > len(ours | theirs)
+            for ours, theirs in answers
+        )
 
     def _given(self, peer: str) -> set[str]:
         return {peer, *self._names.get(peer).addresses}

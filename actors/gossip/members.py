@@ -72,6 +72,11 @@ class Roster:
         claim = self._claims.get(self._holders.get(address, ""))
         return claim if claim is not None and claim.address == address else None
 
+    def last_holders(self) -> dict[str, Claim]:
+        """Who has each address, or had it last.  Members that had gone before this run knew them count too."""
+        in_turn = sorted(self._claims.values(), key=lambda claim: (claim.is_live, self._since.get(claim.id, 0.0)))
+        return {claim.address: claim for claim in in_turn}
+
     def holder_of_name(self, name: str) -> Claim | None:
         """The live member that was first seen alive under a name.
 

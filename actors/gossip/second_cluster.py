@@ -167,18 +167,19 @@ class FounderCalls:
 
     def _leads(self, now: float) -> Leads:
         roster, peers, used = self._roster, {}, {}
+        holders = roster.last_holders()
         for peer in islice(dict.fromkeys((*self._peers, *self._addresses)), ADDRESSES_MAX):
             lookup = self._names.refresh(now, peer)
             # An answer that has outlasted a failure of DNS may be of any age.
             peers[peer] = () if lookup.error else lookup.addresses[:ADDRESSES_MAX]
             for address in (peer, *peers[peer]):
-                if holder := roster.holder_of_address(address) or roster.holder_of_address(peer):
+                if holder := holders.get(address) or holders.get(peer):
                     used[address] = 0 if holder.is_live else int(roster.age_s(holder.id, now))
                 elif address in lookup.first and now - lookup.first_as_of < self._config.dns_lag_s:
                     used[address] = int(now - lookup.first_as_of)
         if not self._addresses:
             # This server knows of no founders, so any failed member may have been one.
-            failed = (claim for claim in islice(roster, ADDRESSES_MAX) if claim.status is Status.FAILED)
+            failed = (claim for claim in holders.values() if claim.status is Status.FAILED)
             used = {one.address: int(roster.age_s(one.id, now)) for one in islice(failed, SERVERS_MAX)} | used
         return Leads(peers, used)
 
@@ -197,7 +198,7 @@ class OtherClusters:
 
     def refused_by(self, now: float, source: Source, refusal: JoinRefused) -> None:
         """Record a server that has answered OTHER_CLUSTER.  If its release knows no neighbours, this one judges."""
-        holder = self._shared.roster.holder_of_address(source.address)
+        holder = self._shared.roster.last_holders().get(source.address)
         is_reused = holder is not None and holder.id != source.id and not self.kinship.leads_to(source.address)
         if refusal.knows_neighbours or not is_reused:
             self.met(now, refusal.cluster_id, source)

@@ -151,3 +151,16 @@ def test_a_welcome_for_the_last_server_at_an_address_is_not_taken():
     host.receive(Source(member.id, member.address), Joined(7, "c0", [member.core.own]))
 
     assert not host.disk.cluster_id
+
+
+def test_a_callers_address_that_passes_to_a_founder_does_not_vouch_for_its_call():
+    """Staging's DNS gives the address only after production has left it."""
+    net, production, staging = Neighbours(11), Service("production"), Service("staging", "staging.internal:7946")
+    lost, caller, _ = serve(net, production)
+    first = net.launch(staging, net.remove(lost))
+    production.records.append((first.address, net.now, net.now + 10))
+    assert net.until(lambda: f"{caller.address} has called" in first.notes(), 30)
+    net.launch(staging, net.remove(caller))
+    net.launch(staging)
+
+    net.settle(staging)

@@ -170,6 +170,18 @@ def test_a_peer_with_a_recovered_cluster_comes_before_an_old_server_that_calls(s
     assert old.disk.cluster_id in reports(net, recovered)[0]
 
 
+def test_an_old_server_that_restarts_beside_a_recovered_one_is_reported() -> None:
+    """Neither has peers.  The old one looks for the very server that answers."""
+    net = Net(12)
+    old, other = net.cluster(2)
+    net.kill(other)
+    net.took(lambda: net.see([old], other, "failed"), 30)
+    old.start()
+    recovered = net.add(other.name, cluster_id="recovered")
+
+    assert net.until(lambda: bool(reports(net, old) and reports(net, recovered)), 30)
+
+
 def test_a_server_that_only_joins_follows_no_caller() -> None:
     """Its peer may be a recovered server that has not been started yet."""
     net = Net(5)
@@ -194,10 +206,12 @@ def test_without_keys_a_cluster_that_reuses_one_port_stays_apart() -> None:
 
 
 def test_a_cluster_at_one_address_of_anothers_list_is_not_joined_or_reported():
-    """They have one key."""
+    """They have one key.  A member that has restarted knows the dead one only from its disk."""
     net = Net(6)
     named, _ = five(net)
     remove(net, named[:1], "kill")
+    net.run(5)
+    named[1].start()
     unrelated = founders(net, "axy", ["a:7946", "x:7946", "y:7946"])
     net.run(15)
 

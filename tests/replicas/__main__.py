@@ -11,6 +11,7 @@ from signal import SIGTERM, default_int_handler, signal
 
 import click
 
+from tests.operating.hosts import Hosts
 from tests.package.installing import run
 from tests.replicas.bucket import Bucket
 from tests.replicas.fleet import Fleet
@@ -19,9 +20,9 @@ from tests.replicas.recipe import build
 from tests.replicas.trial import Trial
 from tests.support.seaweed import seaweed
 
-SHORT = ("five", "blue-green", "crash-loop", "zero", "kill")
+SHORT = ("five", "blue-green", "crash-loop", "staging", "zero", "kill")
 FULL = (
-    *("five", "surge", "blue-green", "scale", "crash-loop", "zone", "cut-off"),
+    *("five", "surge", "blue-green", "scale", "crash-loop", "zone", "cut-off", "staging", "staging-named"),
     *("zero", "zero-in-turn", "kill", "kill-after-schedule", "controls"),
 )
 ROW = "{:<22}{:>9}{:>10}{:>17}"
@@ -50,8 +51,9 @@ def main(size, keep, stages):
     variables, key = build(folder), folder / "cluster.key"
     run(folder / "env/bin/quorate", "keys", "generate", key, cwd=folder)
     with ExitStack() as stack:
-        fleet = Fleet(folder, stack, key, variables)
-        s3 = stack.enter_context(seaweed(folder / "s3", fleet.own_address))
+        network = Hosts(folder, stack)
+        fleet = Fleet("app", network, key, variables)
+        s3 = stack.enter_context(seaweed(folder / "s3", network.enter()))
         bucket = Bucket(s3, variables["QUORATE_BACKUP_TO"])
         # The recipes' grace. Up to seven replicas share the processors, and gunicorn may need over 5 s to end.
         fleet.variables |= s3.environment | {"QUORATE_GRACE": "25"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import shutil
@@ -13,15 +14,16 @@ from http.client import HTTPException
 from itertools import count
 from pathlib import Path
 
+from quorate import SyncClient
 from tests.bookings.guests import request
-from tests.operating.hosts import Hosts
 from tests.replicas.recipe import COMMAND, VARIABLES
-from tests.support.waiting import wait_until
+from tests.support.waiting import DEADLINE_S, wait_until
 
 NAME, PORT = VARIABLES["QUORATE_PEER"].split(":")
 ZONES = "abc"
 GRACE_S = 60
 READY_S = 300
+_NUMBERS = count(1)
 
 
 class Replica:
@@ -30,14 +32,17 @@ class Replica:
     def __init__(self, host, zone, disk, key, variables):
         self.host, self.name, self.zone, self.disk = host, host.name, zone, disk
         self._key, self._variables = key, variables
-        self.server = f"{host.address}:{PORT}"
         (disk / "tmp").mkdir(parents=True)
 
-    def start(self):
+    @property
+    def server(self):
+        return f"{self.host.address}:{PORT}"
+
+    def start(self, program=COMMAND):
         secret = Path(VARIABLES["QUORATE_KEY"])
         variables = self._variables | {"HOME": self.disk, "TMPDIR": self.disk / "tmp"}
         command = ["setpriv", "--nnp", "--bounding-set=-all", "env", "-i", f"--chdir={self.disk}"]
-        command += [*(f"{name}={value}" for name, value in variables.items()), *COMMAND]
+        command += [*(f"{name}={value}" for name, value in variables.items()), *program]
         script = f"mount -t tmpfs none /run; install -D -m 400 {self._key} {secret}; exec {shlex.join(command)}"
         self.process = self.host.spawn("unshare", "--pid", "--kill-child", "--mount-proc", "sh", "-ec", script)
 
@@ -72,23 +77,33 @@ class Replica:
 
 
 class Fleet:
-    """The replicas.  It needs root, and moves this process into their closed network for good."""
+    """The replicas of one deployment."""
 
-    def __init__(self, folder, stack, key, variables):
-        self.network = Hosts(folder, stack)
-        self.own_address = self.network.enter()
-        self.folder, self.key, self.variables = folder, key, variables
+    def __init__(self, name, network, key, variables):
+        self.name, self.network, self.folder, self.key, self.variables = name, network, network.folder, key, variables
         self.running = []
         """Those that the name stands for, ready or not, oldest first."""
         self.balanced = []
         """Those that have passed the probe, and get the guests."""
-        self._numbers = count(1)
+
+    def beside(self, name, **variables):
+        """Another deployment in this network, with this key and a new prefix in the bucket.
+
+        The peers' name has the same text there and stands for its own replicas, as in another namespace.
+        """
+        place = f"{name}-{next(_NUMBERS)}"
+        variables["QUORATE_BACKUP_TO"] = f"{self.variables['QUORATE_BACKUP_TO']}-{place}"
+        return Fleet(name, self.network.with_own_names(f"hosts-{place}"), self.key, self.variables | variables)
+
+    def client(self):
+        """For the checks: a client of the replicas that get the guests."""
+        return SyncClient(*(one.server for one in self.balanced), key=self.key, timeout_s=DEADLINE_S)
 
     def _create(self, number, zones=ZONES, **variables):
         """Containers with new names, new addresses and empty disks, in the emptiest zones."""
         made = []
         for _ in range(number):
-            host = self.network.add(f"app-{next(self._numbers)}")
+            host = self.network.add(f"{self.name}-{next(_NUMBERS)}")
             zone = min(zones, key=Counter(one.zone for one in self.running + made).__getitem__)
             made.append(Replica(host, zone, self.folder / host.name, self.key, self.variables | variables))
         return made
@@ -100,6 +115,24 @@ class Fleet:
             self._publish([*self.running, replica])
             replica.start()
         return replicas
+
+    def start_at(self, gone):
+        """Start one at the address of a replica that was removed."""
+        (replica,) = self._create(1)
+        # With another hardware address, a neighbour that misses the announcement would not reach it for 45 s.
+        (link,) = json.loads(gone.host.sh("ip -json link show eth0"))
+        replica.host.sh(f"ip link set eth0 address {link['address']}")
+        self.network.move(replica.host, gone.host.address)
+        self._publish([*self.running, replica])
+        replica.start()
+        return replica
+
+    def start_client(self, name, *program):
+        """Start a container with another command and one more variable.  The name does not list it."""
+        host = self.network.add(f"{name}-{next(_NUMBERS)}")
+        client = Replica(host, "", self.folder / host.name, self.key, self.variables | {"QUORATE_CLIENT_ONLY": "true"})
+        client.start(program)
+        return client
 
     def start_apart(self, number):
         """Start replicas that exchange no packet with the others, and have a name service of their own."""

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from itertools import count
 
 from quorate import ClientError, SyncClient
-from tests.support.waiting import DEADLINE_S, wait_until
+from tests.support.waiting import wait_until
 
 SEATS = "replicated/bookings/default/seats/"
 GUESTS = 3
@@ -86,8 +86,7 @@ class Ledger:
     def stored(self):
         """The bookings, read as plain keys so that the check does not rest on the application."""
         rows, start = [], SEATS
-        servers = [one.server for one in self._fleet.balanced]
-        with SyncClient(*servers, key=self._fleet.key, timeout_s=DEADLINE_S) as client:
+        with self._fleet.client() as client:
             while start:
                 page = client.kv.list(SEATS, start=start)
                 rows += [found.value for found in page.items]

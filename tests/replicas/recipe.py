@@ -32,6 +32,7 @@ def build(folder: Path) -> dict[str, str]:
     for source, target in (line.split() for line in instructions("COPY") if not line.startswith("--from")):
         path = folder / "src" / Path(target).relative_to(VARIABLES["PYTHONPATH"])
         (shutil.copytree if (ROOT / source).is_dir() else shutil.copy)(ROOT / source, path)
+    shutil.copy(Path(__file__).with_name("chores.py"), folder / "src")
     # Otherwise all replicas would compile the same modules at once.
     modules = "app, gunicorn.app.wsgiapp, obstore.store, quorate.commands.run.server, uvicorn_worker"
     run(python, "-c", f"import {modules}", cwd=folder / "src")

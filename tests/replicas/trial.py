@@ -1,17 +1,21 @@
-"""What a platform does to replicas, stage by stage.  Nobody runs a command of Quorate's meanwhile."""
+"""What a platform does to replicas, stage by stage.  No operator helps them meanwhile."""
 
 from __future__ import annotations
 
 import io
+import signal
 from contextlib import contextmanager
 
 from actors.backups.mark_actor import STALE_S
 from storage.backup.file_format import BackupReader
 from tests.replicas.fleet import READY_S, ZONES
 from tests.replicas.ledger import LOST, NOT_THE_BACKUP, SEATS, SECOND_CLUSTER, SOLD_TWICE, BrokenPromiseError, ids_of
+from tests.replicas.neighbours import Clients, check_own_rows, check_own_servers
 from tests.support.waiting import pass_time, wait_until
 
 FAILS_AT_IMPORT = {"PYTHONPATH": "/nonexistent"}
+LIGHT = {"WEB_CONCURRENCY": "1"}
+"""Nine containers and more share the processors, and most of a start is the imports of gunicorn's workers."""
 CUT_OFF_S = 2 * STALE_S["lan"] + 10
 
 
@@ -104,6 +108,46 @@ class Trial:
             fleet.reunite(new)
             fleet.admit(new)
             fleet.stop(old)
+
+    def staging(self, **variables):
+        """Every replica is replaced under a worker and tasks, and staging starts at the addresses that become free."""
+        fleet, ledger = self._fleet, self._ledger
+        staging = fleet.beside("staging", **LIGHT, **variables)
+        with self._under_bookings():
+            clients = Clients(fleet)
+            busy, paused = clients.start_task(), clients.start_task()
+            clients.check_progress(busy)
+            clients.check_progress(paused)
+            # When it wakes, every address that it knows is staging's.
+            paused.signal(signal.SIGSTOP)
+
+            # Production keeps calling a killed member, and there finds a founder that has no cluster yet.
+            killed = self._leader()
+            old = [one for one in fleet.running if one is not killed]
+            fleet.remove([killed])
+            first = staging.start_at(killed)
+            wait_until("staging's first server answers", lambda: ledger.status_of(first), READY_S)
+            clients.check_progress(busy)
+            fleet.scale(5, **LIGHT)
+            fleet.stop(old)
+            clients.check_progress(busy)
+            assert not ledger.cluster_of(first), "staging's first replica has joined production"
+
+            staging.admit([first, *map(staging.start_at, old)])
+            paused.signal(signal.SIGCONT)
+            for task in (busy, paused, clients.start_task()):
+                clients.check_progress(task)
+            check_own_rows(staging, next(iter(ledger.confirmed)))
+            check_own_servers(fleet)
+            check_own_servers(staging)
+            clients.stop()
+            staging.remove(staging.running)
+
+    def staging_named(self):
+        """The same with cluster names.  Production gets its name by the replacement, and keeps it in later stages."""
+        self._fleet.scale(3)
+        self._fleet.variables |= {"QUORATE_CLUSTER_NAME": "production"}
+        self.staging(QUORATE_CLUSTER_NAME="staging")
 
     def zero(self):
         """All stop at once, their disks are deleted, and three new ones start."""

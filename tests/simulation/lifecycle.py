@@ -58,7 +58,9 @@ class Lifecycle:
         """The answer to `health` of a server that is up."""
         process = self._process
         identity = SimpleNamespace(id=process.id, name=process.id, cluster_id=CLUSTER_ID)
-        server: Any = SimpleNamespace(identity=identity, system=_SOUND_RUNTIME, is_starting=False)
+        server: Any = SimpleNamespace(
+            identity=identity, system=_SOUND_RUNTIME, is_starting=False, container_warnings=list
+        )
         members = MembersView(self._gossip.seen_by(process.id), process.id)
         return health_report(server, process.status(), members, self._readiness.why_wait)
 

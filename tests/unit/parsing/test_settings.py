@@ -19,7 +19,7 @@ from quorate.settings.log_setup import LEVELS
 from transport.errors import QuorateError
 
 WORDS = st.from_regex(r"[A-Za-zäß0-9_][A-Za-zäß0-9_/\\'\"#$%{}\[\],.:-]{0,8}", fullmatch=True)
-"""None begins a comment, a quotation or a list: test_spellings.py has those."""
+"""None begins a comment, a quotation or a list: tests/unit/quorate/settings/test_spellings.py has those."""
 NAMES = WORDS.filter(lambda word: "," not in word)
 """A comma may stand between two tags, but not in a file's table."""
 LINES = st.lists(WORDS, min_size=1, max_size=3).map(" ".join)

@@ -10,8 +10,8 @@ from functools import partial
 from random import Random
 from statistics import median
 
-from storage.kv.commit_protocol import Fetch, TimedCommit
-from storage.kv.protocol import encode, get
+from storage.kv.messages.commit_protocol import Fetch, TimedCommit
+from storage.kv.messages.protocol import encode, get
 from storage.kv.store import KeyValueStore
 
 START_MS = 1_800_000_000_000

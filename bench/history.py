@@ -14,8 +14,8 @@ from collections.abc import Callable
 from time import process_time
 
 from actors.config import HISTORY_AGE_DEFAULT_S, HISTORY_SIZE_DEFAULT
-from storage.kv import protocol as kv
-from storage.kv.history import ROOM_PER_CHANGE, Retention
+from storage.kv.messages import protocol as kv
+from storage.kv.state.history import ROOM_PER_CHANGE, Retention
 from storage.kv.store import KeyValueStore
 
 

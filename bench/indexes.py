@@ -14,9 +14,9 @@ from pathlib import Path
 from time import process_time
 from typing import Final
 
-from storage.kv.commit_protocol import Commit, Fetch, IndexFetch
-from storage.kv.index_entries import Definition, Part
-from storage.kv.protocol import encode, put, put_many
+from storage.kv.messages.commit_protocol import Commit, Fetch, IndexFetch
+from storage.kv.messages.index_entries import Definition, Part
+from storage.kv.messages.protocol import encode, put, put_many
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 

@@ -25,7 +25,7 @@ from storage.digests import ResultChecksums, StateDigest, compared_result
 from storage.disk.raft_db import RaftDb
 from storage.disk.raft_messages import RaftWrite
 from storage.envelope import OPEN, SESSION
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine

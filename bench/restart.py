@@ -19,7 +19,7 @@ from pathlib import Path
 from bench.adapters.watched_cluster import WatchedCluster
 from bench.workloads.loads import VALUE
 from quorate import Client
-from storage.kv.protocol import get
+from storage.kv.messages.protocol import get
 
 SERVERS = 3
 IN_FLIGHT = 512

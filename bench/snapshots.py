@@ -27,7 +27,7 @@ from bench.harness.usage import forget_peak_rss, peak_rss_mb
 from bench.workloads.loads import VALUE
 from bench.workloads.steady_rate import PUT_TIMEOUT_S, Pulse
 from quorate import Client
-from storage.kv.protocol import get
+from storage.kv.messages.protocol import get
 from transport.client.errors import ClientError
 
 VOTERS = 3

@@ -17,8 +17,8 @@ from commands.common.printing import is_terminal, say, say_lines
 from commands.common.remote import Remote, remote_command
 from quorate.errors import StoreFull
 from quorate.settings.option_types import OPEN_INPUT, STDIO, TEXT, Choice, Text
-from storage.kv import protocol as store
-from storage.kv.json_codec import (
+from storage.kv.messages import protocol as store
+from storage.kv.messages.json_codec import (
     TooManyOperationsError,
     TransactionError,
     answer_report,
@@ -27,7 +27,7 @@ from storage.kv.json_codec import (
     parse_txn,
     update_report,
 )
-from storage.kv.keys import key_bytes, prefix_span
+from storage.kv.messages.keys import key_bytes, prefix_span
 from transport.client.errors import ClientError, OutcomeUnknown
 from transport.errors import QuorateError
 from transport.frozen_texts import ETCD_STORE_PREFIX, OWN_PREFIX, STORE_FULL
@@ -132,7 +132,7 @@ def delete_key(remote: Remote, key: str, is_prefix: bool, is_all: bool) -> None:
 
 def _delete_prefix(remote: Remote, prefix: str) -> dict[str, Any]:
     from actors.etcd.store_client import result_of
-    from storage.kv.etcd_protocol import LEVEL_TOO_LOW, DeleteRangeRequest, EtcdError
+    from storage.kv.messages.etcd_protocol import LEVEL_TOO_LOW, DeleteRangeRequest, EtcdError
 
     start, end = prefix_span(key_bytes(prefix))
     start, deleted = start or b"\0", 0
@@ -260,7 +260,7 @@ def compact(remote: Remote, revision: int | None) -> None:
     Keys stay as they are.  Earlier revisions cannot be read any more, and watches that are far behind end.
     """
     from actors.etcd.store_client import result_of
-    from storage.kv.etcd_protocol import COMPACTED, CompactionRequest, EtcdError
+    from storage.kv.messages.etcd_protocol import COMPACTED, CompactionRequest, EtcdError
 
     with remote.client() as client:
         revision = revision or answer_of(client.read(store.list_keys(limit=1)), store.Page).revision

@@ -22,9 +22,9 @@ from commands.common.remote import Remote, remote_command
 from commands.kv import LEASE, answer_of, propose
 from quorate.errors import LeaseLost, LockBusy
 from quorate.settings.option_types import NON_EMPTY, SECONDS_MAX, TEXT, Seconds
-from storage.kv.json_codec import lease_report
-from storage.kv.leases import TTL_MAX_MS, TTL_MIN_MS
-from storage.kv.protocol import Changed, Leased, grant, lease_of, renew, revoke
+from storage.kv.messages.json_codec import lease_report
+from storage.kv.messages.protocol import Changed, Leased, grant, lease_of, renew, revoke
+from storage.kv.state.leases import TTL_MAX_MS, TTL_MIN_MS
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.system import require_posix

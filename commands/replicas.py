@@ -20,9 +20,9 @@ from commands.common.remote import Remote, remote_command
 from commands.kv import PREFIX, answer_of, for_format, value_view
 from commands.status import UnhealthyError
 from quorate.settings.option_types import NON_EMPTY
-from storage.kv import protocol as store
-from storage.kv.json_codec import pair_report
-from storage.kv.keys import key_bytes
+from storage.kv.messages import protocol as store
+from storage.kv.messages.json_codec import pair_report
+from storage.kv.messages.keys import key_bytes
 from transport.client.errors import ClientError
 from transport.errors import QuorateError
 from transport.keys import Grant, load

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from quorate.replicated.singletons import singleton
     from quorate.sync_client import SyncClient, SyncKeyValue, SyncLease, SyncLock, SyncWatch
     from quorate.watch import Update, Watch
-    from storage.kv.protocol import Answered, Change, Compare, Delete, Found, Get, Leased, Op, Page, Put
+    from storage.kv.messages.protocol import Answered, Change, Compare, Delete, Found, Get, Leased, Op, Page, Put
     from storage.state_machine import StateMachine, Timed, frozen_view
     from transport.client.errors import (
         BadRequest,
@@ -218,7 +218,7 @@ def _home(name: str) -> ModuleType:  # noqa: C901 - a table, written as imports 
 
         return errors
     if name in ("Answered", "Change", "Compare", "Delete", "Found", "Get", "Leased", "Op", "Page", "Put"):
-        from storage.kv import protocol as kv_protocol
+        from storage.kv.messages import protocol as kv_protocol
 
         return kv_protocol
     if name == "Stale":

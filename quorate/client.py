@@ -16,7 +16,7 @@ from quorate.key_value import KeyValue, check_key, value_bytes
 from quorate.lease import Lease
 from quorate.lock import Lock, check_name, holder_of
 from quorate.settings.destination import from_environment
-from storage.kv.protocol import Found
+from storage.kv.messages.protocol import Found
 from transport.client.client import Client as TransportClient
 from transport.client.requests import CallLimits
 from transport.keys import ClusterKey

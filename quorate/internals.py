@@ -18,7 +18,7 @@ from quorate.memory import AsyncMemoryClient, client_of
 from quorate.settings.destination import Destination
 from quorate.sync_client import SyncClient
 from quorate.watch import Watch
-from storage.kv.protocol import Changes
+from storage.kv.messages.protocol import Changes
 from transport.client.blocking import CLOSED, ClientThread
 from transport.client.errors import Unreachable
 from transport.client.held_key import HeldKey

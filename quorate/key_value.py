@@ -1,7 +1,7 @@
 """`KeyValue`, the calls of the key-value store.
 
-Each call checks its arguments, encodes a command or a query (storage/kv/protocol.py), sends it through the client, and
-returns the decoded result or raises its error.
+Each call checks its arguments, encodes a command or a query (storage/kv/messages/protocol.py), sends it through the
+client, and returns the decoded result or raises its error.
 """
 
 from __future__ import annotations
@@ -12,8 +12,7 @@ from typing import Protocol, TypeVar, cast
 
 from quorate.errors import Compacted, Conflict, StoreFull
 from quorate.watch import Caller, Watch
-from storage.kv.leases import TTL_MAX_MS, TTL_MIN_MS
-from storage.kv.protocol import (
+from storage.kv.messages.protocol import (
     LIST_BYTES_MAX,
     LIST_LIMIT_MAX,
     NUMBER_MAX,
@@ -47,6 +46,7 @@ from storage.kv.protocol import (
     revoke,
     txn_error,
 )
+from storage.kv.state.leases import TTL_MAX_MS, TTL_MIN_MS
 from transport.client.errors import BadRequest, ClientError, NotFound, Refused, RequestFailed, TooLarge
 from transport.frozen_texts import STORE_FULL
 from transport.limits import COMMAND_BYTES_MAX

@@ -19,7 +19,7 @@ from quorate.errors import Compacted, LeaseLost, LockBusy
 from quorate.lease import ENTERED_TWICE, RETRY_S, Lease
 from quorate.lock_queue import LockQueue
 from quorate.watch import Caller
-from storage.kv.protocol import KEY_BYTES_MAX, Compare, Found, Put
+from storage.kv.messages.protocol import KEY_BYTES_MAX, Compare, Found, Put
 from transport.client.errors import (
     ClusterReplaced,
     NoLeader,

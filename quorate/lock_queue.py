@@ -12,9 +12,9 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from quorate.errors import Compacted
-from storage.kv import etcd_protocol as etcd
-from storage.kv.keys import key_bytes, key_text, prefix_span
-from storage.kv.protocol import LIST_LIMIT_MAX, Failed, Found, encode
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.keys import key_bytes, key_text, prefix_span
+from storage.kv.messages.protocol import LIST_LIMIT_MAX, Failed, Found, encode
 from transport.client.errors import BadRequest
 from transport.protocol import ForStore
 from transport.util.decoding import Decode, decoder

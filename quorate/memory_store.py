@@ -12,10 +12,10 @@ from contextlib import contextmanager
 from sys import maxsize
 from typing import Final, NamedTuple
 
-from storage.kv.claims import state_prefix
-from storage.kv.keys import ALL_KEYS, key_bytes, key_text, prefix_span
-from storage.kv.protocol import delete
-from storage.kv.records import deadline_of, revision_of, value_of
+from storage.kv.messages.keys import ALL_KEYS, key_bytes, key_text, prefix_span
+from storage.kv.messages.protocol import delete
+from storage.kv.state.claims import state_prefix
+from storage.kv.state.records import deadline_of, revision_of, value_of
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from transport.system.forks import tell_forks

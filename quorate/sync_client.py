@@ -21,7 +21,7 @@ from quorate.lease import ENTERED_TWICE, Lease
 from quorate.lock import Lock, holder_of
 from quorate.settings.destination import from_environment
 from quorate.watch import Update, Watch
-from storage.kv.protocol import Answered, Compare, Found, Leased, Op, Page
+from storage.kv.messages.protocol import Answered, Compare, Found, Leased, Op, Page
 from transport.address import parse_addresses
 from transport.client.blocking import Answer, BlockingClient, ClientThread
 from transport.client.errors import TurnedAway

@@ -16,7 +16,7 @@ from msgspec import Struct
 from tenacity import AsyncRetrying, retry_if_exception
 from tenacity.wait import wait_random_exponential
 
-from storage.kv.protocol import Change, Changes, watch
+from storage.kv.messages.protocol import Change, Changes, watch
 from transport.client.errors import ClusterReplaced, NoLeader, OutcomeUnknown, Overloaded, TurnedAway, Unreachable
 from transport.client.requests import TIMEOUT_MAX_S, WATCH
 

@@ -23,7 +23,7 @@ from actors.config import DEFAULT_PORT
 from commands.cluster import READY_POLL_S, StatusReader, cluster_view, rows, wait_until_ready
 from commands.local_cluster import LocalCluster, LocalServer, PortTakenError, Settings
 from quorate import Replicated, SyncClient, Table, command, query
-from storage.kv.protocol import Found, decode_result, get, put
+from storage.kv.messages.protocol import Found, decode_result, get, put
 from transport.client.errors import ClientError
 from transport.client.one_server import OneServerClient
 from transport.errors import QuorateError

@@ -62,23 +62,33 @@ _GRPC: Final = "actors.etcd.grpc.limits"
 
 SECTIONS: Final = {
     "The limits that programs meet": (
-        Limit("a key, or a prefix of keys", _size, "storage.kv.protocol KEY_BYTES_MAX", "refused"),
-        Limit("a value, or the body of an HTTP request", _size, "storage.kv.protocol VALUE_BYTES_MAX", "refused"),
+        Limit("a key, or a prefix of keys", _size, "storage.kv.messages.protocol KEY_BYTES_MAX", "refused"),
+        Limit(
+            "a value, or the body of an HTTP request", _size, "storage.kv.messages.protocol VALUE_BYTES_MAX", "refused"
+        ),
         Limit(
             "the keys and new rows of one `@command`, together", _size, "transport.limits COMMAND_BYTES_MAX", "refused"
         ),
-        Limit("rows that one `@command` reads", _count, "storage.kv.commit_protocol ROWS_READ_MAX", "refused"),
-        Limit("rows that one `@command` writes", _count, "storage.kv.commit_protocol ROWS_WRITTEN_MAX", "refused"),
+        Limit("rows that one `@command` reads", _count, "storage.kv.messages.commit_protocol ROWS_READ_MAX", "refused"),
         Limit(
-            "ranges and lengths that one `@command` reads", _count, "storage.kv.commit_protocol RANGES_MAX", "refused"
+            "rows that one `@command` writes", _count, "storage.kv.messages.commit_protocol ROWS_WRITTEN_MAX", "refused"
         ),
         Limit(
-            "indexes of a table", _count, "storage.kv.indexes INDEXES_MAX", "lookups in a further one scan the table"
+            "ranges and lengths that one `@command` reads",
+            _count,
+            "storage.kv.messages.commit_protocol RANGES_MAX",
+            "refused",
+        ),
+        Limit(
+            "indexes of a table",
+            _count,
+            "storage.kv.state.indexes INDEXES_MAX",
+            "lookups in a further one scan the table",
         ),
         Limit(
             "keys of a `put_many`; comparisons of a transaction; operations in its `then`, and in its `otherwise`",
             _count,
-            "storage.kv.protocol TXN_OPS_MAX",
+            "storage.kv.messages.protocol TXN_OPS_MAX",
             "refused",
         ),
         Limit(
@@ -91,7 +101,7 @@ SECTIONS: Final = {
         Limit(
             "leases; each holder of a lock has one, and each program that waits for it",
             _count,
-            "storage.kv.leases LEASES_MAX",
+            "storage.kv.state.leases LEASES_MAX",
             "refused until one ends",
         ),
     ),
@@ -99,7 +109,7 @@ SECTIONS: Final = {
         Limit(
             "a value below [level 3](upgrades.md#levels-and-formats)",
             _size,
-            "storage.kv.protocol OLD_VALUE_BYTES_MAX",
+            "storage.kv.messages.protocol OLD_VALUE_BYTES_MAX",
             "refused",
         ),
         Limit("one command or query, with its framing", _size, "transport.limits COMMAND_BYTES_MAX", "refused"),
@@ -112,7 +122,7 @@ SECTIONS: Final = {
         Limit(
             "all values that a transaction reads",
             _size,
-            "storage.kv.protocol TXN_ANSWER_BYTES_MAX",
+            "storage.kv.messages.protocol TXN_ANSWER_BYTES_MAX",
             "refused, at [level 2](upgrades.md#levels-and-formats)",
         ),
         Limit(
@@ -124,25 +134,25 @@ SECTIONS: Final = {
         Limit(
             "long calls of replicated classes for which one server keeps the state in which they began",
             _count,
-            "storage.kv.read_views CALL_VIEWS_MAX",
+            "storage.kv.state.read_views CALL_VIEWS_MAX",
             "further ones read the history, and start over if that is compacted",
         ),
         Limit(
             "changes that a server undoes to get back to that state",
             _count,
-            "storage.kv.read_views UNDONE_CHANGES_MAX",
+            "storage.kv.state.read_views UNDONE_CHANGES_MAX",
             "the call reads the history",
         ),
         Limit(
             "past states that a server keeps for ranges and lists in progress",
             _count,
-            "storage.kv.read_views VIEWS_MAX",
+            "storage.kv.state.read_views VIEWS_MAX",
             "the one that was read least recently is dropped",
         ),
         Limit(
             "kept states above which a new list gets none",
             _count,
-            "storage.kv.read_views LIST_VIEWS_MAX",
+            "storage.kv.state.read_views LIST_VIEWS_MAX",
             "its later pages read the history",
         ),
         Limit(
@@ -155,37 +165,42 @@ SECTIONS: Final = {
         Limit(
             "keys in one page of a list",
             _count,
-            "storage.kv.protocol LIST_LIMIT_MAX",
+            "storage.kv.messages.protocol LIST_LIMIT_MAX",
             "a `Client` asks for more pages itself; over HTTP `next` says where to go on; `kv list` refuses it",
         ),
         Limit(
             "keys and values in one page of a list",
             _size,
-            "storage.kv.protocol LIST_BYTES_MAX",
+            "storage.kv.messages.protocol LIST_BYTES_MAX",
             "the page ends after the pair that exceeds it; `next` says where to go on",
         ),
         Limit(
             "keys that one page of `list_down` skips because they are newer than `until`",
             _count,
-            "storage.kv.protocol LIST_PASSED_MAX",
+            "storage.kv.messages.protocol LIST_PASSED_MAX",
             "the page ends, perhaps empty; `next` says where to go on",
         ),
         Limit(
             "changes in a history that goes back beyond `--history-age`",
             _count,
-            "storage.kv.history CHANGES_MAX",
+            "storage.kv.state.history CHANGES_MAX",
             "the oldest are dropped",
         ),
-        Limit("the size of such a history", _size, "storage.kv.history BYTES_MAX", "the oldest are dropped"),
+        Limit("the size of such a history", _size, "storage.kv.state.history BYTES_MAX", "the oldest are dropped"),
         Limit(
             "deleted keys that a server remembers from before its history",
             _count,
-            "storage.kv.tombstones TOMBSTONES_MAX",
+            "storage.kv.state.tombstones TOMBSTONES_MAX",
             "adjacent ones are merged into a range; a watch in it that resumes from before the deletes is `Compacted`",
         ),
     ),
     "Keys and leases through etcd's API": (
-        Limit("a key; a byte that is not UTF-8 counts six times", _size, "storage.kv.keys KEY_BYTES_MAX", "refused"),
+        Limit(
+            "a key; a byte that is not UTF-8 counts six times",
+            _size,
+            "storage.kv.messages.keys KEY_BYTES_MAX",
+            "refused",
+        ),
         Limit(
             "keys and sort fields of a sorted range, or a transaction's past reads; plus 100 bytes a key",
             _size,
@@ -195,25 +210,25 @@ SECTIONS: Final = {
         Limit(
             "keys of a range that are deleted at one revision; fewer if they average over 128 bytes",
             _count,
-            "storage.kv.etcd_protocol VISITS_MAX",
+            "storage.kv.messages.etcd_protocol VISITS_MAX",
             "the others follow at further revisions, before the answer; refused with `prev_kv`",
         ),
         Limit(
             "keys that a transaction compares, reads and deletes",
             _count,
-            "storage.kv.etcd_protocol VISITS_MAX",
+            "storage.kv.messages.etcd_protocol VISITS_MAX",
             "refused",
         ),
         Limit(
             "keys and values that a transaction reads, or a delete returns",
             _size,
-            "storage.kv.protocol TXN_ANSWER_BYTES_MAX",
+            "storage.kv.messages.protocol TXN_ANSWER_BYTES_MAX",
             "refused",
         ),
         Limit(
             "comparisons and operations of a transaction with its nested ones",
             _count,
-            "storage.kv.etcd_protocol NESTED_OPS_MAX",
+            "storage.kv.messages.etcd_protocol NESTED_OPS_MAX",
             "refused",
         ),
         Limit(
@@ -222,47 +237,52 @@ SECTIONS: Final = {
             "actors.etcd.feed RECORDS_BYTES_MAX",
             "further events of that revision have no `prev_kv`",
         ),
-        Limit("keys that `move` loads at once", _count, "storage.kv.etcd_protocol LOAD_KEYS_MAX", "refused"),
-        Limit("shortest TTL of a lease", _time, "storage.kv.etcd_protocol TTL_MIN_S", "it is made this long"),
-        Limit("longest TTL of a lease, in seconds", _count, "storage.kv.etcd_protocol TTL_MAX_S", "refused"),
+        Limit("keys that `move` loads at once", _count, "storage.kv.messages.etcd_protocol LOAD_KEYS_MAX", "refused"),
+        Limit("shortest TTL of a lease", _time, "storage.kv.messages.etcd_protocol TTL_MIN_S", "it is made this long"),
+        Limit("longest TTL of a lease, in seconds", _count, "storage.kv.messages.etcd_protocol TTL_MAX_S", "refused"),
         Limit(
             "large deletes that the cluster finishes by itself at a time",
             _count,
-            "storage.kv.etcd_commands SWEEPS_MAX",
+            "storage.kv.etcd.etcd_commands SWEEPS_MAX",
             "a further one stops if the server that was asked dies",
         ),
         Limit(
             "keys in each later step of such a delete, from level 4 on",
             _count,
-            "storage.kv.etcd_commands SWEPT_KEYS_MAX",
+            "storage.kv.etcd.etcd_commands SWEPT_KEYS_MAX",
             "the others follow in further steps",
         ),
-        Limit("keys that `timetolive` lists", _count, "storage.kv.etcd_commands LISTED_LEASE_KEYS_MAX", "refused"),
+        Limit("keys that `timetolive` lists", _count, "storage.kv.etcd.etcd_commands LISTED_LEASE_KEYS_MAX", "refused"),
     ),
     "Replicated classes": (
-        Limit("attributes of an index", _count, "storage.kv.index_entries PARTS_MAX", "refused"),
+        Limit("attributes of an index", _count, "storage.kv.messages.index_entries PARTS_MAX", "refused"),
         Limit(
             "characters by which an index orders a string",
             _count,
-            "storage.kv.index_entries TEXT_CHARS_MAX",
+            "storage.kv.messages.index_entries TEXT_CHARS_MAX",
             "the rest counts only for equality",
         ),
         Limit(
             "digits of an indexed int",
             _count,
-            "storage.kv.index_entries INT_DIGITS_MAX",
+            "storage.kv.messages.index_entries INT_DIGITS_MAX",
             "the index leaves the row out",
         ),
         Limit(
             "levels of nesting in an indexed row",
             _count,
-            "storage.kv.index_entries ROW_DEPTH_MAX",
+            "storage.kv.messages.index_entries ROW_DEPTH_MAX",
             "the index leaves the row out",
         ),
         Limit("a consumer's concurrency", _count, "quorate.replicated.consumers CONCURRENCY_MAX", "refused"),
         Limit("quick items taken in one request", _count, "quorate.replicated.consumers TAKEN_MAX", "the others wait"),
         Limit("pause before an item's retry", _time, "quorate.replicated.consumers PAUSE_MAX_S", "it grows no more"),
-        Limit("characters of a failed item's error", _count, "storage.kv.claim_protocol ERROR_CHARS_MAX", "cut off"),
+        Limit(
+            "characters of a failed item's error",
+            _count,
+            "storage.kv.messages.claim_protocol ERROR_CHARS_MAX",
+            "cut off",
+        ),
         Limit(
             "calls in one commit",
             _count,
@@ -311,33 +331,39 @@ SECTIONS: Final = {
         Limit(
             "calls that have reserved rows of one instance after a conflict",
             _count,
-            "storage.kv.reservations RESERVATIONS_MAX",
+            "storage.kv.tables.reservations RESERVATIONS_MAX",
             "further ones wait and try again",
         ),
         Limit(
             "rows and ranges in one reservation",
             _count,
-            "storage.kv.reservations RESERVED_RANGES_MAX",
+            "storage.kv.tables.reservations RESERVED_RANGES_MAX",
             "the closest are joined, with the rows between them",
         ),
         Limit(
             "the time that such a reservation lasts",
             lambda ms: _time(ms / 1000),
-            "storage.kv.reservations HOLD_MAX_MS",
+            "storage.kv.tables.reservations HOLD_MAX_MS",
             "others may write again",
         ),
     ),
     "Locks, leases and sessions": (
         Limit(
-            "shortest time to live of a lease", lambda ms: _time(ms / 1000), "storage.kv.leases TTL_MIN_MS", "refused"
+            "shortest time to live of a lease",
+            lambda ms: _time(ms / 1000),
+            "storage.kv.state.leases TTL_MIN_MS",
+            "refused",
         ),
         Limit(
-            "longest time to live of a lease", lambda ms: _time(ms / 1000), "storage.kv.leases TTL_MAX_MS", "refused"
+            "longest time to live of a lease",
+            lambda ms: _time(ms / 1000),
+            "storage.kv.state.leases TTL_MAX_MS",
+            "refused",
         ),
         Limit(
             "keys deleted in one step when their lease ends",
             _count,
-            "storage.kv.leases ENDED_KEYS_MAX",
+            "storage.kv.state.leases ENDED_KEYS_MAX",
             "the others follow in further steps, at [level 2](upgrades.md#levels-and-formats)",
         ),
         Limit(

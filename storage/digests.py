@@ -10,7 +10,7 @@ from struct import pack
 from typing import Final
 
 from storage.envelope import MALFORMED, RAW, SESSION
-from storage.kv.protocol import Failed, encode
+from storage.kv.messages.protocol import Failed, encode
 from storage.state_machine import StateMachine, is_frozen_view
 from transport.frozen_texts import MACHINE_RAISED
 from transport.protocol import Failure, decode_outcomes, encode_outcomes

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from storage.kv.protocol import LONG_MARK, is_long
+from storage.kv.messages.protocol import LONG_MARK, is_long
 from transport.util.decoding import decoder
 
 RAW: Final = b"\x00"

@@ -1,6 +1,6 @@
-"""Pickles made with 0.2.0 name this module.  The classes are in storage/kv/protocol.py."""
+"""Pickles made with 0.2.0 name this module.  The classes are in storage/kv/messages/protocol.py."""
 
-from storage.kv.protocol import (
+from storage.kv.messages.protocol import (
     Answered,
     Change,
     Changed,

@@ -12,8 +12,8 @@ At a level a command never changes: it gets no field, and none means or answers 
 other words (transport/frozen_texts.py). To bring a new one:
 
 1. Count LEVEL up, unless this release has done so already.
-2. In kv/protocol.py, write the command with a tag of its own and ``forbid_unknown_fields=True``. Put it into `Command`
-   and, under the new level, into `COMMANDS`. What it does goes into kv/store.py.
+2. In kv/messages/protocol.py, write the command with a tag of its own and ``forbid_unknown_fields=True``. Put it into
+   `Command` and, under the new level, into `COMMANDS`. What it does goes into kv/store.py.
 3. Add it to tests/releases/make_level.py, and run that for the new level. What it keeps holds from the release on.
 4. Add a row to NEW_AT, and one to docs/upgrades.md.
 

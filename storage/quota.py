@@ -13,10 +13,10 @@ from msgspec.structs import replace
 
 from storage.backup.staging import Begin, decode_step
 from storage.envelope import RAW, RESTORE, SESSION
-from storage.kv import etcd_protocol as etcd
-from storage.kv import protocol as kv
-from storage.kv.commit_protocol import Commit
-from storage.kv.keyspace import Keyspace
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.commit_protocol import Commit
+from storage.kv.state.keyspace import Keyspace
 from transport.protocol import decode_commands, encode_commands, encode_payload
 from transport.telemetry.logs import logger
 from transport.util.decoding import UNDECODABLE

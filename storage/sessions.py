@@ -29,7 +29,7 @@ from storage.chunk_stream import ChunkStream, chunks_of
 from storage.digests import compared_outcome, compared_state_of
 from storage.envelope import EXPIRED, MALFORMED, MANY, MARK_BYTES, OPEN, RAW, SESSION, unwrap_queries
 from storage.errors import BadSnapshotError
-from storage.kv.protocol import asks_much, is_long
+from storage.kv.messages.protocol import asks_much, is_long
 from storage.kv.store import PUT_RESULT_BYTES, KeyValueStore
 from storage.state_machine import (
     SNAPSHOT_CHUNK_BYTES_MAX,

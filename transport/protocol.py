@@ -79,7 +79,7 @@ OVER_RATE: Final = b"\xc3"
 LEASE_UPKEEP: Final = array_prefix("renew", 1), array_prefix("revoke", 1)
 """The prefixes of the commands that renew and revoke a lease.  They are exempt from rate limits.
 
-Their structs are in a higher layer (storage/kv/protocol.py), so a test holds the two together.
+Their structs are in a higher layer (storage/kv/messages/protocol.py), so a test holds the two together.
 """
 
 _Name = Annotated[str, msgspec.Meta(max_length=1_024)]

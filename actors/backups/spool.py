@@ -30,9 +30,9 @@ from actors.runtime.actor import Context
 from storage.backup.catalog import DIGEST_CHARS
 from storage.backup.file_format import BackupError, BackupPage, BackupReader, BackupWriter, Head, StatePage
 from storage.backup.target import in_thread
-from storage.kv.keys import key_bytes
-from storage.kv.protocol import Page, decode_result, list_keys
-from storage.kv.records import is_lock, key_value
+from storage.kv.messages.keys import key_bytes
+from storage.kv.messages.protocol import Page, decode_result, list_keys
+from storage.kv.state.records import is_lock, key_value
 from transport.protocol import LINEARIZABLE, STALE
 from transport.version import __version__
 

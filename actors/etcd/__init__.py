@@ -1,6 +1,6 @@
 """etcd's v3 API on the key-value store (docs/etcd.md).  The services know no transport.
 
-- methods.py, messages.py, errors.py: the table of methods, and what storage/kv/etcd_protocol.py does not define
+- methods.py, messages.py, errors.py: the table of methods, and what storage/kv/messages/etcd_protocol.py lacks
 - services.py: a call's way to its handler; sizes.py: the memory that its result may need
 - keys.py, watch.py, locks.py: the services KV and Lease, Watch, Lock and Election
 - feed.py, encoded_events.py: the changes that all watchers share

@@ -18,14 +18,14 @@ from actors.gateway.admission.admission import Admission, Reason
 from actors.gateway.admission.admission import Caller as BaseCaller
 from actors.gateway.admission.lease_rights import store_checks
 from actors.gateway.admission.permissions import EVERY_KEY, keys_in
-from storage.kv.keys import key_bytes
+from storage.kv.messages.keys import key_bytes
 
 if TYPE_CHECKING:
     from asyncio import BaseTransport
     from collections.abc import Callable
 
     from actors.gateway.admission.tokens import Grant, Role, Tokens
-    from storage.kv.leases import Rights
+    from storage.kv.messages.protocol import Rights
 
 _ERRORS: Final = {
     Reason.NO_TOKEN: errors.NO_TOKEN,

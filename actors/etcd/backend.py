@@ -26,7 +26,7 @@ from actors.gateway.data.requests import READ
 from actors.gateway.data.watches import WATCH
 from actors.gateway.data.write_window import SMALL_WRITE_BYTES
 from actors.runtime.actor import AskError, MailboxFull
-from storage.kv.etcd_protocol import TOO_LARGE, ResponseHeader, Revisions, RevisionsRequest
+from storage.kv.messages.etcd_protocol import TOO_LARGE, ResponseHeader, Revisions, RevisionsRequest
 from transport.protocol import (
     LINEARIZABLE,
     NO_GATEWAY,

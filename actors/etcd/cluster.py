@@ -15,7 +15,7 @@ from actors.etcd.backend import CATCH_UP_S, Backend, number_of
 from actors.etcd.errors import EtcdError
 from actors.etcd.methods import Needs
 from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
-from storage.kv.etcd_protocol import RangeRequest, ResponseHeader, RevisionsRequest
+from storage.kv.messages.etcd_protocol import RangeRequest, ResponseHeader, RevisionsRequest
 from transport.protocol import encode_payload
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from actors.etcd.json_codec import dumps, plain
 from actors.etcd.messages import FilterType, WatchResponse
 from actors.gateway.data.pending_watches import events_of
-from storage.kv.etcd_protocol import ResponseHeader
-from storage.kv.history import LEFT_OUT, KeyChange
+from storage.kv.messages.etcd_protocol import ResponseHeader
+from storage.kv.state.history import LEFT_OUT, KeyChange
 
 FRAGMENT_BYTES: Final = 1 << 20
 

@@ -7,9 +7,9 @@ from actors.etcd.grpc.status import INTERNAL as INTERNAL
 from actors.etcd.grpc.status import PAST_DEADLINE as PAST_DEADLINE
 from actors.etcd.grpc.status import UNIMPLEMENTED as UNIMPLEMENTED
 from actors.etcd.grpc.status import UNKNOWN as UNKNOWN
-from storage.kv.etcd_protocol import INVALID_ARGUMENT as INVALID_ARGUMENT
-from storage.kv.etcd_protocol import RESOURCE_EXHAUSTED as RESOURCE_EXHAUSTED
-from storage.kv.etcd_protocol import EtcdError as EtcdError
+from storage.kv.messages.etcd_protocol import INVALID_ARGUMENT as INVALID_ARGUMENT
+from storage.kv.messages.etcd_protocol import RESOURCE_EXHAUSTED as RESOURCE_EXHAUSTED
+from storage.kv.messages.etcd_protocol import EtcdError as EtcdError
 from transport import frozen_texts
 
 NOT_FOUND: Final = 5

@@ -27,11 +27,11 @@ from actors.etcd.encoded_events import News
 from actors.etcd.errors import EtcdError
 from actors.gateway.data.pending_watches import Spans
 from actors.gateway.data.watches import WATCH
-from storage.kv.etcd_protocol import COMPACTED, Refusal, RevisionsRequest
-from storage.kv.history import CHANGE_BYTES, LEFT_OUT, KeyChange, KeyChanges
-from storage.kv.keys import ALL_KEYS, Span
-from storage.kv.protocol import ChangesIn, Failed, encode
-from storage.kv.watch_protocol import RawWatch
+from storage.kv.messages.etcd_protocol import COMPACTED, Refusal, RevisionsRequest
+from storage.kv.messages.keys import ALL_KEYS, Span
+from storage.kv.messages.protocol import ChangesIn, Failed, encode
+from storage.kv.messages.watch_protocol import RawWatch
+from storage.kv.state.history import CHANGE_BYTES, LEFT_OUT, KeyChange, KeyChanges
 from transport.protocol import encode_payload
 from transport.util.decoding import Decode, decoder
 

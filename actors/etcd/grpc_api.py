@@ -30,7 +30,7 @@ from actors.gateway.admission.budget import FREE_BYTES, Slots
 from actors.gateway.admission.memory import Reservation
 from actors.gateway.admission.pacing import DecodeThrottle
 from actors.http.limits import BODY_TIMEOUT_S
-from storage.kv.etcd_protocol import TOO_LARGE, RangeResponse
+from storage.kv.messages.etcd_protocol import TOO_LARGE, RangeResponse
 from transport.util.text import shortened
 
 if TYPE_CHECKING:

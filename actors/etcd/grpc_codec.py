@@ -14,7 +14,7 @@ from msgspec.structs import asdict, fields
 from actors.etcd.errors import INVALID_ARGUMENT, EtcdError
 from actors.etcd.grpc.schema import messages_of
 from actors.etcd.methods import Method
-from storage.kv.etcd_protocol import NESTED_OPS_MAX, TOO_MANY_OPS
+from storage.kv.messages.etcd_protocol import NESTED_OPS_MAX, TOO_MANY_OPS
 
 _ITEMS_MAX: Final = NESTED_OPS_MAX
 """The limit on list items in a request.  A megabyte of empty operations would take a second to convert."""

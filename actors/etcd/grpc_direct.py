@@ -21,8 +21,8 @@ from actors.etcd.store_client import answer_bytes, encoded, result_of
 from actors.gateway.admission.budget import FREE_BYTES, Slots
 from actors.gateway.admission.lease_rights import limited
 from actors.gateway.admission.pacing import UNPACED_BYTES_MAX
-from storage.kv.etcd_protocol import NOT_BEGUN, PutRequest, RangeRequest, RequestOp, TxnRequest
-from storage.kv.etcd_rules import put_of_update
+from storage.kv.etcd.etcd_rules import put_of_update
+from storage.kv.messages.etcd_protocol import NOT_BEGUN, PutRequest, RangeRequest, RequestOp, TxnRequest
 
 if TYPE_CHECKING:
     from actors.etcd.auth import Caller

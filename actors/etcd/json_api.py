@@ -36,7 +36,7 @@ from actors.http.checks import ApiError, check_request
 from actors.http.limits import BODY_TIMEOUT_S, STREAMS_MAX
 from actors.http.metrics import CONTENT_TYPE, UNMATCHED, HttpCounts, exposition
 from actors.http.sending import PART_BYTES
-from storage.kv.etcd_protocol import TOO_LARGE, LeaseKeepAliveRequest, RangeResponse, RevisionsRequest
+from storage.kv.messages.etcd_protocol import TOO_LARGE, LeaseKeepAliveRequest, RangeResponse, RevisionsRequest
 from transport.limits import COMMAND_BYTES_MAX
 from transport.util.text import shortened
 from transport.version import __version__

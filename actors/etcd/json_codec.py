@@ -20,7 +20,7 @@ from msgspec.structs import astuple, fields
 
 from actors.etcd.errors import INVALID_ARGUMENT, EtcdError
 from actors.gateway.admission.screening import VALUES_MAX
-from storage.kv.etcd_protocol import NESTED_OPS_MAX, TOO_LARGE, TOO_MANY_OPS, TxnRequest
+from storage.kv.messages.etcd_protocol import NESTED_OPS_MAX, TOO_LARGE, TOO_MANY_OPS, TxnRequest
 
 _Convert = Callable[[Any], Any]
 

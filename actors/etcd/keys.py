@@ -22,9 +22,9 @@ from actors.etcd.pipeline import Pipeline
 from actors.etcd.store_client import PAGE_BYTES_MAX, Reserving, answer_bytes
 from actors.gateway.admission.budget import FREE_BYTES
 from actors.gateway.admission.permissions import EVERY_KEY
-from storage.kv import etcd_protocol as kv
 from storage.kv.lease_rights import RANDOM_BITS, mark_of
-from storage.kv.protocol import TXN_OPS_MAX
+from storage.kv.messages import etcd_protocol as kv
+from storage.kv.messages.protocol import TXN_OPS_MAX
 
 if TYPE_CHECKING:
     from actors.etcd.auth import Caller

@@ -24,7 +24,7 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.keys import reserving_for
 from actors.etcd.store_client import answer_bytes
 from actors.gateway.admission.budget import Slots
-from storage.kv import etcd_protocol as kv
+from storage.kv.messages import etcd_protocol as kv
 
 if TYPE_CHECKING:
     from actors.etcd.keys import Leases

@@ -5,7 +5,7 @@ from enum import IntEnum
 
 from msgspec import Struct, field
 
-from storage.kv.etcd_protocol import Event, KeyValue, ResponseHeader
+from storage.kv.messages.etcd_protocol import Event, KeyValue, ResponseHeader
 
 
 class Empty(Struct):

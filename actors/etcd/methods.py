@@ -9,7 +9,7 @@ from attrs import frozen
 from msgspec import Struct
 
 from actors.etcd import messages as m
-from storage.kv import etcd_protocol as kv
+from storage.kv.messages import etcd_protocol as kv
 
 
 class Kind(Enum):

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from actors.etcd.store_client import RANGE_BYTES_MAX
-from storage.kv import etcd_protocol as kv
-from storage.kv.protocol import TXN_ANSWER_BYTES_MAX
+from storage.kv.messages import etcd_protocol as kv
+from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
 from transport.limits import COMMAND_BYTES_MAX
 
 _PAIR_BYTES_MAX: Final = COMMAND_BYTES_MAX

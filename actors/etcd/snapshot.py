@@ -23,7 +23,7 @@ from actors.etcd.errors import EtcdError
 from actors.etcd.store_client import PAGE_BYTES_MAX
 from actors.raft.apply.backups import UNREAD_S, VIEWS_MAX
 from storage.backup.file_format import BackupPage, BackupWriter, Head
-from storage.kv.etcd_protocol import ResponseHeader, RevisionsRequest
+from storage.kv.messages.etcd_protocol import ResponseHeader, RevisionsRequest
 from transport.version import __version__
 
 if TYPE_CHECKING:

@@ -1,11 +1,11 @@
-"""etcd's requests about keys and leases, as commands and queries of the store (storage/kv/etcd_commands.py).
+"""etcd's requests about keys and leases, as commands and queries of the store (storage/kv/etcd/etcd_commands.py).
 
 Most requests are one command or query.  Three take several, so that no turn of the store is long and no command
 depends on a server's history:
 
-- A range is read in pages, all at the revision of the first, from a frozen view (storage/kv/read_views.py).  The later
-  pages of a long one are read as the client takes them.  Of a long one in another order the keys are sorted first, and
-  their values are read as the client takes them.
+- A range is read in pages, all at the revision of the first, from a frozen view (storage/kv/state/read_views.py).  The
+  later pages of a long one are read as the client takes them.  Of a long one in another order the keys are sorted
+  first, and their values are read as the client takes them.
 - A range with more keys than one command may remove is deleted in steps, each at a revision of its own.  From
   level 3 on the store takes them by itself, and further commands only ask whether it has finished.
 - A transaction's reads at earlier revisions are made before it.  The past does not change, so nobody can tell.
@@ -22,11 +22,10 @@ from attrs import define, field, frozen
 from msgspec.structs import replace
 
 from actors.gateway.admission.lease_rights import limited
-from storage.kv import etcd_protocol as etcd
-from storage.kv import etcd_rules as rules
-from storage.kv.etcd_protocol import EtcdError
-from storage.kv.leases import Rights
-from storage.kv.protocol import LIST_BYTES_MAX, NUMBER_MAX, Failed, encode
+from storage.kv.etcd import etcd_rules as rules
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.etcd_protocol import EtcdError
+from storage.kv.messages.protocol import LIST_BYTES_MAX, NUMBER_MAX, Failed, Rights, encode
 from transport.frozen_texts import ETCD_TIMED_OUT
 from transport.limits import COMMAND_BYTES_MAX
 from transport.util.decoding import decoder

@@ -27,8 +27,8 @@ from actors.etcd.pipeline import Pipeline
 from actors.gateway.admission.budget import FREE_BYTES, Slots
 from actors.gateway.admission.memory import Reservation
 from actors.gateway.data.requests import SMALL_ANSWER_BYTES
-from storage.kv.etcd_protocol import RangeWatch, ResponseHeader, Revisions
-from storage.kv.keys import span_of
+from storage.kv.messages.etcd_protocol import RangeWatch, ResponseHeader, Revisions
+from storage.kv.messages.keys import span_of
 
 if TYPE_CHECKING:
     from actors.etcd.auth import Caller

@@ -33,9 +33,9 @@ from actors.http.preconditions import ABSENT, MATCH, NONE_MATCH, Preconditions, 
 from actors.http.sending import reserve
 from actors.http.watch import WatchStream, ended_stream, is_event_source
 from actors.runtime.actor import AskError, MailboxFull
-from storage.kv import protocol as store
-from storage.kv.catalog_protocol import Browse, Catalog
-from storage.kv.json_codec import (
+from storage.kv.messages import protocol as store
+from storage.kv.messages.catalog_protocol import Browse, Catalog
+from storage.kv.messages.json_codec import (
     TooManyOperationsError,
     TransactionError,
     answer_report,
@@ -46,7 +46,7 @@ from storage.kv.json_codec import (
     parse_txn,
     reads_of,
 )
-from storage.kv.leases import TTL_MAX_MS, TTL_MIN_MS
+from storage.kv.state.leases import TTL_MAX_MS, TTL_MIN_MS
 from transport.frozen_texts import STORE_FULL
 from transport.protocol import (
     LINEARIZABLE,

@@ -1,7 +1,7 @@
 """Counts the items of all queues, for the metrics and the status page.
 
-A count walks over every instance, a step of the store's at a time (storage/kv/catalog.py). It runs in the background
-and only when it is asked for, so a request waits briefly and then gets the last result.
+A count walks over every instance, a step of the store's at a time (storage/kv/tables/catalog.py). It runs in the
+background and only when it is asked for, so a request waits briefly and then gets the last result.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from attrs import define, field
 
 from actors.gateway.operations.metrics import QUEUE_SERIES_MAX, QUEUE_STATES, Samples
 from actors.http.checks import ApiError
-from storage.kv.catalog_protocol import ROOT, Browse, Catalog, Group, Row
+from storage.kv.messages.catalog_protocol import ROOT, Browse, Catalog, Group, Row
 
 FULLEST: Final = 50
 WAIT_S: Final = 0.5

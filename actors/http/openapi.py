@@ -12,8 +12,15 @@ from typing import Any, Final
 from actors.events.stream import CURSOR
 from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.http.limits import BODY_TIMEOUT_S
-from storage.kv.leases import TTL_MAX_MS, TTL_MIN_MS
-from storage.kv.protocol import KEY_BYTES_MAX, LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
+from storage.kv.messages.protocol import (
+    KEY_BYTES_MAX,
+    LIST_BYTES_MAX,
+    LIST_LIMIT_MAX,
+    NUMBER_MAX,
+    TXN_OPS_MAX,
+    VALUE_BYTES_MAX,
+)
+from storage.kv.state.leases import TTL_MAX_MS, TTL_MIN_MS
 from transport.version import __version__
 
 Json = dict[str, Any]

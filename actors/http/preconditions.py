@@ -14,7 +14,7 @@ from aiohttp import web
 from attrs import frozen
 
 from actors.http.checks import ApiError
-from storage.kv import protocol as store
+from storage.kv.messages import protocol as store
 from transport.protocol import Code
 from transport.util.text import shortened
 

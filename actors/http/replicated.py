@@ -21,9 +21,9 @@ from actors.http.api import flag, json_response, prefix_of
 from actors.http.backlog import Backlog, Queue
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
-from storage.kv.catalog_protocol import ROOT, Browse, Catalog, Row
-from storage.kv.claim_protocol import SIDE
-from storage.kv.claims import Name, state_prefix
+from storage.kv.messages.catalog_protocol import ROOT, Browse, Catalog, Row
+from storage.kv.messages.claim_protocol import SIDE
+from storage.kv.state.claims import Name, state_prefix
 from transport.protocol import Code
 from transport.util.text import shortened
 

@@ -25,8 +25,8 @@ from aiohttp import web
 from actors.http.callers import CALLER
 from actors.http.checks import ApiError
 from actors.http.sending import Output, reserve
-from storage.kv.json_codec import update_report
-from storage.kv.protocol import Changes, Failed, KvResult, watch
+from storage.kv.messages.json_codec import update_report
+from storage.kv.messages.protocol import Changes, Failed, KvResult, watch
 from transport.util.text import on_one_line
 
 _HEADERS: Final = {

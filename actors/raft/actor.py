@@ -81,8 +81,8 @@ from storage.disk.raft_messages import (
     RaftLoaded,
     RaftWritten,
 )
-from storage.kv.history import Retention
-from storage.kv.keyspace import Keyspace
+from storage.kv.state.history import Retention
+from storage.kv.state.keyspace import Keyspace
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.quota import Quota, with_quota, without_additions

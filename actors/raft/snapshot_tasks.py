@@ -27,7 +27,7 @@ from storage.disk.raft_messages import (
     SnapshotStage,
     SnapshotStaged,
 )
-from storage.kv.keyspace import Keyspace
+from storage.kv.state.keyspace import Keyspace
 from storage.state_machine import StateMachine, machine_error_text, snapshot_of
 from transport.telemetry.logs import logger
 from transport.wire import Json

@@ -1,4 +1,4 @@
-"""Real time in the log, by which keys of the store expire (storage/kv/timers.py).
+"""Real time in the log, by which keys of the store expire (storage/kv/state/timers.py).
 
 1. From level 4 on, each entry of commands carries its leader's wall clock. No other clock decides anything.
 2. The leader makes an entry of its own when a deadline is due, and one after another while overdue keys are left. A

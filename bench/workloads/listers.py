@@ -18,7 +18,7 @@ from typing import Final
 import zmq
 
 from quorate import Client
-from storage.kv.protocol import list_keys
+from storage.kv.messages.protocol import list_keys
 from transport.client.errors import ClientError
 from transport.client.frames import encode_request
 from transport.protocol import LINEARIZABLE, Request, encode_payload

@@ -17,7 +17,7 @@ import zmq
 
 from bench.readers import readers
 from quorate import Client, Get, KeyValue, Lock, Put
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from transport.client.errors import error_of
 from transport.client.frames import decode_answer, encode_request
 from transport.protocol import (

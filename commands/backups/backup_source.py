@@ -27,10 +27,10 @@ from commands.common.printing import is_terminal, overwrite, say
 from commands.common.remote import Remote
 from commands.kv import answer_of
 from storage.backup.file_format import BackupError, BackupPage, BackupWriter, Head, Staleness, StatePage
-from storage.kv.commit_protocol import BEING_DELETED, Fetch
-from storage.kv.etcd_protocol import LEVEL_TOO_LOW, DeadlinesRequest, EtcdError
-from storage.kv.keys import all_key_bytes, key_text
-from storage.kv.protocol import Failed, Page, decode_result, encode, list_keys
+from storage.kv.messages.commit_protocol import BEING_DELETED, Fetch
+from storage.kv.messages.etcd_protocol import LEVEL_TOO_LOW, DeadlinesRequest, EtcdError
+from storage.kv.messages.keys import all_key_bytes, key_text
+from storage.kv.messages.protocol import Failed, Page, decode_result, encode, list_keys
 from transport.address import parse_addresses
 from transport.client.errors import BadRequest, ClientError, NoLeader, NotFound, Refused, TurnedAway
 from transport.protocol import STALE, age_s

@@ -26,8 +26,8 @@ from quorate.replicated.links import decoded
 from storage.backup.file_format import BackupError, BackupReader, Head
 from storage.backup.staging import STAGING_LEVEL
 from storage.backup.upload import Survey
-from storage.kv.commit_protocol import Retry, TimedCommit
-from storage.kv.etcd_protocol import (
+from storage.kv.messages.commit_protocol import Retry, TimedCommit
+from storage.kv.messages.etcd_protocol import (
     DeadlinesRequest,
     DeadlinesResponse,
     EtcdError,
@@ -35,10 +35,10 @@ from storage.kv.etcd_protocol import (
     LoadRequest,
     RaiseRevision,
 )
-from storage.kv.keys import key_bytes
-from storage.kv.leases import TTL_MAX_MS
-from storage.kv.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Changed, Compare, Delete, Put, encode, shown
-from storage.kv.timers import EXPIRY_MAX_MS, moves
+from storage.kv.messages.keys import key_bytes
+from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX, TXN_OPS_MAX, Changed, Compare, Delete, Put, encode, shown
+from storage.kv.state.leases import TTL_MAX_MS
+from storage.kv.state.timers import EXPIRY_MAX_MS, moves
 from transport.client.errors import BadRequest, NotFound, Refused, RequestFailed
 from transport.protocol import ForStore
 from transport.system.clock import boot_time

@@ -18,10 +18,16 @@ from storage.backup.file_format import BackupError, Head
 from storage.backup.staging import DEADLINES_LEVEL, STAGING_LEVEL, Mode, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX
 from storage.backup.upload import Survey, next_epoch, upload_of_keys
-from storage.kv.etcd_protocol import EtcdError, LeaseLeasesRequest, LeaseLeasesResponse, RangeRequest, ResponseHeader
-from storage.kv.keys import key_bytes
-from storage.kv.protocol import Page, encode, list_keys
-from storage.kv.records import is_lock
+from storage.kv.messages.etcd_protocol import (
+    EtcdError,
+    LeaseLeasesRequest,
+    LeaseLeasesResponse,
+    RangeRequest,
+    ResponseHeader,
+)
+from storage.kv.messages.keys import key_bytes
+from storage.kv.messages.protocol import Page, encode, list_keys
+from storage.kv.state.records import is_lock
 from transport.client.errors import BadRequest, Refused
 from transport.frozen_texts import STORE_FULL
 from transport.util.text import counted

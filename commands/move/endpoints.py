@@ -20,7 +20,7 @@ from attrs import field, frozen
 from msgspec import Struct
 
 from commands.move.plan import Key
-from storage.kv.etcd_protocol import COMPACTED, RESOURCE_EXHAUSTED
+from storage.kv.messages.etcd_protocol import COMPACTED, RESOURCE_EXHAUSTED
 from transport.errors import QuorateError, UnreachableError
 from transport.frozen_texts import ETCD_ABOUT_USER, ETCD_BUSY, ETCD_NO_GATEWAY, ETCD_NO_METHOD, ETCD_OLD_TOKEN
 

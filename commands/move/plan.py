@@ -9,8 +9,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from storage.kv.keys import key_text
-from storage.kv.protocol import KEY_BYTES_MAX, TXN_OPS_MAX
+from storage.kv.messages.keys import key_text
+from storage.kv.messages.protocol import KEY_BYTES_MAX, TXN_OPS_MAX
 from transport.util.text import shortened
 
 BATCH_BYTES_MAX: Final = 256 << 10

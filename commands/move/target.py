@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from commands.move.endpoints import EVERY_KEY, NO_SUCH_METHOD, Endpoints, RefusedError, for_each
 from commands.move.plan import Key, batches, listed, misfits, replay, shown
-from storage.kv.etcd_protocol import (
+from storage.kv.messages.etcd_protocol import (
     COMPACTED,
     LEASE_EXISTS,
     LEASE_NOT_FOUND,
@@ -26,8 +26,8 @@ from storage.kv.etcd_protocol import (
     RESOURCE_EXHAUSTED,
     TOO_LARGE,
 )
-from storage.kv.leases import LEASES_MAX
-from storage.kv.protocol import OLD_VALUE_BYTES_MAX, VALUE_BYTES_MAX
+from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX, VALUE_BYTES_MAX
+from storage.kv.state.leases import LEASES_MAX
 from transport.errors import QuorateError
 from transport.util.text import counted
 

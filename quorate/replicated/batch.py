@@ -24,9 +24,9 @@ from quorate.replicated.links import NO_DEADLINES, IndexUnready, Link, decoded, 
 from quorate.replicated.snapshot import Question, is_long_scan
 from quorate.replicated.transaction import Pending, Restart, encode_commit
 from quorate.sync_client import run_at_once
-from storage.kv.claim_protocol import Claimed
-from storage.kv.commit_protocol import BEING_DELETED, Retry
-from storage.kv.protocol import Changed, encode
+from storage.kv.messages.claim_protocol import Claimed
+from storage.kv.messages.commit_protocol import BEING_DELETED, Retry
+from storage.kv.messages.protocol import Changed, encode
 from transport.client.errors import BadRequest, ClientError, NoLeader, OutcomeUnknown, Refused, TooLarge
 from transport.protocol import ForStore
 

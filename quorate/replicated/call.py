@@ -22,8 +22,8 @@ from quorate.replicated.guesses import Trail
 from quorate.replicated.prefetch import Habits, Opening, OpeningLookup
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending, Restart, Transaction
-from storage.kv.commit_protocol import PageRequest
-from storage.kv.protocol import shown
+from storage.kv.messages.commit_protocol import PageRequest
+from storage.kv.messages.protocol import shown
 from transport.client.errors import ClientError, NoLeader, OutcomeUnknown
 from transport.util.interrupts import is_from_signal, is_thrown_in
 

@@ -29,8 +29,8 @@ from quorate.internals import feeds_of, granted_prefixes, loop_of, next_changes,
 from quorate.key_value import result_of
 from quorate.replicated.transaction import Transaction
 from quorate.watch import Watch
-from storage.kv.keys import key_bytes, key_text, shared_prefix
-from storage.kv.protocol import Change
+from storage.kv.messages.keys import key_bytes, key_text, shared_prefix
+from storage.kv.messages.protocol import Change
 
 FIELD_POLLS_MAX: Final = 16
 UNREAD_MAX: Final = 16

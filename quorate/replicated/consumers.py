@@ -2,7 +2,7 @@
 
 All requests are made on the client's loop. A *slot* there handles one item after another, and ends its claims in the
 request that takes the next items. For a command, that request is the commit. When the queue is empty its slots end, and
-one watch waits for an item. What the store does: storage/kv/claims.py. Where handlers run: handlers.py.
+one watch waits for an item. What the store does: storage/kv/state/claims.py. Where handlers run: handlers.py.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from quorate.replicated.links import is_unknown_command
 from quorate.replicated.queues import Queue, QueueReference, delay_ms_of
 from quorate.replicated.transaction import Pending
 from quorate.watch import Watch, is_transient
-from storage.kv.claim_protocol import CLAIMS_MAX, ERROR_CHARS_MAX, Claim, Claimed, Ending
-from storage.kv.protocol import encode
+from storage.kv.messages.claim_protocol import CLAIMS_MAX, ERROR_CHARS_MAX, Claim, Claimed, Ending
+from storage.kv.messages.protocol import encode
 from transport.client.errors import ClientError, Refused, Unreachable
 from transport.protocol import ForStore
 from transport.telemetry.logs import logger

@@ -16,7 +16,7 @@ from quorate.replicated.layout import KeyCodec
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transaction import prefix_end
 from quorate.replicated.values import ValueCodec
-from storage.kv.protocol import NUMBER_MAX
+from storage.kv.messages.protocol import NUMBER_MAX
 from transport.client.errors import BadRequest
 
 if TYPE_CHECKING:

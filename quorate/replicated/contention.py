@@ -1,10 +1,10 @@
 """What a client does when other writers change the rows of its calls: it reserves, waits, and at last gives up.
 
-The store tells a loser when its reservation begins (storage/kv/reservations.py). That time leaves each rival a run of
-commits, which a rival may not need. So the loser looks at the queue while it waits, the more often the nearer it is to
-the head. At the head it goes on as soon as the contested rows stand still. An attempt that comes too early only loses.
-A client that makes single calls expects the same of its rivals, and goes on as soon as it is at the head. So does
-one that sees the queue shrink: busy rivals would have queued again after their runs.
+The store tells a loser when its reservation begins (storage/kv/tables/reservations.py). That time leaves each rival a
+run of commits, which a rival may not need. So the loser looks at the queue while it waits, the more often the nearer it
+is to the head. At the head it goes on as soon as the contested rows stand still. An attempt that comes too early only
+loses. A client that makes single calls expects the same of its rivals, and goes on as soon as it is at the head. So
+does one that sees the queue shrink: busy rivals would have queued again after their runs.
 """
 
 from __future__ import annotations
@@ -22,9 +22,18 @@ from quorate.replicated.layout import RESERVATIONS_KEY
 from quorate.replicated.links import Link, decoded
 from quorate.replicated.snapshot import Question, Snapshot, fetch_of
 from quorate.replicated.transaction import Transaction
-from storage.kv.commit_protocol import RANGES_MAX, Commit, Fetched, Range, Retry, Ticket, TimedCommit, WideTicket
-from storage.kv.protocol import encode
-from storage.kv.reservations import Reservations, joined, overlaps
+from storage.kv.messages.commit_protocol import (
+    RANGES_MAX,
+    Commit,
+    Fetched,
+    Range,
+    Retry,
+    Ticket,
+    TimedCommit,
+    WideTicket,
+)
+from storage.kv.messages.protocol import encode
+from storage.kv.tables.reservations import Reservations, joined, overlaps
 from transport.client.errors import ClientError
 from transport.protocol import ForStore
 

@@ -15,11 +15,11 @@ from typing import Final
 
 from quorate.replicated.index_reads import StoredIndex
 from quorate.replicated.transaction import prefix_end
-from storage.kv.commit_protocol import PageRequest, Rows
-from storage.kv.history import LEFT_OUT, KeyChange
-from storage.kv.keys import ALL_KEYS, Span, key_bytes, key_text
-from storage.kv.records import deadline_of, value_of
-from storage.kv.sorted_map import SortedMap
+from storage.kv.messages.commit_protocol import PageRequest, Rows
+from storage.kv.messages.keys import ALL_KEYS, Span, key_bytes, key_text
+from storage.kv.state.history import LEFT_OUT, KeyChange
+from storage.kv.state.records import deadline_of, value_of
+from storage.kv.state.sorted_map import SortedMap
 
 _ENTRY_BYTES: Final = 120
 """About what a key takes in memory beside its own bytes and its value's."""

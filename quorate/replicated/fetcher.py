@@ -22,7 +22,7 @@ from quorate.replicated.frozen_view import FrozenView
 from quorate.replicated.links import Link
 from quorate.replicated.snapshot import Question, Snapshot, fetch_of
 from quorate.replicated.transaction import Pending
-from storage.kv.commit_protocol import Fetch, Fetched
+from storage.kv.messages.commit_protocol import Fetch, Fetched
 from transport.client.errors import Refused, TooLarge
 from transport.protocol import LINEARIZABLE, LOCAL
 

@@ -11,7 +11,7 @@ from quorate.replicated.layout import KeyCodec
 from quorate.replicated.queues import Queue, QueueReference
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.values import ValueCodec
-from storage.kv.indexes import INDEXES_MAX
+from storage.kv.state.indexes import INDEXES_MAX
 
 
 class Field:

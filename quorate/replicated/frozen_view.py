@@ -1,4 +1,4 @@
-"""`FrozenView`: a long call's side of the views that servers keep for it (storage/kv/read_views.py).
+"""`FrozenView`: a long call's side of the views that servers keep for it (storage/kv/state/read_views.py).
 
 A view only spares a call the limits of the history: a revision names the same state on every server. So each fetch asks
 for one, and a server that gets the call after a change of leader opens its own, or answers from its history.
@@ -12,9 +12,9 @@ from typing import Final
 
 from quorate.errors import Compacted
 from quorate.replicated.links import IndexUnready, Link, decoded
-from storage.kv.commit_protocol import CloseView, Fetch, Fetched, IndexFetch, Unindexed, ViewFetch
-from storage.kv.index_entries import index_of, is_lookup
-from storage.kv.protocol import encode
+from storage.kv.messages.commit_protocol import CloseView, Fetch, Fetched, IndexFetch, Unindexed, ViewFetch
+from storage.kv.messages.index_entries import index_of, is_lookup
+from storage.kv.messages.protocol import encode
 from transport.client.errors import BadRequest, ClientError, Refused
 from transport.protocol import LOCAL, ForStore
 

@@ -20,7 +20,7 @@ from quorate.key_value import check_key
 from quorate.replicated.index_reads import StoredIndex
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending, Restart, Transaction
-from storage.kv.commit_protocol import ROWS_WRITTEN_MAX, PageRequest, Range
+from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX, PageRequest, Range
 
 _USES_MAX: Final = 4 * ROWS_WRITTEN_MAX
 _PROOFS_AFTER_ERROR: Final = 32

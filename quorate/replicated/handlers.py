@@ -26,8 +26,8 @@ from quorate.replicated.methods import BoundMethod, BoundQuery, call_of, parts_o
 from quorate.replicated.transaction import Pending, Transaction
 from quorate.sync_client import SyncClient
 from quorate.watch import is_transient
-from storage.kv.claim_protocol import Claim, Ending
-from storage.kv.claims import Name, state_prefix
+from storage.kv.messages.claim_protocol import Claim, Ending
+from storage.kv.state.claims import Name, state_prefix
 from transport.client.errors import ClientError
 from transport.system.greenlets import hub_of_caller, thread_starter
 

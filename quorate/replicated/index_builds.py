@@ -11,8 +11,8 @@ from quorate.replicated.index_reads import StoredIndex
 from quorate.replicated.links import IndexUnready, Link, decoded
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import prefix_end
-from storage.kv.commit_protocol import Fetch, Fetched, IndexFetch, Unindexed
-from storage.kv.protocol import Changed, Put, encode
+from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch, Unindexed
+from storage.kv.messages.protocol import Changed, Put, encode
 from transport.client.errors import Refused
 from transport.protocol import ForStore
 

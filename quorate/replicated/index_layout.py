@@ -1,7 +1,8 @@
 """`IndexLayout`: what an index on some attributes means for one type of record.
 
-The servers know only JSON. So the attributes become a definition (storage/kv/index_entries.py), with their places in a
-row's JSON, their order and their defaults. Values become the text of an entry, which the servers derive from the row.
+The servers know only JSON. So the attributes become a definition (storage/kv/messages/index_entries.py), with their
+places in a row's JSON, their order and their defaults. Values become the text of an entry, which the servers derive
+from the row.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from msgspec import inspect as described
 
 from quorate.replicated.layout import enum_base
 from quorate.replicated.values import real_class, to_json
-from storage.kv.index_entries import TEXT_CHARS_MAX, Definition, Part
+from storage.kv.messages.index_entries import TEXT_CHARS_MAX, Definition, Part
 
 Declared = dict[tuple[str, ...], bool]
 """The attributes of each index of a table, and whether it is unique."""

@@ -1,7 +1,8 @@
 """`IndexReads`: the lookups of one transaction in one index.
 
-An index is a range of virtual keys, here called *places*, each with the value of its row (storage/kv/index_entries.py).
-So a lookup is fetched in pages and validated as a scan is. Without such an index, the run scans the table.
+An index is a range of virtual keys, here called *places*, each with the value of its row
+(storage/kv/messages/index_entries.py). So a lookup is fetched in pages and validated as a scan is. Without such an
+index, the run scans the table.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from functools import lru_cache
 from heapq import merge
 from typing import TYPE_CHECKING, Final
 
-from storage.kv.commit_protocol import ROWS_READ_MAX, Range, Rows, Write
-from storage.kv.index_entries import Definition
+from storage.kv.messages.commit_protocol import ROWS_READ_MAX, Range, Rows, Write
+from storage.kv.messages.index_entries import Definition
 
 if TYPE_CHECKING:
     from quorate.replicated.transaction import Transaction

@@ -20,7 +20,7 @@ from quorate.replicated.layout import KeyCodec
 from quorate.replicated.rows import ABSENT, Rows
 from quorate.replicated.transaction import prefix_end
 from quorate.replicated.values import ValueCodec
-from storage.kv.commit_protocol import Range
+from storage.kv.messages.commit_protocol import Range
 
 K = TypeVar("K")
 V = TypeVar("V")

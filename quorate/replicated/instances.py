@@ -19,9 +19,9 @@ from quorate.replicated.layout import RESERVATIONS_KEY, instance_of, path_segmen
 from quorate.replicated.methods import is_method_running
 from quorate.replicated.transaction import Transaction, prefix_end
 from quorate.sync_client import SyncClient
-from storage.kv import etcd_protocol as etcd
-from storage.kv.keys import key_bytes, prefix_span
-from storage.kv.protocol import LIST_LIMIT_MAX, Failed, encode
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.keys import key_bytes, prefix_span
+from storage.kv.messages.protocol import LIST_LIMIT_MAX, Failed, encode
 from transport.client.errors import ClientError, OutcomeUnknown, Refused
 from transport.protocol import ForStore
 from transport.util.decoding import Decode, decoder

@@ -54,7 +54,7 @@ def path_segment(name: object, of: str) -> str:
 def _str_text(key: str) -> str:
     if not key.isascii():
         key.encode()  # Refuses a lone surrogate.
-    # The store would read U+FFFD and "x80" as one byte (storage/kv/keys.py), which sorts elsewhere.
+    # The store would read U+FFFD and "x80" as one byte (storage/kv/messages/keys.py), which sorts elsewhere.
     return key.replace("\ufffd", "\ufffd!")
 
 

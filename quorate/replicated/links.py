@@ -19,8 +19,8 @@ from quorate.replicated.call import Call
 from quorate.replicated.client_loop import submit
 from quorate.replicated.store_source import finish_builds
 from quorate.sync_client import SyncClient
-from storage.kv.commit_protocol import Fetched, Unindexed
-from storage.kv.protocol import Failed, decode_result
+from storage.kv.messages.commit_protocol import Fetched, Unindexed
+from storage.kv.messages.protocol import Failed, decode_result
 from transport.client.entered_loop import rest_loops
 from transport.client.errors import BadRequest, OutcomeUnknown, Refused
 from transport.frozen_texts import NOT_A_COMMAND

@@ -20,9 +20,9 @@ from quorate.internals import copies_of, spawn
 from quorate.key_value import exception_of
 from quorate.replicated.excerpt import Excerpt
 from quorate.watch import is_transient
-from storage.kv.history import CHANGE_BYTES, KeyChanges
-from storage.kv.keys import key_bytes, prefix_span
-from storage.kv.protocol import LIST_BYTES_MAX, ChangesIn, Failed, encode, watch
+from storage.kv.messages.keys import key_bytes, prefix_span
+from storage.kv.messages.protocol import LIST_BYTES_MAX, ChangesIn, Failed, encode, watch
+from storage.kv.state.history import CHANGE_BYTES, KeyChanges
 from transport.client.errors import ClientError
 from transport.client.requests import TIMEOUT_MAX_S, WATCH
 from transport.protocol import ForStore

@@ -23,8 +23,8 @@ from quorate.replicated.index_reads import FIRST_PAGE_ROWS, StoredIndex, stored_
 from quorate.replicated.layout import KeyCodec
 from quorate.replicated.transaction import Transaction
 from quorate.replicated.values import ValueCodec, field_names
-from storage.kv.commit_protocol import PageRequest
-from storage.kv.keys import KEY_BYTES_MAX
+from storage.kv.messages.commit_protocol import PageRequest
+from storage.kv.messages.keys import KEY_BYTES_MAX
 
 _KEYS_MIN: Final = 256
 _KEYS_MAX: Final = 4_096

@@ -1,4 +1,4 @@
-"""`Queue`, as a method sees it, and as a handle names it for `consume`.  Its keys: storage/kv/claims.py."""
+"""`Queue`, as a method sees it, and as a handle names it for `consume`.  Its keys: storage/kv/state/claims.py."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quorate.replicated.containers import Container
 from quorate.replicated.rows import Rows
 from quorate.replicated.transaction import prefix_end
 from quorate.replicated.values import ValueCodec
-from storage.kv.claims import Failure, state_prefix
+from storage.kv.state.claims import Failure, state_prefix
 from transport.telemetry.logs import with_log_text
 
 if TYPE_CHECKING:

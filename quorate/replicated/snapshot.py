@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 from quorate.key_value import check_key
 from quorate.replicated.index_reads import StoredIndex
 from quorate.replicated.transaction import FULL_PAGE_ROWS, Pending, Restart
-from storage.kv.commit_protocol import (
+from storage.kv.messages.commit_protocol import (
     RANGES_MAX,
     ROWS_READ_MAX,
     Fetch,
@@ -24,7 +24,7 @@ from storage.kv.commit_protocol import (
     Row,
     Rows,
 )
-from storage.kv.index_entries import is_lookup
+from storage.kv.messages.index_entries import is_lookup
 from transport.limits import COMMAND_BYTES_MAX
 
 Question: TypeAlias = str | PageRequest | Range

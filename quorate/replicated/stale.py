@@ -25,9 +25,9 @@ from quorate.replicated.links import IndexUnready, decoded
 from quorate.replicated.local_copy import View, load, open_view
 from quorate.replicated.snapshot import fetch_of
 from quorate.replicated.transaction import Transaction
-from storage.kv.commit_protocol import Fetch, Fetched, IndexFetch, PageRequest, Rows
-from storage.kv.keys import key_bytes
-from storage.kv.protocol import encode
+from storage.kv.messages.commit_protocol import Fetch, Fetched, IndexFetch, PageRequest, Rows
+from storage.kv.messages.keys import key_bytes
+from storage.kv.messages.protocol import encode
 from transport.client.errors import BadRequest, ClientError, Refused
 from transport.protocol import ForStore, Stale
 from transport.system.clock import boot_time

@@ -7,11 +7,11 @@ from itertools import islice
 from quorate.key_value import result_of
 from quorate.replicated.index_reads import StoredIndex
 from quorate.replicated.transaction import Transaction, encode_commit
-from storage.kv.claim_protocol import Claimed
-from storage.kv.commit_protocol import Fetched, IndexFetch, PageRequest, Rows, Unindexed
-from storage.kv.keys import key_bytes, key_text
-from storage.kv.protocol import Changed, Put, decode_result, encode
-from storage.kv.records import value_of
+from storage.kv.messages.claim_protocol import Claimed
+from storage.kv.messages.commit_protocol import Fetched, IndexFetch, PageRequest, Rows, Unindexed
+from storage.kv.messages.keys import key_bytes, key_text
+from storage.kv.messages.protocol import Changed, Put, decode_result, encode
+from storage.kv.state.records import value_of
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 

@@ -18,8 +18,8 @@ from msgspec.structs import asdict
 
 from quorate.key_value import check_key, checked_put, exception_of, refuse
 from quorate.replicated.index_reads import FIRST_PAGE_ROWS, IndexReads, Overlay, StoredIndex
-from storage.kv.claim_protocol import Claim, Claimed
-from storage.kv.commit_protocol import (
+from storage.kv.messages.claim_protocol import Claim, Claimed
+from storage.kv.messages.commit_protocol import (
     ROWS_READ_MAX,
     Commit,
     PageRequest,
@@ -30,9 +30,9 @@ from storage.kv.commit_protocol import (
     WideTicket,
     Write,
 )
-from storage.kv.commits import added, commit_error
-from storage.kv.keys import KEY_BYTES_MAX
-from storage.kv.protocol import LIST_LIMIT_MAX, Failed, encode
+from storage.kv.messages.keys import KEY_BYTES_MAX
+from storage.kv.messages.protocol import LIST_LIMIT_MAX, Failed, encode
+from storage.kv.tables.commits import added, commit_error
 from transport.client.errors import TooLarge
 from transport.limits import COMMAND_BYTES_MAX
 

@@ -9,8 +9,8 @@ commands/backups/restore.py reads it.
         ["pairs", [[key, value], ...], {key: ttl in ms}, [head, ...]]    any number of them, the keys in order
         ["end", keys, bytes of keys and values]
 
-The map has the keys with a lease. Each pair has the head of its record (storage/kv/records.py), with its revisions,
-version and lease. Release 0.1.0 writes neither, 0.2.0 no heads, and both pass over what they do not know.
+The map has the keys with a lease. Each pair has the head of its record (storage/kv/state/records.py), with its
+revisions, version and lease. Release 0.1.0 writes neither, 0.2.0 no heads, and both pass over what they do not know.
 
 A block in which a key has a deadline has another tag (`TimedPairs`). So releases before 0.4.0, which would make that
 key permanent, refuse the file, and read all others. A deadline is a time of day, so a backup's age counts.
@@ -38,7 +38,7 @@ from zlib import crc32
 
 import msgspec
 
-from storage.kv.records import REVISION_MAX, deadline_of, deadlines_in, is_whole
+from storage.kv.state.records import REVISION_MAX, deadline_of, deadlines_in, is_whole
 from transport.errors import QuorateError
 from transport.util.decoding import Decode, decoder
 

@@ -14,8 +14,8 @@ from typing import Protocol
 from storage.backup.staging import DEADLINES_LEVEL, STAGING_LEVEL, Begin, Staging, Upload, decode_step
 from storage.envelope import MALFORMED, RAW, RESTORE, SESSION
 from storage.errors import BadSnapshotError
-from storage.kv.history import History
-from storage.kv.keyspace import Keyspace
+from storage.kv.state.history import History
+from storage.kv.state.keyspace import Keyspace
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine, sound_chunk
 from storage.state_machine import StateMachine, depends_on_machine, frozen_view, snapshot_of

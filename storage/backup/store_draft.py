@@ -19,13 +19,13 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from storage.backup.staging import DEADLINES_LEVEL, StorePlan
-from storage.kv.etcd_protocol import TTL_MAX_S
-from storage.kv.history import History
-from storage.kv.indexes import Indexes
-from storage.kv.keys import KEY_BYTES_MAX
-from storage.kv.keyspace import Keyspace
-from storage.kv.leases import LEASES_MAX
-from storage.kv.records import (
+from storage.kv.messages.etcd_protocol import TTL_MAX_S
+from storage.kv.messages.keys import KEY_BYTES_MAX
+from storage.kv.state.history import History
+from storage.kv.state.indexes import Indexes
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.leases import LEASES_MAX
+from storage.kv.state.records import (
     deadline_of,
     deadlines_in,
     is_whole,
@@ -35,8 +35,8 @@ from storage.kv.records import (
     value_of,
     with_deadline,
 )
-from storage.kv.sorted_map import SortedMap
-from storage.kv.timers import RecordMap
+from storage.kv.state.sorted_map import SortedMap
+from storage.kv.state.timers import RecordMap
 from storage.levels import LEVEL
 from transport import frozen_texts
 from transport.util.decoding import decoder

@@ -24,11 +24,11 @@ from typing import BinaryIO, Final
 from storage.backup.file_format import BackupError, BackupReader, Head, Pair
 from storage.backup.staging import Begin, StorePlan
 from storage.backup.store_draft import PART_KEYS_MAX, Records
-from storage.kv.etcd_protocol import KeyValue
-from storage.kv.keys import all_key_bytes, key_bytes
-from storage.kv.keyspace import PLAUSIBLE_US, Keyspace
-from storage.kv.protocol import OLD_VALUE_BYTES_MAX
-from storage.kv.records import first_head, is_lock, key_value, record_of, with_deadline
+from storage.kv.messages.etcd_protocol import KeyValue
+from storage.kv.messages.keys import all_key_bytes, key_bytes
+from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
+from storage.kv.state.keyspace import PLAUSIBLE_US, Keyspace
+from storage.kv.state.records import first_head, is_lock, key_value, record_of, with_deadline
 from transport.protocol import encode_payload
 
 PART_BYTES: Final = 900 << 10

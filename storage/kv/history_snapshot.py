@@ -16,11 +16,11 @@ import msgspec
 
 from storage.chunk_stream import END_CHUNK, ChunkStream
 from storage.errors import BadSnapshotError
-from storage.kv import history
-from storage.kv.history import History, block_of
-from storage.kv.history_block import Block
-from storage.kv.records import is_whole
-from storage.kv.sorted_map import SortedMap
+from storage.kv.state import history
+from storage.kv.state.history import History, block_of
+from storage.kv.state.history_block import Block
+from storage.kv.state.records import is_whole
+from storage.kv.state.sorted_map import SortedMap
 from transport.util.decoding import Decode, decoder
 
 _LENGTH: Final = Struct(">I")

@@ -17,11 +17,12 @@ from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final
 
-from storage.kv import etcd_protocol as etcd
-from storage.kv import protocol as kv
-from storage.kv.keys import key_bytes, key_text
-from storage.kv.keyspace import Keyspace
-from storage.kv.leases import LEASES_MAX, Lease, Rights
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.keys import key_bytes, key_text
+from storage.kv.messages.protocol import Rights
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.leases import LEASES_MAX, Lease
 from transport import frozen_texts
 
 FROM_LEVEL: Final = 3

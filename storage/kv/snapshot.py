@@ -3,7 +3,7 @@
 Layout:
 
 - magic, the store's revision, the number of keys, the number of past changes
-- for each key, in order: the lengths of key and record, the key, the record (records.py)
+- for each key, in order: the lengths of key and record, the key, the record (state/records.py)
 - for each change, in order: its revision, the lengths of its key and of the records before and after it (one more than
   the length, 0 for none), the three
 - the length of the rest, and in MessagePack: the log's time, the last id of a lease, the leases, the last compaction
@@ -11,9 +11,9 @@ Layout:
 
 That is QKV4. Level 3 writes QKV5, which has blocks in place of single changes (history_snapshot.py). Its rest has that
 of QKV4, the deletes in progress, the history's floor and tombstones, and the owners of leases.
-QKV6 is QKV5 with the wall time and its past (timers.py) in the rest, and how far each index is built (indexes.py). A
-store writes it only while it has deadlines or an index.
-Level 1 (storage/levels.py) writes QKV3, which has each key as its text (keys.py), and no compaction.
+QKV6 is QKV5 with the wall time and its past (state/timers.py) in the rest, and how far each index is built
+(state/indexes.py). A store writes it only while it has deadlines or an index. Level 1 (storage/levels.py) writes QKV3,
+which has each key as its text (messages/keys.py), and no compaction.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from msgspec.structs import astuple
 
 from storage.chunk_stream import ChunkStream, chunks_of
 from storage.errors import BadSnapshotError
-from storage.kv import etcd_protocol as etcd
-from storage.kv.etcd_txn import DELETED_KEY_WEIGHT
-from storage.kv.history import History, KeyChange, block_of
-from storage.kv.history_block import Block
+from storage.kv.etcd.etcd_txn import DELETED_KEY_WEIGHT
 from storage.kv.history_snapshot import FrozenHistory, read_blocks
-from storage.kv.indexes import Indexes, IndexRow
-from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text
-from storage.kv.keyspace import Keyspace, Sweep
-from storage.kv.leases import LeaseRow, Leases, OwnerRow
-from storage.kv.protocol import TXN_ANSWER_BYTES_MAX
-from storage.kv.records import is_whole, revision_of
-from storage.kv.timers import Cuts, RecordMap
-from storage.kv.tombstones import Tombstones
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text
+from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
+from storage.kv.state.history import History, KeyChange, block_of
+from storage.kv.state.history_block import Block
+from storage.kv.state.indexes import Indexes, IndexRow
+from storage.kv.state.keyspace import Keyspace, Sweep
+from storage.kv.state.leases import LeaseRow, Leases, OwnerRow
+from storage.kv.state.records import is_whole, revision_of
+from storage.kv.state.timers import Cuts, RecordMap
+from storage.kv.state.tombstones import Tombstones
 from transport.util.decoding import Decode, decoder
 
 _MAGIC = b"QKV4"

@@ -1,7 +1,7 @@
-"""The key-value store: a state machine that applies commands and answers queries (protocol.py).
+"""The key-value store: a state machine that applies commands and answers queries (messages/protocol.py).
 
 Nothing here raises for what is in a command: malformed bytes, an oversized value or a lost race are `Failed` results,
-the same ones on every server. Those of etcd's API are passed on to etcd_commands.py, which works on the same keys.
+the same ones on every server. Those of etcd's API are passed on to etcd/etcd_commands.py, which works on the same keys.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -13,23 +13,16 @@ from typing import Any, Final, get_args
 
 import msgspec
 
-from storage.kv import etcd_protocol as etcd
-from storage.kv.catalog import browse
-from storage.kv.catalog_protocol import Browse
-from storage.kv.claim_protocol import Claim
-from storage.kv.claims import apply_claim
-from storage.kv.commit_protocol import CloseView, Commit, Fetch, Fetched, IndexFetch, TimedCommit, ViewFetch
-from storage.kv.commits import apply_commit, fetch
-from storage.kv.etcd_commands import SWEPT_KEYS_MAX, EtcdKv
-from storage.kv.history import CHANGE_BYTES, LEFT_OUT, SPARED_MS, KeyChange, KeyChanges
-from storage.kv.index_entries import MARK
-from storage.kv.indexes import Indexes
-from storage.kv.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, prefix_span
-from storage.kv.keyspace import Keyspace
+from storage.kv.etcd.etcd_commands import SWEPT_KEYS_MAX, EtcdKv
 from storage.kv.lease_rights import refusal
-from storage.kv.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
-from storage.kv.nesting import DEPTH_MAX, may_be_too_deep
-from storage.kv.protocol import (
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.catalog_protocol import Browse
+from storage.kv.messages.claim_protocol import Claim
+from storage.kv.messages.commit_protocol import CloseView, Commit, Fetch, Fetched, IndexFetch, TimedCommit, ViewFetch
+from storage.kv.messages.index_entries import MARK
+from storage.kv.messages.keys import KEY_BYTES_MAX, all_key_bytes, key_bytes, key_text, prefix_span
+from storage.kv.messages.nesting import DEPTH_MAX, may_be_too_deep
+from storage.kv.messages.protocol import (
     LIST_BYTES_MAX,
     LIST_LIMIT_MAX,
     LIST_PASSED_MAX,
@@ -81,9 +74,16 @@ from storage.kv.protocol import (
     surely_fit,
     txn_error,
 )
-from storage.kv.read_views import LIST_VIEWS_MAX
-from storage.kv.records import found, revision_of, value_of
 from storage.kv.snapshot import read_snapshot, write_snapshot
+from storage.kv.state.claims import apply_claim
+from storage.kv.state.history import CHANGE_BYTES, LEFT_OUT, SPARED_MS, KeyChange, KeyChanges
+from storage.kv.state.indexes import Indexes
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.leases import ENDED_KEYS_MAX, LEASES_MAX, TTL_MAX_MS, TTL_MIN_MS, Lease
+from storage.kv.state.read_views import LIST_VIEWS_MAX
+from storage.kv.state.records import found, revision_of, value_of
+from storage.kv.tables.catalog import browse
+from storage.kv.tables.commits import apply_commit, fetch
 from storage.state_machine import StateMachine, frozen_view
 from transport import frozen_texts
 from transport.util.decoding import UNDECODABLE, tag_of
@@ -209,7 +209,7 @@ class KeyValueStore(StateMachine):
             left -= self._end(lease, left)
 
     def advance_wall(self, wall_ms: int) -> None:
-        """Set the wall time, in milliseconds since 1970, and end some of the keys that are due (timers.py)."""
+        """Set the wall time, in milliseconds since 1970, and end some of the keys that are due (state/timers.py)."""
         self._keys.advance_wall(wall_ms)
 
     @property

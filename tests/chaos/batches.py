@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from quorate.client import Client
 
 if TYPE_CHECKING:
-    from storage.kv.protocol import Found
+    from storage.kv.messages.protocol import Found
     from tests.chaos.doors import Consistency
     from tests.linearizability.recorder import Recorder
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import pytest
 
-from storage.kv.etcd_protocol import VISITS_MAX
+from storage.kv.messages.etcd_protocol import VISITS_MAX
 from tests.chaos.lifetime.acts import Size, live
 from tests.chaos.lifetime.mutants import MUTANTS, MUTATED, mutated
 from tests.chaos.story import rounds_wanted

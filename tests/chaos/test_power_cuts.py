@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from storage.kv.protocol import delete
+from storage.kv.messages.protocol import delete
 from tests.chaos.story import chaos
 from tests.support.cluster import Cluster
 from transport.errors import QuorateError

@@ -21,7 +21,7 @@ from actors.gateway.admission.budget import Budget, Pool
 from actors.gateway.admission.pacing import DecodeThrottle
 from actors.gateway.data.requests import GatewayCore
 from storage.kv import lease_rights
-from storage.kv.protocol import encode
+from storage.kv.messages.protocol import encode
 from tests.support.certificates import append, crl, travel
 from tests.support.doors import DOORS, WITH_TOKENS, Grpc, Http, Json, JsonHttp2, Native, Refusal, Secured
 from tests.support.waiting import DEADLINE_S, PERIOD_S
@@ -524,7 +524,7 @@ async def a_long_sorted_range_needs_room_only_for_its_keys(server, connect):
         return [value[0] for value in values], "more" in answer
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("storage.kv.etcd_commands.LIST_LIMIT_MAX", 7)
+        patch.setattr("storage.kv.etcd.etcd_commands.LIST_LIMIT_MAX", 7)
         patch.setattr("actors.etcd.store_client.LIST_BYTES_MAX", 100_000)
         patch.setattr("actors.etcd.store_client.RANGE_BYTES_MAX", 10_000)
         assert await listed(sort_order="DESCEND", limit=25) == ([*range(29, 4, -1)], True)

@@ -13,7 +13,7 @@ from actors.backups.mark import NAME, Mark, decode
 from storage.backup.catalog import name_of
 from storage.backup.file_format import BackupWriter, Head
 from storage.backup.folder_target import _LOCK, FolderTarget
-from storage.kv.protocol import get, put
+from storage.kv.messages.protocol import get, put
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM, run

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from storage.kv.protocol import VALUE_BYTES_MAX, put_many
+from storage.kv.messages.protocol import VALUE_BYTES_MAX, put_many
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 

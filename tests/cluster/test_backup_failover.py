@@ -8,7 +8,7 @@ from io import BytesIO
 import pytest
 
 from storage.backup.file_format import BackupReader
-from storage.kv.protocol import put_many
+from storage.kv.messages.protocol import put_many
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM, environment
 from tests.support.waiting import DEADLINE_S

@@ -6,8 +6,8 @@ import time
 
 import pytest
 
-from storage.kv.commit_protocol import TimedCommit
-from storage.kv.protocol import encode
+from storage.kv.messages.commit_protocol import TimedCommit
+from storage.kv.messages.protocol import encode
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 from tests.support.waiting import wait_until

@@ -9,10 +9,10 @@ import pytest
 from actors.etcd.store_client import result_of
 from quorate import Queue, Refused, Replicated, SyncClient, Table, command, query
 from storage.backup.file_format import BackupReader, BackupWriter, Head
-from storage.kv.commit_protocol import TimedCommit
-from storage.kv.etcd_protocol import DeadlinesRequest
-from storage.kv.protocol import encode
-from storage.kv.records import first_head, with_deadline
+from storage.kv.messages.commit_protocol import TimedCommit
+from storage.kv.messages.etcd_protocol import DeadlinesRequest
+from storage.kv.messages.protocol import encode
+from storage.kv.state.records import first_head, with_deadline
 from tests.etcd.servers import endpoint, form
 from tests.support.command import PROGRAM, environment, run
 from tests.support.releases import LEVEL_3

@@ -13,7 +13,7 @@ import pytest
 
 from actors.server import node as node_module
 from quorate import KeyValue, Node, NodeConfig, OutcomeUnknown, Unreachable
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from tests.ports import free_ports
 from tests.support.command import run
 from tests.support.waiting import DEADLINE_S, PERIOD_S

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from tests.support.cluster import Cluster
 from tests.support.small_disk import CrampedServer, cramped, ways
 from tests.support.waiting import wait_until

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from storage.kv.protocol import get as get_key
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import get as get_key
+from storage.kv.messages.protocol import put
 from tests.cluster.harness import equals, get
 from tests.support.bad_memory import BAD_MEMORY, FRAGILE
 from tests.support.cluster import Cluster

@@ -3,7 +3,7 @@
 import pytest
 
 from quorate import SyncClient
-from storage.kv.protocol import Failed, decode_result, get
+from storage.kv.messages.protocol import Failed, decode_result, get
 from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.cluster

@@ -10,7 +10,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from actors.gateway.operations.metrics import DEFINITIONS, PREFIX
-from storage.kv.protocol import VALUE_BYTES_MAX
+from storage.kv.messages.protocol import VALUE_BYTES_MAX
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 

@@ -10,7 +10,7 @@ import pytest
 
 from actors.gossip.members import FLICKER_S
 from quorate import Client, NoLeader, OutcomeUnknown
-from storage.kv.protocol import get
+from storage.kv.messages.protocol import get
 from tests.support.cluster import Cluster
 from tests.support.patient import PATIENT
 from tests.support.server import Server

@@ -8,9 +8,9 @@ from itertools import count
 import pytest
 
 from quorate.client import Client
-from storage.kv.commit_protocol import Fetched, IndexFetch, Retry, TimedCommit, Unindexed
-from storage.kv.index_entries import Definition, Part, row_key
-from storage.kv.protocol import Changed, decode_result, encode, put_many
+from storage.kv.messages.commit_protocol import Fetched, IndexFetch, Retry, TimedCommit, Unindexed
+from storage.kv.messages.index_entries import Definition, Part, row_key
+from storage.kv.messages.protocol import Changed, decode_result, encode, put_many
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.cluster

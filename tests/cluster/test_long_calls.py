@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from quorate import ClientError, Replicated, SyncClient, Table, command, query
-from storage.kv import protocol as kv
+from storage.kv.messages import protocol as kv
 from tests.cluster.harness import generate
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM

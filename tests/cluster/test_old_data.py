@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from quorate import Duplicate, SyncClient, __version__
-from storage.kv.protocol import Changed, Leased, decode_result, lease_of, revoke
+from storage.kv.messages.protocol import Changed, Leased, decode_result, lease_of, revoke
 from storage.levels import LEVEL
 from tests.etcd.servers import call, endpoint, form
 from tests.releases.club import Club

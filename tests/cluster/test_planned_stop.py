@@ -14,7 +14,7 @@ import aiohttp
 import pytest
 
 from quorate import Node, NodeConfig
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from tests.ports import free_ports
 from tests.support.cluster import Cluster
 from tests.support.server import Server

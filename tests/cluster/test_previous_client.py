@@ -15,7 +15,7 @@ import pytest
 
 from quorate import Counter, Queue, Replicated, SyncClient, Table, command, consume, delete_instance, query
 from quorate.testing import Servers
-from storage.kv.etcd_protocol import VISITS_MAX
+from storage.kv.messages.etcd_protocol import VISITS_MAX
 from tests.support.waiting import DEADLINE_S, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]

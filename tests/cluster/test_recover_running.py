@@ -17,7 +17,7 @@ from quorate import ClientError, ClusterReplaced, Node, NodeConfig, NotFound, Sy
 from storage.disk.quarantine import QUARANTINE_FILE
 from storage.disk.serf_db import SerfDb, SerfWrite
 from storage.errors import WriteError
-from storage.kv.protocol import get, put
+from storage.kv.messages.protocol import get, put
 from tests.support.cluster import Cluster
 from tests.support.command import Outcome, run
 from tests.support.guests import APP, Guests

@@ -8,8 +8,8 @@ from commands.common.remote import Remote
 from quorate import NotFound, SyncClient
 from storage.backup.file_format import BackupReader, BackupWriter, Head
 from storage.backup.upload import Survey
-from storage.kv.etcd_protocol import RangeRequest
-from storage.kv.protocol import encode
+from storage.kv.messages.etcd_protocol import RangeRequest
+from storage.kv.messages.protocol import encode
 from tests.support.bank import Bank
 from tests.support.command import run
 from tests.support.releases import LEVEL_2, LEVEL_3, PREVIOUS

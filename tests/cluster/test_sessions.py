@@ -9,7 +9,7 @@ import random
 import pytest
 
 from quorate import Client, SessionExpired
-from storage.kv.protocol import Changed, cas, decode_result
+from storage.kv.messages.protocol import Changed, cas, decode_result
 from tests.support.cluster import Cluster
 from tests.support.few_sessions import FEW_SESSIONS, SESSIONS_MAX
 from tests.support.waiting import wait_until

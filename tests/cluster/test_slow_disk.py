@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from bench.harness.slow_disk import NoSlowDiskError, SlowDisk, build
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from tests.support.cluster import Cluster
 from tests.support.command import PROGRAM
 from tests.support.load import Load

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import zmq
 
-from storage.kv.protocol import list_keys
+from storage.kv.messages.protocol import list_keys
 from tests.support.cluster import Cluster
 from tests.support.server import Server
 from tests.support.waiting import DEADLINE_S, wait_until

@@ -10,7 +10,7 @@ from itertools import count
 import pytest
 
 from quorate import Client, TooLarge
-from storage.kv.protocol import TXN_OPS_MAX, VALUE_BYTES_MAX
+from storage.kv.messages.protocol import TXN_OPS_MAX, VALUE_BYTES_MAX
 from tests.support.cluster import Cluster
 from transport.client import quorum_reads as client_attested
 from transport.protocol import Attestation, is_confirmed

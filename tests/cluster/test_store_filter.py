@@ -11,7 +11,7 @@ import pytest
 from actors.gateway.admission.store_filter import filter_for
 from quorate import Client, KeyValue, Node, NodeConfig, Refused, SyncClient
 from quorate.testing import Servers, quorate_servers  # noqa: F401
-from storage.kv.protocol import delete
+from storage.kv.messages.protocol import delete
 from storage.kv.store import KeyValueStore
 from tests.ports import free_ports
 from tests.support.command import run

@@ -9,7 +9,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from quorate import SyncClient, TooLarge
-from storage.kv.protocol import OLD_VALUE_BYTES_MAX, VALUE_BYTES_MAX
+from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX, VALUE_BYTES_MAX
 from tests.etcd.servers import PORT_OFFSET, call, endpoint, post, wait_serving
 from tests.etcd.wires import Grpc, Json
 from tests.support.command import environment, run

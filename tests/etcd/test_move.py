@@ -10,7 +10,7 @@ from threading import Event
 
 import pytest
 
-from storage.kv.protocol import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from storage.kv.messages.protocol import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.etcd.servers import call, endpoint, form, post, real_etcd, wait_serving
 from tests.ports import PortBlock, free_ports
 from tests.support.command import PROGRAM, environment, run

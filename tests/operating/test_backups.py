@@ -12,7 +12,7 @@ from commands.backups.backup_source import Source
 from commands.common.remote import Remote
 from quorate import SyncClient
 from storage.backup.file_format import BackupReader, BackupWriter
-from storage.kv.protocol import decode_result, list_keys
+from storage.kv.messages.protocol import decode_result, list_keys
 from tests.operating.harness import logged
 from tests.support.command import PROGRAM, environment, typed
 from tests.support.waiting import DEADLINE_S, wait_until

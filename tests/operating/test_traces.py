@@ -33,7 +33,7 @@ from opentelemetry import trace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.trace import TracerProvider, export
 from quorate import Client, ClientError, Node, NodeConfig, SyncClient
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 
 provider = TracerProvider()
 provider.add_span_processor(export.BatchSpanProcessor(OTLPSpanExporter()))

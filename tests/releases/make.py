@@ -1,6 +1,6 @@
 """Makes what a release leaves on its users' disks, for the tests that open it with the code of today.
 
-Run it in a checkout of that release, with its own environment and its own code.  For a release before 0.4.0, take
+Run it in a checkout of that release, with its own environment and its own code.  For a release before 0.5.0, take
 this file as it was when that release's archive was added (`git log` finds it).
 
     git worktree add --detach ../old COMMIT
@@ -38,7 +38,7 @@ from runpy import run_path
 from typing import Any
 
 from quorate import SyncClient, consume
-from storage.kv.protocol import (
+from storage.kv.messages.protocol import (
     VALUE_BYTES_MAX,
     Compare,
     Delete,

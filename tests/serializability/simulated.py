@@ -21,8 +21,8 @@ from quorate.replicated import consumers, runner
 from quorate.replicated.batch import Batch
 from quorate.replicated.fetcher import Cache, OwnServerNotes
 from quorate.replicated.links import LoopLink
-from storage.kv import keyspace
-from storage.kv.protocol import Changes, decode_result
+from storage.kv.messages.protocol import Changes, decode_result
+from storage.kv.state import keyspace
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from tests.serializability.callers import CLAIM_TTL_S, Caller, consuming

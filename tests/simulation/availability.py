@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from actors.gateway.data.requests import PROPOSE
 from actors.runtime.actor import Sender
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from tests.simulation.agreement import leader_of
 from tests.simulation.guarded import GuardedProcess
 from tests.simulation.invariants import Invariant, violated

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from actors.gateway.data.requests import PROPOSE
 from actors.raft.apply.comparison import STATE_S
-from storage.kv.protocol import PutMany, encode, put
-from storage.kv.records import value_of
+from storage.kv.messages.protocol import PutMany, encode, put
+from storage.kv.state.records import value_of
 from tests.simulation.availability import why_votes_are_wrong
 from tests.simulation.guarded import NOBODY, GuardedProcess
 from tests.simulation.invariants import Invariant, violated

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from attrs import define, evolve
 
 from actors.runtime.actor import Sender
-from storage.kv.protocol import Changed, Failed, Found, Page, cas, decode_result, get, list_keys, put, put_many
+from storage.kv.messages.protocol import Changed, Failed, Found, Page, cas, decode_result, get, list_keys, put, put_many
 from tests.linearizability.operation import Operation, Outcome, Value
 from transport.client.errors import ClientError, SessionExpired
 from transport.client.quorum_reads import QuorumReads

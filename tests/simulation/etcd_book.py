@@ -12,10 +12,10 @@ import msgspec
 
 from actors.gateway.data.requests import PROPOSE
 from actors.runtime.actor import Sender
-from storage.kv import etcd_protocol as etcd
-from storage.kv.etcd_protocol import KeyValue, RequestOp
-from storage.kv.keys import key_text
-from storage.kv.protocol import Changed, Leased, decode_command, encode, no_lease
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.etcd_protocol import KeyValue, RequestOp
+from storage.kv.messages.keys import key_text
+from storage.kv.messages.protocol import Changed, Leased, decode_command, encode, no_lease
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.lease_book import LeaseBook
 from transport.protocol import Request, encode_payload

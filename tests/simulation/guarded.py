@@ -21,7 +21,7 @@ from actors.raft.status import raft_status
 from actors.raft.turn import answer_local
 from actors.runtime.actor import Sender
 from storage.disk.raft_messages import RaftLoad, RaftLoaded, RaftWrite, RaftWritten, SnapshotRead, SnapshotSave
-from storage.kv.protocol import get, put
+from storage.kv.messages.protocol import get, put
 from tests.simulation.comparing import Comparing
 from tests.simulation.gateway import SimGateway
 from tests.simulation.invariants import Invariant, violated

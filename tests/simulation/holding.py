@@ -24,7 +24,7 @@ from actors.gateway.data.requests import NOT_APPLIED, PROPOSE, READ
 from actors.runtime.actor import Sender
 from quorate.lease import RENEWALS, RETRY_S
 from quorate.lock import prefix_of
-from storage.kv.protocol import (
+from storage.kv.messages.protocol import (
     Answered,
     Compare,
     Failed,

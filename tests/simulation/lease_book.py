@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from attrs import define, field
 
-from storage.kv.protocol import Changed, KvResult, Leased
+from storage.kv.messages.protocol import Changed, KvResult, Leased
 from tests.simulation.invariants import Invariant, violated
 
 

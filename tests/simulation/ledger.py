@@ -15,7 +15,7 @@ from actors.raft.core.configuration import Configuration
 from actors.raft.core.entries import configuration_of, is_configuration, time_of
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import SnapshotSave
-from storage.kv.protocol import Answered, Changed, KvResult, Leased, Page, decode_result
+from storage.kv.messages.protocol import Answered, Changed, KvResult, Leased, Page, decode_result
 from tests.simulation.etcd_book import EtcdBook, is_of_etcd
 from tests.simulation.invariants import Invariant, violated
 from tests.simulation.lease_book import LeaseBook

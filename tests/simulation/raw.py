@@ -18,7 +18,7 @@ from actors.gossip.member import Status
 from actors.raft.core.configuration import Configuration
 from actors.runtime.actor import Sender
 from storage.disk.log_table import Entry
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from tests.simulation.judge import Seen
 from tests.simulation.process import Process
 from tests.simulation.raw_engine import Image, Message, RawEngine, SimJournal

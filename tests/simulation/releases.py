@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from actors.gateway.data.requests import PROPOSE
-from storage.kv.protocol import Put, commands_at, encode
+from storage.kv.messages.protocol import Put, commands_at, encode
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine, frozen_view

@@ -30,8 +30,8 @@ from actors.raft.wall_clock import WallClock
 from storage.digests import compared_state_of
 from storage.disk.log_table import Entry
 from storage.disk.raft_messages import RaftLoaded, RaftWrite, SnapshotSave
-from storage.kv.leases import Lease
-from storage.kv.protocol import Changed, encode
+from storage.kv.messages.protocol import Changed, encode
+from storage.kv.state.leases import Lease
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionLimits, SessionMachine

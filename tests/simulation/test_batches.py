@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from storage.kv.protocol import KvResult, PutMany
+from storage.kv.messages.protocol import KvResult, PutMany
 from storage.kv.store import KeyValueStore
 from tests.simulation.invariants import Invariant
 from tests.simulation.runner import run_seeds

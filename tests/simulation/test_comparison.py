@@ -21,8 +21,8 @@ from actors.raft.core.messages import Read, TimeoutNow
 from actors.raft.status import raft_view
 from actors.raft.turn import answer_local
 from storage.envelope import RAW
-from storage.kv.protocol import get, put
-from storage.kv.records import first_head
+from storage.kv.messages.protocol import get, put
+from storage.kv.state.records import first_head
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.bad_memory import FLIPPED, GOOD, balance_of, flip, write_balance
 from tests.simulation.comparing import Comparing

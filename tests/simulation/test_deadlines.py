@@ -17,9 +17,9 @@ from actors.raft.core.entries import wall_of
 from actors.raft.core.messages import Propose, Read
 from actors.raft.wall_clock import WallClock
 from storage.envelope import RAW
-from storage.kv import keyspace
-from storage.kv.commit_protocol import TimedCommit
-from storage.kv.protocol import Found, decode_result, encode, get
+from storage.kv.messages.commit_protocol import TimedCommit
+from storage.kv.messages.protocol import Found, decode_result, encode, get
+from storage.kv.state import keyspace
 from tests.simulation.agreement import why_not_agreed, why_not_the_same
 from tests.simulation.guarded import GuardedProcess
 from tests.simulation.simulation import Simulation

@@ -2,7 +2,7 @@
 
 from unittest import mock
 
-from storage.kv.records import next_record
+from storage.kv.state.records import next_record
 from tests.simulation.etcd_book import has_etcd
 from tests.simulation.runner import run_seeds
 
@@ -14,8 +14,8 @@ def test_a_store_that_forgets_versions_is_found_out():
         return next_record(None, *rest, **options)
 
     with (
-        mock.patch("storage.kv.keyspace.next_record", forgetful),
-        mock.patch("storage.kv.records.next_record", forgetful),
+        mock.patch("storage.kv.state.keyspace.next_record", forgetful),
+        mock.patch("storage.kv.state.records.next_record", forgetful),
     ):
         found = next(outcome for outcome in run_seeds([*filter(has_etcd, range(60))]) if not outcome.held)
 

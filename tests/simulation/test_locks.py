@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from actors.raft.turn import LogClock
-from storage.kv.leases import Lease, Leases
+from storage.kv.state.leases import Lease, Leases
 from storage.kv.store import KeyValueStore
 from tests.simulation.holding import SimHolder, has_holders
 from tests.simulation.invariants import Invariant

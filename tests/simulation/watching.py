@@ -26,7 +26,7 @@ from actors.raft.core.messages import Follow, Read
 from actors.raft.turn import NEWS_S
 from actors.runtime.actor import Sender
 from storage.envelope import RAW
-from storage.kv.protocol import Changes, Failed, KvResult, decode_result, watch
+from storage.kv.messages.protocol import Changes, Failed, KvResult, decode_result, watch
 from tests.histories.verdict import Verdict, judge
 from tests.histories.watch_history import BOOKMARK, COMPACTED, UPDATE, WRITE
 from tests.histories.watch_history import WATCH as BEGUN

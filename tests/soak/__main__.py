@@ -31,8 +31,8 @@ import click
 from attrs import define, field
 
 from quorate import Client
-from storage.kv.history import BYTES_MAX, CHANGES_MAX
-from storage.kv.protocol import TXN_OPS_MAX
+from storage.kv.messages.protocol import TXN_OPS_MAX
+from storage.kv.state.history import BYTES_MAX, CHANGES_MAX
 from storage.sessions import SessionLimits
 from tests.histories.verdict import judge
 from tests.soak.crowd import Crowd

@@ -20,7 +20,7 @@ from typing import Final, TypeVar
 import aiohttp
 
 from quorate import Client, Delete, KeyValue, Lock, Put
-from storage.kv.protocol import TXN_OPS_MAX
+from storage.kv.messages.protocol import TXN_OPS_MAX
 from tests.chaos.watchers import EventSource, LibraryWatcher, Range, Watcher
 from tests.histories.watch_history import WRITE
 from tests.soak.lateness import Kind, Lateness

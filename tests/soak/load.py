@@ -21,7 +21,7 @@ from typing import Any, Final
 import aiohttp
 
 from quorate import Client, Get
-from storage.kv.protocol import LIST_LIMIT_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
+from storage.kv.messages.protocol import LIST_LIMIT_MAX, TXN_OPS_MAX, VALUE_BYTES_MAX
 from tests.soak.lateness import Lateness
 from tests.support.command import PROGRAM, environment
 from tests.support.server import Server

@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest import mock
 
 from cli import main
-from storage.kv.keyspace import Keyspace
+from storage.kv.store import Keyspace  # earlier releases have it here too
 
 FRAGILE = b"fragile"
 BAD_MEMORY = (sys.executable, "-mtests.support.bad_memory")

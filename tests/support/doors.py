@@ -23,7 +23,7 @@ from actors.etcd import errors as etcd
 from actors.etcd.grpc.schema import messages_of
 from actors.etcd.methods import METHODS
 from quorate import Client, KeyValue, Node, NodeConfig
-from storage.kv.protocol import decode_result, lease_of
+from storage.kv.messages.protocol import decode_result, lease_of
 from tests.etcd.servers import encode
 from tests.ports import free_ports
 from tests.support.certificates import CA, holding, issue, year

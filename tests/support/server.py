@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from storage.kv.protocol import Changed, Found, Page, decode_result, delete, get, list_keys, put
+from storage.kv.messages.protocol import Changed, Found, Page, decode_result, delete, get, list_keys, put
 from tests.support.command import PROGRAM, Outcome, environment, run
 from tests.support.waiting import DEADLINE_S, wait_until
 from transport.client.errors import NoLeader, NotFound, OutcomeUnknown

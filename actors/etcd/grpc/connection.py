@@ -22,7 +22,7 @@ from actors.gateway.admission.memory import Reservation
 from actors.gateway.admission.pacing import SHARE_PERCENT, UNPACED_BYTES_MAX, DecodeThrottle
 from actors.http.checks import request_log
 from actors.http.limits import IDLE_S
-from storage.kv.etcd_protocol import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, EtcdError
+from storage.kv.messages.etcd_protocol import INVALID_ARGUMENT, RESOURCE_EXHAUSTED, EtcdError
 from transport.links.port import peer_host
 from transport.system.tcp import bytes_moved, bytes_queued
 from transport.telemetry.logs import logger

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from actors.gateway.admission.rate_limit import RateLimit
     from actors.gateway.admission.tokens import Grant, Role, Tokens
     from actors.identity import Identity
-    from storage.kv.leases import Rights
+    from storage.kv.messages.protocol import Rights
     from transport.keys import Grant as KeyGrant
     from transport.protocol import LimitedRequest, Request
 

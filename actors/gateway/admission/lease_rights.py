@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from actors.app import STORE
 from actors.gateway.admission.permissions import parts_of
 from storage.envelope import MARK_BYTES
-from storage.kv import etcd_protocol as etcd
-from storage.kv import protocol as kv
-from storage.kv.keys import key_bytes
 from storage.kv.lease_rights import FROM_LEVEL, leased_keys
-from storage.kv.leases import Rights
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.keys import key_bytes
+from storage.kv.messages.protocol import Rights
 from transport.protocol import (
     NONCE_BYTES,
     SESSION_OPEN,

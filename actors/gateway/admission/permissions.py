@@ -10,13 +10,13 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from actors.app import STORE
-from storage.kv import etcd_protocol as etcd
-from storage.kv.catalog_protocol import Browse
-from storage.kv.claim_protocol import WAITING_KEY, Claim
-from storage.kv.commit_protocol import CloseView, Commit, Fetch
-from storage.kv.index_entries import table_of
-from storage.kv.keys import ALL_KEYS, Span, key_bytes, key_text, shared_prefix, span_of
-from storage.kv.protocol import (
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.catalog_protocol import Browse
+from storage.kv.messages.claim_protocol import WAITING_KEY, Claim
+from storage.kv.messages.commit_protocol import CloseView, Commit, Fetch
+from storage.kv.messages.index_entries import table_of
+from storage.kv.messages.keys import ALL_KEYS, Span, key_bytes, key_text, shared_prefix, span_of
+from storage.kv.messages.protocol import (
     Cas,
     ChangesIn,
     Command,
@@ -38,7 +38,7 @@ from storage.kv.protocol import (
     decode_command,
     decode_query,
 )
-from storage.kv.watch_protocol import RawWatch, decode_watch
+from storage.kv.messages.watch_protocol import RawWatch, decode_watch
 from transport.keys import Role
 from transport.operations import operation
 from transport.protocol import Request, decode_commands

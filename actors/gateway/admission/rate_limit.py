@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Sequence
 from itertools import takewhile
 from typing import Final
 
-from storage.kv.protocol import Limited
+from storage.kv.messages.protocol import Limited
 from transport.frozen_texts import NOTHING_CHANGED
 from transport.protocol import LEASE_UPKEEP
 from transport.util.decoding import prefix_of

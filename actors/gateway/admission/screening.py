@@ -11,9 +11,9 @@ from typing import Annotated, Final
 from msgspec import Meta, Raw, Struct
 
 from actors.gateway.admission.request_limits import GatewayLimits
-from storage.kv.etcd_protocol import LoadRequest
-from storage.kv.nesting import DEPTH_MAX, FLAT
-from storage.kv.protocol import TXN_OPS_MAX, Get, Put, PutMany, Txn
+from storage.kv.messages.etcd_protocol import LoadRequest
+from storage.kv.messages.nesting import DEPTH_MAX, FLAT
+from storage.kv.messages.protocol import TXN_OPS_MAX, Get, Put, PutMany, Txn
 from transport.protocol import RESTORE_STEP, SESSION_PROPOSE, Request
 from transport.util.decoding import UNDECODABLE, array_length, count_values, decoder, prefix_of, tag_bytes
 

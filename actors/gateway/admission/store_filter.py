@@ -14,7 +14,7 @@ from contextlib import suppress
 from attrs import frozen
 
 from actors.gateway.admission.permissions import parts_of
-from storage.kv.protocol import decode_command, decode_query, decode_result, get
+from storage.kv.messages.protocol import decode_command, decode_query, decode_result, get
 from storage.kv.store import KeyValueStore
 from storage.state_machine import StateMachine
 from transport.frozen_texts import NOTHING_CHANGED

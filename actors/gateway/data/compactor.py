@@ -11,8 +11,8 @@ from typing import Final
 from actors.gateway.data.local_client import Requests
 from actors.gateway.data.requests import PROPOSE, READ
 from actors.runtime.actor import Actor, Context
-from storage.kv.etcd_protocol import CompactionRequest
-from storage.kv.protocol import Page, decode_result, encode, list_keys
+from storage.kv.messages.etcd_protocol import CompactionRequest
+from storage.kv.messages.protocol import Page, decode_result, encode, list_keys
 from transport.client.errors import ClientError
 from transport.protocol import STALE
 

@@ -345,7 +345,7 @@ def _parse_raw(payload: bytes) -> _Parsed:
 
 def _parse_session(payload: bytes) -> _Parsed:
     batch = _decode_session(payload)
-    # Unknown fields stay out of the log: they may be nested too deeply for another server (storage/kv/nesting.py).
+    # Unknown fields stay out of the log: they may nest too deeply for another server (storage/kv/messages/nesting.py).
     known = payload if payload[0] == _SESSION_HEAD else encode_payload(batch)
     return Kind.SESSION, [SESSION + known], batch.commands, ""
 

@@ -38,11 +38,11 @@ from actors.gateway.data.pending_watches import ChangesFor, PendingWatch, Pendin
 from actors.gateway.data.requests import Answer, refusal
 from actors.raft.core.messages import Follow, Read
 from storage.envelope import RAW
-from storage.kv.etcd_protocol import RangeWatch
-from storage.kv.history import KeyChanges
-from storage.kv.keys import ALL_KEYS, Span, is_one_key, span_of
-from storage.kv.protocol import ChangesIn, Failed, Watch, encode, watch
-from storage.kv.watch_protocol import RawWatch, decode_watch
+from storage.kv.messages.etcd_protocol import RangeWatch
+from storage.kv.messages.keys import ALL_KEYS, Span, is_one_key, span_of
+from storage.kv.messages.protocol import ChangesIn, Failed, Watch, encode, watch
+from storage.kv.messages.watch_protocol import RawWatch, decode_watch
+from storage.kv.state.history import KeyChanges
 from transport.protocol import STALE, Code, Response, decode_payload
 from transport.util.decoding import UNDECODABLE, Decode, decoder
 from transport.wire import WireError

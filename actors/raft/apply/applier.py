@@ -36,7 +36,7 @@ from actors.raft.core.entries import (
 from storage.digests import ResultChecksums, compared_result
 from storage.disk.log_table import Entry
 from storage.envelope import is_long_read
-from storage.kv.protocol import asks_much
+from storage.kv.messages.protocol import asks_much
 from storage.kv.store import KeyValueStore
 from storage.sessions import CommandError, SessionMachine
 from storage.state_machine import Levelled, Remembering, StateMachine, Timed, Weighing, machine_error_text

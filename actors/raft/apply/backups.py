@@ -1,6 +1,6 @@
 """The server's side of a backup: a frozen view of the store or of a program's own state, read page by page.
 
-A view shares its memory with the store (storage/kv/sorted_map.py), and stays the same however much is written
+A view shares its memory with the store (storage/kv/state/sorted_map.py), and stays the same however much is written
 meanwhile.
 """
 
@@ -13,10 +13,10 @@ from actors.raft.apply.applier import Applier
 from actors.raft.core.messages import BackupRequest
 from storage.backup.file_format import BackupPage, Pair, StatePage
 from storage.backup.restorable_machine import RestorableMachine
-from storage.kv.keys import ALL_KEYS, key_bytes, key_text
-from storage.kv.keyspace import Keyspace
-from storage.kv.protocol import LIST_BYTES_MAX
-from storage.kv.records import deadline_of, key_value, record_of, value_of
+from storage.kv.messages.keys import ALL_KEYS, key_bytes, key_text
+from storage.kv.messages.protocol import LIST_BYTES_MAX
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.records import deadline_of, key_value, record_of, value_of
 from storage.state_machine import machine_error_text
 from transport.telemetry.logs import logger
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 from typing import cast
 
 from storage.envelope import SESSION
-from storage.kv.etcd_protocol import LeaseRevokeRequest
-from storage.kv.protocol import Limited, Revoke, decode_command
+from storage.kv.messages.etcd_protocol import LeaseRevokeRequest
+from storage.kv.messages.protocol import Limited, Revoke, decode_command
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from storage.state_machine import StateMachine

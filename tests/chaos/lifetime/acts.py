@@ -15,7 +15,7 @@ from pathlib import Path
 
 from attrs import frozen
 
-from storage.kv.history import BYTES_MAX
+from storage.kv.state.history import BYTES_MAX
 from tests.chaos.lifetime.holders import Contender, Etcd, Native, Referee
 from tests.chaos.lifetime.mirrors import Change, EtcdMirror, Mirror, NativeMirror, read
 from tests.chaos.lifetime.site import RefusalError, Site, revision_of, under, until

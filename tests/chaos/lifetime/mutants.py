@@ -14,7 +14,7 @@ from unittest import mock
 
 from attrs import frozen
 
-from storage.kv.keyspace import Keyspace
+from storage.kv.state.keyspace import Keyspace
 
 MUTATED = (sys.executable, "-mtests.chaos.lifetime.mutants")
 """For `Cluster.program`."""
@@ -35,18 +35,20 @@ def _count_on(keys: Keyspace, wall_us: int, reached: int = 0) -> None:
 
 
 MUTANTS = {
-    "lease_ids_count_from_one": Mutant("a lease id repeats", {"storage.kv.leases.Leases.seed_ids": lambda *_: None}),
+    "lease_ids_count_from_one": Mutant(
+        "a lease id repeats", {"storage.kv.state.leases.Leases.seed_ids": lambda *_: None}
+    ),
     "revisions_ignore_the_lost_epoch": Mutant(
-        "a token does not rise|a revision falls", {"storage.kv.keyspace.Keyspace.begin_epoch": _count_on}
+        "a token does not rise|a revision falls", {"storage.kv.state.keyspace.Keyspace.begin_epoch": _count_on}
     ),
     "recovered_locks_keep_their_tokens": Mutant(
-        "two holders", {"storage.kv.keyspace.Keyspace.renumber_locks": lambda _: None}
+        "two holders", {"storage.kv.state.keyspace.Keyspace.renumber_locks": lambda _: None}
     ),
     "locks_queue_by_last_change": Mutant(
         "two holders|a token does not rise", {"quorate.lock_queue._decode": lambda _: None}
     ),
     "other_keys_compact_a_watch": Mutant(
-        "a needless error", {"storage.kv.keyspace.Keyspace.is_untouched": lambda *_: False}
+        "a needless error", {"storage.kv.state.keyspace.Keyspace.is_untouched": lambda *_: False}
     ),
 }
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from commands.kv import TXN_TEXT_BYTES_MAX
-from storage.kv.protocol import KEY_BYTES_MAX, VALUE_BYTES_MAX, put
+from storage.kv.messages.protocol import KEY_BYTES_MAX, VALUE_BYTES_MAX, put
 from tests.unit.commands.fakes import Play
 
 
@@ -50,7 +50,7 @@ def test_delete(play: Play) -> None:
 
 def test_delete_by_prefix(play: Play, monkeypatch: pytest.MonkeyPatch) -> None:
     """It takes all steps, and every key goes only with --all."""
-    monkeypatch.setattr("storage.kv.etcd_protocol.VISITS_MAX", 2)
+    monkeypatch.setattr("storage.kv.messages.etcd_protocol.VISITS_MAX", 2)
     for key in ("a", "a/1", "a/2", "a/3", "a0"):
         play.text("kv", "put", key, "1")
     assert "upgrade every server" in play.run("kv", "delete", "--prefix", "a/").stderr

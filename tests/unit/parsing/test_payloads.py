@@ -18,7 +18,7 @@ from actors.gossip import coordinates
 from actors.raft.core.configuration import Configuration
 from actors.raft.core.entries import ForeignEntryError, decode_commands, encode_commands, time_of
 from storage import envelope
-from storage.kv import protocol as kv_protocol
+from storage.kv.messages import protocol as kv_protocol
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.actors.gateway.harness import CLIENT, Bench

@@ -16,7 +16,7 @@ from multidict import CIMultiDict
 from actors.gateway.admission.tokens import Grant, Tokens
 from actors.http.checks import ApiError, check_request
 from actors.http.preconditions import Preconditions, Tags
-from storage.kv.protocol import get, list_keys
+from storage.kv.messages.protocol import get, list_keys
 from tests.unit.actors.http.fakes import served
 from tests.unit.parsing.anything import damaged, value_of
 from transport.address import parse_address

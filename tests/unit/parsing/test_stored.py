@@ -22,7 +22,7 @@ from storage.disk.serf_db import KnownMember, SerfDb, SerfWrite
 from storage.disk.sqlite_file import record_checksum
 from storage.disk.wal import check_wal, generation_of
 from storage.errors import BadSnapshotError, CorruptFile, DataDirError
-from storage.kv.protocol import delete, encode, grant, put
+from storage.kv.messages.protocol import delete, encode, grant, put
 from storage.kv.store import KeyValueStore
 from storage.sessions import Record, read_sessions, write_sessions
 from tests.unit.parsing.anything import damaged, value_of

@@ -13,7 +13,7 @@ import pytest
 from actors.gateway.admission.tokens import TokenFileError, read_grants
 from commands.start import start
 from quorate.settings.config_file import ConfigFileError, defaults
-from storage.kv.json_codec import TransactionError, parse_txn
+from storage.kv.messages.json_codec import TransactionError, parse_txn
 from tests.unit.parsing.anything import damaged
 from transport import keys
 from transport.errors import KeyFileError

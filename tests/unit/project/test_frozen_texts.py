@@ -13,8 +13,8 @@ import msgspec
 import pytest
 
 from quorate.replicated.values import ValueCodec
-from storage.kv import protocol as kv
 from storage.kv import store
+from storage.kv.messages import protocol as kv
 from tests.support.releases import VERSIONS, export
 from tests.unit.project.sources import PACKAGES, ROOT, name, sources, text, tree
 from transport import frozen_texts
@@ -138,7 +138,7 @@ def test_no_code_looks_for_a_text_that_is_not_frozen() -> None:
         "re.search('no (such) key|not found', why)",
         "FULL = 'there are {} voters'\nreason.startswith(FULL.format(3))",
         "GONE = frozenset(('no route', 1))\nwhy in GONE",
-        "from storage.kv import etcd_protocol as etcd\n(code, why) == etcd.NO_STORE",
+        "from storage.kv.messages import etcd_protocol as etcd\n(code, why) == etcd.NO_STORE",
         "ADVICE = {'.role`': 1}\n[advice for place, advice in ADVICE.items() if why.endswith(place)]",
         "match why:\n    case 'no leader': pass",
     ],

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorate import KeyValue
-from storage.kv.protocol import Page, delete, put, put_many
+from storage.kv.messages.protocol import Page, delete, put, put_many
 from storage.kv.store import KeyValueStore
 from transport.client.errors import Unreachable
 from transport.protocol import Stale

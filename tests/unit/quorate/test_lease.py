@@ -11,7 +11,7 @@ import pytest
 
 from quorate import KeyValue, Lease, LeaseLost, Lock, LockBusy, NotFound
 from quorate.watch import Update
-from storage.kv.protocol import Answered, Failed, Found, Page, Put, encode
+from storage.kv.messages.protocol import Answered, Failed, Found, Page, Put, encode
 from tests.support.waiting import DEADLINE_S
 
 TTL_S = 0.3

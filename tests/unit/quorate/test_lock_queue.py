@@ -14,10 +14,10 @@ from actors.gateway.admission.permissions import keys_in
 from quorate import KeyValue, Lock, LockBusy, NoLeader, Unreachable
 from quorate.lock import holder_of, prefix_of
 from quorate.lock_queue import LockQueue
-from storage.kv import etcd_commands
 from storage.kv import store as kv
-from storage.kv.etcd_protocol import RangeFrom, RangePage
-from storage.kv.protocol import (
+from storage.kv.etcd import etcd_commands
+from storage.kv.messages.etcd_protocol import RangeFrom, RangePage
+from storage.kv.messages.protocol import (
     Changes,
     Failed,
     Found,

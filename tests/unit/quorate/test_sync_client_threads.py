@@ -16,7 +16,7 @@ from contextlib import suppress
 import pytest
 
 from quorate import Client, OutcomeUnknown, SyncClient, Unreachable
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from tests.ports import free_ports
 from tests.support.command import environment
 from tests.support.waiting import wait_until

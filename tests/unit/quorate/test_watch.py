@@ -9,8 +9,8 @@ import pytest
 from quorate import BadRequest, Client
 from quorate.watch import Watch
 from storage.envelope import wrap_queries
-from storage.kv.protocol import Change, Changes, decode_query
-from storage.kv.protocol import Watch as Query
+from storage.kv.messages.protocol import Change, Changes, decode_query
+from storage.kv.messages.protocol import Watch as Query
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.transport.client.fakes import FakeServer, Script, Served, ok

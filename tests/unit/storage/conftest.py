@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from storage.kv.store import KeyValueStore
 from tests.support.fixtures import old
 

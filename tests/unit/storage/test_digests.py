@@ -6,9 +6,9 @@ from unittest import mock
 
 from storage.digests import StateDigest, compared_result
 from storage.envelope import OPEN, RAW, SESSION
-from storage.kv import history
 from storage.kv import store as kv
-from storage.kv.protocol import Failed, encode, put
+from storage.kv.messages.protocol import Failed, encode, put
+from storage.kv.state import history
 from storage.sessions import SessionMachine
 from transport.protocol import NONCE_BYTES, Failure, SessionCommands, encode_commands, encode_outcomes
 

@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from storage.envelope import RAW
-from storage.kv.protocol import COMMANDS, Put, commands_at, encode
+from storage.kv.messages.protocol import COMMANDS, Put, commands_at, encode
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine

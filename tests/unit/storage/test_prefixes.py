@@ -2,9 +2,9 @@
 
 import pytest
 
-from storage.kv import etcd_protocol as etcd
-from storage.kv import protocol as kv
-from storage.kv.nesting import FLAT
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.nesting import FLAT
 from transport.protocol import LEASE_UPKEEP
 from transport.util.decoding import prefix_of, tag_bytes, tag_of
 

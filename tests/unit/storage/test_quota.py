@@ -5,9 +5,9 @@ from random import Random
 import pytest
 
 from storage.envelope import OPEN, SESSION
-from storage.kv import etcd_protocol as etcd
-from storage.kv import history
-from storage.kv import protocol as kv
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.state import history
 from storage.kv.store import KeyValueStore
 from storage.quota import without_additions
 from storage.sessions import SessionMachine

@@ -9,7 +9,7 @@ import pytest
 
 from storage.envelope import EXPIRED, MALFORMED, OPEN, RAW, SESSION, wrap_queries
 from storage.errors import BadSnapshotError
-from storage.kv.protocol import get, list_down, list_keys, put
+from storage.kv.messages.protocol import get, list_down, list_keys, put
 from storage.kv.store import KeyValueStore
 from storage.sessions import CommandError, SessionMachine
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX, StateMachine, frozen_view

@@ -11,7 +11,7 @@ import pytest
 
 from quorate import Client
 from storage.envelope import wrap_queries
-from storage.kv.protocol import Changes, decode_result
+from storage.kv.messages.protocol import Changes, decode_result
 from tests.support.slow_way import PART_BYTES, SlowWay, slow_way
 from tests.unit.transport.client.fakes import FakeServer, Script, Served, ok, row
 from tests.unit.transport.client.harness import until

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from actors.etcd.store_client import EtcdStore
-from storage.kv import protocol as kv
+from storage.kv.messages import protocol as kv
 from storage.kv.store import KeyValueStore
 
 

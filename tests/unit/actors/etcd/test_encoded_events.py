@@ -10,8 +10,8 @@ from actors.etcd.grpc_codec import Codec
 from actors.etcd.json_codec import dumps, plain
 from actors.etcd.messages import WatchResponse
 from actors.etcd.methods import METHODS
-from storage.kv.etcd_protocol import Event, EventType, KeyValue, ResponseHeader
-from storage.kv.history import KeyChange
+from storage.kv.messages.etcd_protocol import Event, EventType, KeyValue, ResponseHeader
+from storage.kv.state.history import KeyChange
 
 WATCH = next(method for method in METHODS if method.name == "Watch/Watch")
 

@@ -3,7 +3,7 @@
 import pytest
 
 from actors.etcd import encoded_events
-from storage.kv import etcd_protocol as etcd
+from storage.kv.messages import etcd_protocol as etcd
 from tests.unit.actors.etcd.watched_store import WatchedStore
 
 

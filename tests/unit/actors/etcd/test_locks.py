@@ -10,7 +10,7 @@ import pytest
 
 from actors.etcd import messages as m
 from actors.etcd.locks import Locks
-from storage.kv import etcd_protocol as kv
+from storage.kv.messages import etcd_protocol as kv
 from tests.unit.actors.etcd.fakes import Server
 
 

@@ -6,9 +6,16 @@ from actors.app import STORE
 from actors.etcd.store_client import result_of
 from actors.gateway.admission.permissions import why_refused
 from actors.runtime.actor import Sender
-from storage.kv import etcd_protocol as etcd
-from storage.kv import protocol as kv
-from storage.kv.etcd_protocol import DeleteRangeRequest, EtcdError, KeyValue, PutRequest, RangeRequest, TxnRequest
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.etcd_protocol import (
+    DeleteRangeRequest,
+    EtcdError,
+    KeyValue,
+    PutRequest,
+    RangeRequest,
+    TxnRequest,
+)
 from tests.unit.actors.etcd.fakes import Server
 from tests.unit.actors.gateway.data.harness import Desk
 from tests.unit.storage.kv.harness import apply, read
@@ -123,7 +130,7 @@ async def test_a_transaction_that_touches_too_much_leaves_no_trace(monkeypatch, 
 
 async def test_a_transaction_does_the_same_whatever_past_a_server_knows(monkeypatch):
     """A server that has lost the past refuses it for all, and only if the branch with the read is chosen."""
-    monkeypatch.setattr("storage.kv.history.TAIL_CHANGES_MAX", 1)
+    monkeypatch.setattr("storage.kv.state.history.TAIL_CHANGES_MAX", 1)
     knowing, restarted = Server(keys=5), Server()
     restarted.store.restore(knowing.store.snapshot())
     branch = ops(PutRequest(b"new"), RangeRequest(*ALL, revision=2))

@@ -8,9 +8,9 @@ from actors.etcd.store_client import EtcdStore
 from actors.raft.apply.applier import Applier
 from actors.raft.core.entries import encode_commands
 from storage.envelope import RAW
-from storage.kv import etcd_protocol as etcd
-from storage.kv import protocol as kv
-from storage.kv.commit_protocol import TimedCommit
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.commit_protocol import TimedCommit
 from storage.sessions import SessionMachine
 from tests.unit.actors.etcd.fakes import Server, restarted
 from tests.unit.storage.kv.harness import apply, read
@@ -49,7 +49,7 @@ async def test_a_delete_is_answered_with_its_last_revision():
 @pytest.mark.parametrize(("prefix", "commands"), [(b"replicated/c/other/", 3), (b"config/", 1)])
 async def test_a_delete_returns_its_keys_while_items_of_queues_are_due(prefix, commands, monkeypatch):
     """It waits for those only if its range could have some."""
-    monkeypatch.setattr("storage.kv.keyspace.EXPIRED_KEYS_MAX", 1)
+    monkeypatch.setattr("storage.kv.state.keyspace.EXPIRED_KEYS_MAX", 1)
     server, sent = Server(4), []
     store, writes = server.store, {f"replicated/c/i/~queue/q/delayed/{token}/": b"1" for token in "ab"}
     store.apply(kv.encode(TimedCommit(writes=writes, expiries=dict.fromkeys(writes, 1))))

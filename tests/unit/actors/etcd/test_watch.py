@@ -5,7 +5,7 @@ import random
 import pytest
 
 from actors.etcd.messages import FilterType
-from storage.kv import etcd_protocol as etcd
+from storage.kv.messages import etcd_protocol as etcd
 from tests.unit.actors.etcd.watched_store import WatchedStore
 
 

@@ -15,8 +15,8 @@ from actors.etcd.store_client import result_of
 from actors.etcd.watch import Watches
 from actors.gateway.admission.admission import Admission
 from actors.runtime.actor import Sender
-from storage.kv import etcd_protocol as etcd
-from storage.kv.protocol import encode
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.protocol import encode
 from tests.unit.actors.gateway.data.harness import Desk
 from transport.protocol import Request, decode_payload, encode_payload
 

@@ -9,7 +9,7 @@ from actors.config import NodeConfig
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.data.messages import Finish
 from actors.raft.core.messages import AppliedUpTo
-from storage.kv.protocol import Change, Changes, decode_result, put, watch
+from storage.kv.messages.protocol import Change, Changes, decode_result, put, watch
 from storage.kv.store import KeyValueStore
 from tests.unit.actors.gateway.fakes import ONE, TWO, Server
 from tests.unit.actors.runtime.harness import linked

@@ -16,7 +16,7 @@ from actors.http.actor import HttpActor
 from actors.http.app import make_app
 from actors.http.port import HttpError
 from actors.runtime.actor import ActorDied, Context, MailboxFull, Ref, Timeout
-from storage.kv.protocol import VALUE_BYTES_MAX
+from storage.kv.messages.protocol import VALUE_BYTES_MAX
 from tests.ports import free_ports
 from tests.unit.actors.http.fakes import Gateway, Http
 from tests.unit.actors.runtime.harness import Stage

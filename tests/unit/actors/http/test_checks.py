@@ -13,7 +13,7 @@ from aiohttp import ClientConnectionResetError
 from actors.http import api as http_api
 from actors.http.actor import HttpActor
 from actors.http.checks import request_log
-from storage.kv.protocol import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from storage.kv.messages.protocol import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.ports import free_ports
 from tests.unit.actors.http.fakes import Http, served
 from tests.unit.actors.runtime.harness import Stage

@@ -11,7 +11,7 @@ from actors.gateway.admission.request_limits import TIMEOUT_MAX_S
 from actors.http.app import make_app
 from actors.http.openapi import DOCUMENT, PATHS, SCHEMAS
 from actors.runtime.actor import Ref
-from storage.kv.json_codec import TransactionError, parse_txn
+from storage.kv.messages.json_codec import TransactionError, parse_txn
 from tests.unit.actors.http.fakes import Gateway, Http
 from transport.address import parse_address
 

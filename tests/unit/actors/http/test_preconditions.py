@@ -6,7 +6,7 @@ from itertools import product
 
 import pytest
 
-from storage.kv.protocol import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from storage.kv.messages.protocol import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from tests.unit.actors.http.fakes import Http
 from transport.limits import COMMAND_BYTES_MAX
 

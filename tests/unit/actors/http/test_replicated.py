@@ -24,12 +24,12 @@ from actors.http import backlog
 from actors.http.app import make_app
 from actors.http.replicated import readable_keys, stored_key
 from quorate.replicated.layout import KeyCodec, instance_prefix
-from storage.kv.catalog import browse
-from storage.kv.catalog_protocol import ROOT, Browse, Catalog, Row
-from storage.kv.claims import state_prefix
-from storage.kv.commit_protocol import appended_key
-from storage.kv.keyspace import Keyspace
-from storage.kv.protocol import encode
+from storage.kv.messages.catalog_protocol import ROOT, Browse, Catalog, Row
+from storage.kv.messages.commit_protocol import appended_key
+from storage.kv.messages.protocol import encode
+from storage.kv.state.claims import state_prefix
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.tables.catalog import browse
 from tests.unit.actors.http.fakes import Gateway, Http
 from transport.address import parse_address
 from transport.protocol import STALE, Request, encode_payload

@@ -9,7 +9,7 @@ import pytest
 
 from actors.http import api as http_api
 from actors.runtime.actor import Timeout
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from tests.unit.actors.http.fakes import Http
 
 BROWSER = {"Accept": "text/event-stream"}
@@ -31,7 +31,7 @@ async def stream(http: Http, path: str, until: bytes, headers: dict[str, str]) -
 @pytest.fixture
 def forgetful(http: Http, monkeypatch: pytest.MonkeyPatch) -> None:
     """A store that has forgotten its first changes."""
-    monkeypatch.setattr("storage.kv.history.CHANGES_MAX", 2)
+    monkeypatch.setattr("storage.kv.state.history.CHANGES_MAX", 2)
     for _ in range(9):
         http.gateway.store.apply(put("k", b"v"))
 

@@ -16,7 +16,7 @@ from actors.raft.core.messages import Heartbeat, LeaderChanged, Propose, RaftSta
 from actors.runtime.actor import Actor, Context, Sender, handles
 from actors.runtime.supervisor import Strategy
 from storage.disk.data_dir import DataDir
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.actors.runtime.harness import Stage

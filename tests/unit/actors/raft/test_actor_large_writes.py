@@ -12,7 +12,7 @@ from actors.raft.proposals import GATHERED_MAX, PASSING_BYTES, WRITE_BYTES
 from actors.raft.snapshot_tasks import STEP_CHUNKS_MAX
 from storage.disk.raft_db import RaftDb
 from storage.envelope import RAW, SESSION
-from storage.kv.protocol import put
+from storage.kv.messages.protocol import put
 from tests.unit.actors.raft.actor_harness import house
 from tests.unit.actors.runtime.virtual_time import story
 from transport.protocol import SessionCommands, encode_commands

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from storage.envelope import EXPIRED, OPEN, SESSION
-from storage.kv.protocol import Changed, decode_result, put
+from storage.kv.messages.protocol import Changed, decode_result, put
 from storage.sessions import SessionLimits
 from tests.simulation.server import sessions_of
 from tests.unit.actors.raft import core_harness as stage_module

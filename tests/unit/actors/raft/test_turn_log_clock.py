@@ -7,7 +7,7 @@ import pytest
 from actors.raft.apply.applier import Applier
 from actors.raft.core.entries import time_of
 from actors.raft.turn import END_RETRY_S, STALLED_S, STAMP_S, LogClock
-from storage.kv.protocol import grant
+from storage.kv.messages.protocol import grant
 from storage.kv.store import KeyValueStore
 from tests.unit.actors.raft.core_harness import Stage
 

@@ -16,8 +16,8 @@ from commands.backups.backup_source import Progress
 from commands.backups.restore_batches import BATCH_BYTES_MAX
 from commands.common.remote import Remote
 from storage.backup.file_format import MAGIC, BackupError, Pair
-from storage.kv import etcd_protocol as etcd
-from storage.kv.protocol import (
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.protocol import (
     KEY_BYTES_MAX,
     TXN_OPS_MAX,
     VALUE_BYTES_MAX,

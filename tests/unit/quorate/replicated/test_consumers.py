@@ -30,9 +30,9 @@ from quorate import (
 from quorate.replicated import consumers, handlers
 from quorate.replicated.handlers import Job
 from quorate.testing import MemoryClient, Servers
-from storage.kv.claim_protocol import Claim
-from storage.kv.claims import state_prefix
-from storage.kv.protocol import decode_command
+from storage.kv.messages.claim_protocol import Claim
+from storage.kv.messages.protocol import decode_command
+from storage.kv.state.claims import state_prefix
 from tests.support.pages import blocks
 from tests.support.waiting import wait_until
 

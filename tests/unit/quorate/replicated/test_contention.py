@@ -9,8 +9,8 @@ from typing import TypeAlias
 import pytest
 
 from quorate import Conflict
-from storage.kv import protocol as kv
-from storage.kv.records import value_of
+from storage.kv.messages import protocol as kv
+from storage.kv.state.records import value_of
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.quorate.replicated.rivals import HOP_S, Bank, Process, World, now
 

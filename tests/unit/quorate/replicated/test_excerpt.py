@@ -10,10 +10,10 @@ from msgspec import msgpack
 from quorate.replicated.excerpt import Excerpt, Miss
 from quorate.replicated.stale import excerpt_of
 from quorate.replicated.transaction import Transaction
-from storage.kv.commit_protocol import Fetch, Fetched
-from storage.kv.history import KeyChanges
-from storage.kv.keys import ALL_KEYS
-from storage.kv.protocol import ChangesIn, delete, encode, put
+from storage.kv.messages.commit_protocol import Fetch, Fetched
+from storage.kv.messages.keys import ALL_KEYS
+from storage.kv.messages.protocol import ChangesIn, delete, encode, put
+from storage.kv.state.history import KeyChanges
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 

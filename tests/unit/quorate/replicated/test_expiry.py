@@ -17,10 +17,10 @@ from actors.etcd.store_client import result_of
 from quorate import Client, Replicated, Table, command, query
 from quorate.replicated.excerpt import Excerpt, Miss
 from quorate.testing import MemoryClient, Servers, quorate_servers
-from storage.kv.etcd_protocol import DeadlinesRequest
-from storage.kv.history import LEFT_OUT, KeyChange
-from storage.kv.protocol import encode
-from storage.kv.records import first_head, with_deadline
+from storage.kv.messages.etcd_protocol import DeadlinesRequest
+from storage.kv.messages.protocol import encode
+from storage.kv.state.history import LEFT_OUT, KeyChange
+from storage.kv.state.records import first_head, with_deadline
 from tests.support.pages import blocks
 
 __all__ = ["quorate_servers"]

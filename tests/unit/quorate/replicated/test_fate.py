@@ -22,7 +22,7 @@ from quorate.replicated.lanes import ThreadLane
 from quorate.replicated.runner import runner_of
 from quorate.replicated.transaction import Transaction
 from quorate.testing import Servers
-from storage.kv import protocol as kv
+from storage.kv.messages import protocol as kv
 from storage.kv.store import KeyValueStore
 from tests.support.command import environment
 

@@ -11,9 +11,9 @@ from quorate import Client
 from quorate.replicated.call import Invocation
 from quorate.replicated.runner import runner_of
 from quorate.replicated.transaction import Transaction
-from storage.kv import history
-from storage.kv import protocol as kv
-from storage.kv.commit_protocol import CloseView, ViewFetch
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.commit_protocol import CloseView, ViewFetch
+from storage.kv.state import history
 from storage.kv.store import KeyValueStore
 from transport.client.own_server import OWN
 from transport.frozen_texts import NOT_A_COMMAND

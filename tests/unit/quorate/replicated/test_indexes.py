@@ -17,7 +17,7 @@ import pytest
 
 from quorate import Client, Duplicate, Refused, Replicated, SyncClient, Table, command, query
 from quorate.testing import MemoryClient, Servers, count_requests
-from storage.kv import protocol as kv
+from storage.kv.messages import protocol as kv
 from storage.kv.store import KeyValueStore
 from tests.support.pages import programs
 from tests.support.waiting import wait_until

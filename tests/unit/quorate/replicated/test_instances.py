@@ -25,10 +25,10 @@ from quorate import (
     query,
 )
 from quorate.testing import Servers, count_requests
-from storage.kv import etcd_protocol as etcd
-from storage.kv import keyspace
-from storage.kv import protocol as kv
-from storage.kv.commit_protocol import Fetch
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.commit_protocol import Fetch
+from storage.kv.state import keyspace
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from tests.support.pages import blocks

@@ -9,7 +9,7 @@ from uuid import UUID
 import pytest
 
 from quorate.replicated.layout import KeyCodec, instance_prefix
-from storage.kv.keys import key_bytes
+from storage.kv.messages.keys import key_bytes
 
 TEXTS = [
     "",

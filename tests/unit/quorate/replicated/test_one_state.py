@@ -10,8 +10,8 @@ from uuid import uuid4
 from quorate import Client, Replicated, Table, command
 from quorate.replicated.runner import runner_of
 from quorate.replicated.transaction import Transaction
-from storage.kv import protocol as kv
-from storage.kv.commit_protocol import Retry
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.commit_protocol import Retry
 from storage.kv.store import KeyValueStore
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from quorate import Client, OutcomeUnknown, Queue, Replicated, SyncClient, Table, command, query
 from quorate.testing import Servers
-from storage.kv import protocol as kv
+from storage.kv.messages import protocol as kv
 from tests.support.pages import blocks
 from transport.telemetry.logs import trace_of
 

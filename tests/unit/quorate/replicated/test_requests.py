@@ -14,7 +14,7 @@ import pytest
 from actors.gateway.admission.permissions import keys_in
 from quorate import Client, Refused, Replicated, SyncClient, Table, TooLarge, command, query
 from quorate.testing import Servers
-from storage.kv import protocol as kv
+from storage.kv.messages import protocol as kv
 from storage.kv.store import KeyValueStore
 
 PREFIX = "replicated/shop/default/"

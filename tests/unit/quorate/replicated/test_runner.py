@@ -22,8 +22,8 @@ from quorate.replicated.call import Guard
 from quorate.replicated.runner import runner_of
 from quorate.replicated.transaction import Transaction
 from quorate.testing import Servers
-from storage.kv import protocol as kv
-from storage.kv.commit_protocol import ROWS_WRITTEN_MAX
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.commit_protocol import ROWS_WRITTEN_MAX
 from storage.kv.store import KeyValueStore
 
 TABLE = "t/", "t0"

@@ -17,10 +17,10 @@ from quorate.replicated import call as calls
 from quorate.replicated.fetcher import Fetcher, OwnServerNotes
 from quorate.replicated.snapshot import Snapshot
 from quorate.replicated.transaction import Pending
-from storage.kv import commits
-from storage.kv.commit_protocol import Commit, Retry
-from storage.kv.keyspace import Keyspace
-from storage.kv.protocol import Changed, encode
+from storage.kv.messages.commit_protocol import Commit, Retry
+from storage.kv.messages.protocol import Changed, encode
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.tables import commits
 from tests.serializability.callers import Caller
 from tests.serializability.checker import AnomalyError, Call, check
 from tests.serializability.simulated import LAGS, FlakyClient, LoggedStore, Replica, pause

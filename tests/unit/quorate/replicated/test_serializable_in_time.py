@@ -14,7 +14,8 @@ from quorate.replicated.batch import Batch
 from quorate.replicated.call import Call
 from quorate.replicated.queues import Queue
 from quorate.replicated.transaction import Transaction
-from storage.kv import claims, commits, timers
+from storage.kv.state import claims, timers
+from storage.kv.tables import commits
 from tests.serializability import venue
 from tests.serializability.checker import AnomalyError
 from tests.serializability.simulated import IN_BURSTS, play

@@ -12,9 +12,9 @@ import pytest
 from actors.raft.apply import backups
 from actors.raft.apply.backups import UNREAD_S, VIEWS_MAX, Views
 from storage.backup.file_format import BackupError, BackupReader, BackupWriter, Head, Pair
-from storage.kv import etcd_protocol as etcd
-from storage.kv.keyspace import Keyspace
-from storage.kv.protocol import encode, put, put_many
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.protocol import encode, put, put_many
+from storage.kv.state.keyspace import Keyspace
 from storage.kv.store import KeyValueStore
 
 PAGES: list[list[Pair]] = [[("a", b"1"), ("ä/b", b"\xff\x00")], [("c", b"")], [("d", bytes(5_000))]]

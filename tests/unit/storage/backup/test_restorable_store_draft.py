@@ -9,9 +9,9 @@ from storage.backup.restorable_store import RestorableStore
 from storage.backup.staging import IDLE_MS, Begin, Commit, Part, StorePlan
 from storage.backup.store_draft import Records
 from storage.envelope import MALFORMED, RAW, RESTORE
-from storage.kv.keyspace import PLAUSIBLE_US
-from storage.kv.protocol import Delete, Grant, Put, Revoke, decode_result, encode
-from storage.kv.records import first_head, next_record
+from storage.kv.messages.protocol import Delete, Grant, Put, Revoke, decode_result, encode
+from storage.kv.state.keyspace import PLAUSIBLE_US
+from storage.kv.state.records import first_head, next_record
 from storage.kv.store import KeyValueStore
 from transport.protocol import encode_payload
 

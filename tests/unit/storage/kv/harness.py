@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from storage.kv.protocol import Failed, KvResult, decode_result
+from storage.kv.messages.protocol import Failed, KvResult, decode_result
 from storage.kv.store import KeyValueStore
 
 

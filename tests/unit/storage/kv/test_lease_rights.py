@@ -4,10 +4,11 @@ import msgspec
 import pytest
 
 from storage.envelope import EXPIRED, OPEN, RAW, SESSION
-from storage.kv import etcd_protocol as etcd
-from storage.kv import protocol as kv
 from storage.kv.lease_rights import RANDOM_BITS, mark_of
-from storage.kv.leases import LEASES_MAX, Rights
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.protocol import Rights
+from storage.kv.state.leases import LEASES_MAX
 from storage.kv.store import KeyValueStore
 from storage.quota import without_additions
 from storage.sessions import SessionLimits, SessionMachine

@@ -10,16 +10,16 @@ import pytest
 
 from storage.backup.staging import StorePlan
 from storage.backup.store_draft import Draft, Records
-from storage.kv import etcd_protocol as etcd
-from storage.kv import indexes, keyspace, sorted_map
-from storage.kv import protocol as kv
 from storage.kv import store as store_module
-from storage.kv.claim_protocol import Claim, Claimed, Ending
-from storage.kv.claims import state_prefix
-from storage.kv.commit_protocol import Commit, Fetch, Fetched, IndexFetch, Ticket, TimedCommit, WideTicket
-from storage.kv.index_entries import Definition, Part, row_key
-from storage.kv.keys import ALL_KEYS, prefix_span
-from storage.kv.records import leases_in, value_of
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.claim_protocol import Claim, Claimed, Ending
+from storage.kv.messages.commit_protocol import Commit, Fetch, Fetched, IndexFetch, Ticket, TimedCommit, WideTicket
+from storage.kv.messages.index_entries import Definition, Part, row_key
+from storage.kv.messages.keys import ALL_KEYS, prefix_span
+from storage.kv.state import indexes, keyspace, sorted_map
+from storage.kv.state.claims import state_prefix
+from storage.kv.state.records import leases_in, value_of
 from storage.kv.store import KeyValueStore
 from tests.unit.storage.kv.harness import read
 

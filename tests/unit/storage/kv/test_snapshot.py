@@ -9,7 +9,7 @@ import zlib
 import pytest
 
 from storage.errors import BadSnapshotError
-from storage.kv.protocol import VALUE_BYTES_MAX, put
+from storage.kv.messages.protocol import VALUE_BYTES_MAX, put
 from storage.kv.store import KeyValueStore
 from storage.state_machine import SNAPSHOT_CHUNK_BYTES_MAX
 

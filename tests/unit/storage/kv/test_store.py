@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from storage.kv.protocol import (
+from storage.kv.messages.protocol import (
     KEY_BYTES_MAX,
     LIST_BYTES_MAX,
     LIST_LIMIT_MAX,

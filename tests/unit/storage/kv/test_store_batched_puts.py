@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from storage.envelope import OPEN, RAW, SESSION
-from storage.kv.protocol import VALUE_BYTES_MAX, PutMany, delete, encode, grant, put, put_many, revoke, watch
+from storage.kv.messages.protocol import VALUE_BYTES_MAX, PutMany, delete, encode, grant, put, put_many, revoke, watch
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionLimits, SessionMachine
 from transport.protocol import NONCE_BYTES, SessionCommands, encode_commands

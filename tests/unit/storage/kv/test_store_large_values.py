@@ -2,8 +2,8 @@
 
 import pytest
 
-from storage.kv import etcd_protocol as etcd
-from storage.kv import protocol as kv
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
 from storage.kv.store import KeyValueStore
 
 WRITES = {

@@ -8,7 +8,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from storage.kv.protocol import (
+from storage.kv.messages.protocol import (
     Answered,
     Changed,
     Changes,

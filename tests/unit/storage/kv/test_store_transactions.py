@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from storage.kv.protocol import (
+from storage.kv.messages.protocol import (
     TXN_OPS_MAX,
     Answered,
     Changed,

@@ -14,7 +14,7 @@ from actors.gateway.admission.permissions import why_refused
 from actors.gateway.admission.rate_limit import RateLimit
 from actors.gateway.operations.operations import Operations
 from actors.identity import Identity
-from storage.kv import protocol as kv
+from storage.kv.messages import protocol as kv
 from transport.keys import Role
 from transport.operations import OPERATIONS
 from transport.protocol import Request, SessionCommands, encode_commands, encode_payload

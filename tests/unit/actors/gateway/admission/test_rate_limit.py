@@ -1,7 +1,7 @@
 """The rate of each client, by a clock that the test sets."""
 
 from actors.gateway.admission.rate_limit import CLIENTS_MAX, RateLimit
-from storage.kv.protocol import put, renew, revoke
+from storage.kv.messages.protocol import put, renew, revoke
 
 PUT = put("k", b"")
 

@@ -15,8 +15,8 @@ from actors.gateway.admission.pacing import Backlog, DecodeThrottle
 from actors.gateway.admission.request_limits import GatewayLimits
 from actors.gateway.admission.screening import why_too_large
 from actors.gateway.data.messages import Finish
-from storage.kv import etcd_protocol as etcd
-from storage.kv.protocol import put, put_many
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.protocol import put, put_many
 from tests.unit.actors.gateway.fakes import ONE, Server
 from tests.unit.actors.runtime.harness import linked
 from tests.unit.actors.runtime.virtual_time import story

@@ -9,7 +9,7 @@ from actors.gateway.data.requests import Answer
 from actors.gateway.data.watches import WATCH, Watches
 from actors.raft.core.messages import Follow, Read
 from actors.runtime.actor import Sender
-from storage.kv.protocol import KvResult, decode_result, watch
+from storage.kv.messages.protocol import KvResult, decode_result, watch
 from storage.kv.store import KeyValueStore
 from transport.protocol import Request, Response, decode_payload, encode_payload
 

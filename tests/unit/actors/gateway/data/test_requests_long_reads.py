@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from storage.kv.protocol import get, list_down, list_keys
+from storage.kv.messages.protocol import get, list_down, list_keys
 from tests.unit.actors.gateway.harness import CLIENT, Bench
 from transport.protocol import STALE, Request, encode_payload
 

@@ -10,8 +10,9 @@ import pytest
 from actors.gateway.data.watches import LATE_S, WATCH
 from actors.raft.core.messages import Read
 from actors.runtime.actor import Sender
-from storage.kv import history, store
-from storage.kv.protocol import Change, Changes, Failed, delete, put, put_many
+from storage.kv import store
+from storage.kv.messages.protocol import Change, Changes, Failed, delete, put, put_many
+from storage.kv.state import history
 from storage.kv.store import KeyValueStore
 from tests.unit.actors.gateway.data.harness import Desk
 from transport.protocol import Code, Request, encode_payload

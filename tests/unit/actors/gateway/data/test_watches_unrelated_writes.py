@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from storage.kv import etcd_protocol as etcd
-from storage.kv import history, read_views, tombstones
-from storage.kv import protocol as kv
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.state import history, read_views, tombstones
 from tests.unit.actors.etcd.fakes import Server, restarted
 from tests.unit.actors.gateway.data.harness import Desk
 from tests.unit.storage.kv.harness import read

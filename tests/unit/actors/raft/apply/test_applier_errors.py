@@ -17,9 +17,9 @@ from actors.raft.core.configuration import Configuration
 from actors.raft.core.entries import encode_commands, encode_configuration
 from storage.disk.log_table import Entry
 from storage.envelope import OPEN, RAW, SESSION
-from storage.kv import etcd_protocol as etcd
-from storage.kv.history import History
-from storage.kv.protocol import Cas, Delete, Grant, Put, Txn, encode, get, put
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.protocol import Cas, Delete, Grant, Put, Txn, encode, get, put
+from storage.kv.state.history import History
 from storage.kv.store import KeyValueStore
 from storage.levels import LEVEL
 from storage.sessions import SessionMachine

@@ -9,7 +9,7 @@ import pytest
 from actors.raft.apply.applier import PUT_OFF_MAX, QUIET_TURNS, READ_BYTES_PER_TURN, Applier
 from actors.raft.core.messages import Propose, Read
 from storage.envelope import RAW, wrap_queries
-from storage.kv.protocol import get, list_keys, put, watch
+from storage.kv.messages.protocol import get, list_keys, put, watch
 from storage.kv.store import KeyValueStore
 from storage.sessions import SessionMachine
 from tests.unit.actors.raft.actor_harness import House, house

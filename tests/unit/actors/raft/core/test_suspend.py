@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from actors.raft.core.messages import Heartbeat, Propose, Read
-from storage.kv.protocol import Leased, decode_result, get, grant, renew
+from storage.kv.messages.protocol import Leased, decode_result, get, grant, renew
 from tests.unit.actors.raft.actor_harness import ELECTION_S, house
 from tests.unit.actors.runtime.virtual_time import story
 from tests.unit.storage.disk.fakes import FULL

@@ -1,0 +1,271 @@
+"""What etcd's commands and queries (storage/kv/messages/etcd_protocol.py) do to the key-value store.
+
+The work of each is bounded: a large range is read in pages and deleted in steps, which the gateway joins
+(actors/etcd/store_client.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import attrgetter
+from sys import maxsize
+from typing import Any, Final
+
+from storage.kv.etcd import etcd_rules as rules
+from storage.kv.etcd.etcd_txn import DELETED_KEY_WEIGHT, Transaction, check_lease, check_revision, value_and_lease
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, ResponseHeader
+from storage.kv.messages.keys import Span, span_of
+from storage.kv.messages.protocol import LIST_BYTES_MAX, LIST_LIMIT_MAX, NUMBER_MAX, TXN_ANSWER_BYTES_MAX
+from storage.kv.state.keyspace import Keyspace, Sweep
+from storage.kv.state.leases import LEASES_MAX, Lease
+from storage.kv.state.records import REVISION_MAX, deadline_of
+from transport import frozen_texts
+
+SWEEPS_MAX = 1_024
+"""How many large deletes the store continues by itself.  Beyond that, the caller drives the steps."""
+SWEPT_KEYS_MAX: Final = 2_048
+"""The keys in each of those steps, from level 4 on.  Every entry of the log takes one, and its commands wait for it."""
+LISTED_LEASE_KEYS_MAX = 131_072
+_CHOSEN_IDS_FROM: Final = 1 << 52
+"""Where generated lease ids start: far above those that users choose, yet exact in JavaScript."""
+
+
+class EtcdKv:
+    """etcd's side of one store. revoke: ends a lease now."""
+
+    def __init__(self, keys: Keyspace, revoke: Callable[[Lease], None]) -> None:
+        self.keys = keys
+        self._end_lease = revoke
+        self._handlers: dict[type, Callable[[Any], etcd.Result]] = {
+            etcd.PutRequest: self._put,
+            etcd.DeleteRangeRequest: self._delete,
+            etcd.TxnRequest: self._txn,
+            etcd.CompactionRequest: self._compact,
+            etcd.RaiseRevision: self._raise,
+            etcd.LoadRequest: self._load,
+            etcd.RangeRequest: self._get,
+            etcd.RangeFrom: self._page,
+            etcd.RevisionsRequest: self._revisions,
+            etcd.DeadlinesRequest: self._deadlines,
+            etcd.LeaseGrantRequest: self._grant,
+            etcd.LeaseRevokeRequest: self._revoke,
+            etcd.LeaseKeepAliveRequest: self._renew,
+            etcd.LeaseTimeToLiveRequest: self._time_to_live,
+            etcd.LeaseLeasesRequest: self._leases,
+        }
+
+    def apply(self, command: etcd.Command) -> etcd.Result:
+        """The result of a command. An empty store is at revision 1 in etcd, and from now on here too."""
+        self.keys.revision = self.keys.revision or 1
+        return self._answer(command)
+
+    def read(self, query: etcd.Query) -> etcd.Result:
+        """The result of a query."""
+        if not self.keys.has_versions:
+            return etcd.Refusal(*etcd.LEVEL_TOO_LOW)
+        if not self.keys.revision and not isinstance(query, etcd.DeadlinesRequest):
+            return etcd.Refusal(*etcd.NOT_BEGUN)
+        if isinstance(query, etcd.TxnRequest) and not etcd.is_read_only(query):
+            return etcd.Refusal(etcd.INVALID_ARGUMENT, "quorate: a transaction that writes is no query")
+        return self._answer(query)
+
+    def _answer(self, request: etcd.Command | etcd.Query) -> etcd.Result:
+        try:
+            return self._handlers[type(request)](request)
+        except EtcdError as error:
+            return etcd.Refusal(error.code, error.message)
+
+    def _header(self) -> ResponseHeader:
+        return ResponseHeader(0, 0, self.keys.revision)
+
+    # --- commands -----------------------------------------------------------------------------------------------------
+
+    def _put(self, put: etcd.PutRequest) -> etcd.Result:
+        keys = self.keys
+        rules.check_put(put, keys.value_bytes_max)
+        check_lease(keys, put.lease)
+        record = keys.record(put.key) if put.prev_kv or put.ignore_value or put.ignore_lease else None
+        before = None if record is None else keys.key_value(put.key, record)
+        keys.put(keys.revision + 1, put.key, *value_and_lease(put, before))
+        return etcd.PutResponse(self._header(), before if put.prev_kv else None)
+
+    def _delete(self, request: etcd.DeleteRangeRequest) -> etcd.Result:
+        keys = self.keys
+        rules.check_key(request.key)
+        span = start, end = span_of(request.key, request.range_end)
+        if start == end and any(sweep.end == end for sweep in keys.sweeps):
+            return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header()), end)
+        doomed, following = self._step(span, with_values=request.prev_kv)
+        if following and request.prev_kv:
+            # Before the first step: the answers of all steps together would have no bound.
+            raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.PREV_KV_TOO_LARGE)
+        before = [keys.key_value(*pair) for pair in doomed.items()] if request.prev_kv else []
+        revision = keys.revision + 1
+        for key in doomed:
+            keys.remove(revision, key)
+        deleted = len(doomed)
+        if keys.may_have_items_due(span) and len(keys.sweeps) < SWEEPS_MAX:
+            following = start
+        if following and keys.finishes_steps and len(keys.sweeps) < SWEEPS_MAX:
+            # The caller goes on with the empty range at the end, which has a next step until the sweep is over.
+            keys.sweeps.append(Sweep(following, end, keys.revision))
+            deleted, following = deleted + keys.count((following, end)), end
+        return etcd.DeleteStep(etcd.DeleteRangeResponse(self._header(), deleted, before), following)
+
+    def sweep(self, most: int) -> None:
+        """Take the next step of the oldest large delete. Keys that were written after its first step stay."""
+        keys, sweep = self.keys, self.keys.sweeps[0]
+        if keys.has_items_due:
+            return
+        visited, following = self._step((sweep.start, sweep.end), with_values=False, most=most)
+        revision = keys.revision + 1
+        for key, record in visited.items():
+            if sweep.takes(key, record):
+                keys.remove(revision, key)
+        keys.note_step(sweep._replace(end=following or sweep.end))
+        keys.sweeps[:1] = [sweep._replace(start=following)] if following else []
+
+    def _step(self, span: Span, *, with_values: bool, most: int = maxsize) -> tuple[dict[bytes, bytes], bytes]:
+        """The records that one step of a delete visits, and the key after them if there is one."""
+        visited: dict[bytes, bytes] = {}
+        size, most = 0, min(most, etcd.VISITS_MAX)
+        for key, record in self.keys.pairs(span):
+            size += DELETED_KEY_WEIGHT * len(key) + (len(record) if with_values else 0)
+            if len(visited) >= most or size > TXN_ANSWER_BYTES_MAX:
+                return visited, key
+            visited[key] = record
+        return visited, b""
+
+    def _txn(self, request: etcd.TxnRequest) -> etcd.Result:
+        return Transaction(self.keys, SWEEPS_MAX).run(request)
+
+    def _compact(self, request: etcd.CompactionRequest) -> etcd.Result:
+        if request.revision <= self.keys.compacted:
+            raise EtcdError(*etcd.COMPACTED)
+        check_revision(self.keys, request.revision)
+        self.keys.compacted = request.revision
+        self.keys.history.compact(request.revision)
+        return etcd.CompactionResponse(self._header())
+
+    def _raise(self, request: etcd.RaiseRevision) -> etcd.Result:
+        keys = self.keys
+        if request.revision > REVISION_MAX // 2:
+            raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.REVISION_TOO_HIGH.format(REVISION_MAX // 2))
+        keys.revision = max(keys.revision, request.revision)
+        return etcd.Revisions(keys.revision, max(keys.compacted, 0))
+
+    def _load(self, request: etcd.LoadRequest) -> etcd.Result:
+        if request.after == self.keys.revision:
+            rules.check_load(request, self.keys.value_bytes_max)
+            for kv in request.kvs:
+                check_lease(self.keys, kv.lease)
+            self.keys.sweeps.clear()  # they would take loaded keys for old ones
+            self.keys.load(request.revision, request.kvs)
+        return etcd.LoadResponse(self._header())
+
+    # --- queries ------------------------------------------------------------------------------------------------------
+
+    def _get(self, request: etcd.RangeRequest) -> etcd.Result:
+        if request.range_end:
+            raise EtcdError(etcd.INVALID_ARGUMENT, "quorate: a range is read in pages")
+        self._check_read(request.key, request.revision)
+        record = self.keys.record(request.key, request.revision)
+        if record is None:
+            return etcd.RangeResponse(self._header())
+        kv = self.keys.key_value(request.key, record, with_value=not request.keys_only)
+        kvs = [kv] if rules.passes(request, kv) and not request.count_only else []
+        return etcd.RangeResponse(self._header(), kvs, count=1)
+
+    def _page(self, query: etcd.RangeFrom) -> etcd.Result:
+        keys, request = self.keys, query.request
+        revision = query.revision or request.revision
+        self._check_read(request.key, revision, has_begun=bool(query.start))
+        start, end = span_of(request.key, request.range_end)
+        needed, with_values = rules.keys_needed(request), rules.needs_values(request)
+        kvs: list[KeyValue] = []
+        size, following = 0, b""
+        for visits, (key, record) in enumerate(keys.page_pairs((max(start, query.start), end), revision)):
+            if len(kvs) >= needed or visits >= LIST_LIMIT_MAX or size >= LIST_BYTES_MAX:
+                following = key
+                break
+            kv = keys.key_value(key, record, with_value=with_values)
+            size += len(key) + len(kv.value)
+            if rules.passes(request, kv):
+                kvs.append(kv)
+        if request.range_end:  # else a sorted range fetches a value, and needs the view for the next one
+            keys.note_page(revision, is_first=not query.start, has_next=bool(following) and len(kvs) < needed)
+        return etcd.RangePage(keys.revision, kvs, 0 if query.start else keys.count((start, end), revision), following)
+
+    def _check_read(self, key: bytes, revision: int, *, has_begun: bool = False) -> None:
+        """Check the revision of a read.  A compaction does not stop a read that has begun."""
+        rules.check_key(key)
+        if revision > 0 and not (has_begun and revision in self.keys.history.views):
+            if not has_begun or revision > self.keys.revision:
+                check_revision(self.keys, revision)
+            if revision < self.keys.history.floor:
+                raise EtcdError(*etcd.COMPACTED)
+
+    def _deadlines(self, request: etcd.DeadlinesRequest) -> etcd.Result:
+        keys = self.keys
+        if len(request.keys) > LIST_LIMIT_MAX:
+            raise EtcdError(etcd.INVALID_ARGUMENT, f"quorate: ask for the deadlines of {LIST_LIMIT_MAX} keys at most")
+        self._check_read(b"\0", request.revision, has_begun=True)
+        if request.revision in keys.history.views:  # the history may have dropped this revision
+            records = keys.history.views.read(request.revision).get_all(request.keys)
+        else:
+            records = [keys.record(key, max(request.revision, 0)) for key in request.keys]
+        deadlines = [*map(deadline_of, records)]
+        has_overdue = bool(keys.cuts.at(request.revision) if request.revision > 0 else keys.overdue_ms)
+        return etcd.DeadlinesResponse(self._header(), deadlines, keys.records.timed_count, keys.wall_ms, has_overdue)
+
+    def _revisions(self, _: etcd.RevisionsRequest) -> etcd.Result:
+        # A watch from before the floor is refused later, and only if its own keys have changed.
+        since = self.keys.history.tombstones.since
+        return etcd.Revisions(self.keys.revision, max(self.keys.compacted, since + 1 if since else 0))
+
+    # --- leases -------------------------------------------------------------------------------------------------------
+
+    def _grant(self, request: etcd.LeaseGrantRequest) -> etcd.Result:
+        leases = self.keys.leases
+        if request.TTL > etcd.TTL_MAX_S:
+            raise EtcdError(*etcd.TTL_TOO_LARGE)
+        if request.ID > NUMBER_MAX:
+            raise EtcdError(etcd.INVALID_ARGUMENT, frozen_texts.LEASE_ID_TOO_HIGH.format(NUMBER_MAX))
+        if leases.get(request.ID) is not None:
+            raise EtcdError(*etcd.LEASE_EXISTS)
+        if len(leases) >= LEASES_MAX:
+            raise EtcdError(etcd.RESOURCE_EXHAUSTED, frozen_texts.NO_LEASE_LEFT.format(LEASES_MAX))
+        ttl_s = max(request.TTL, etcd.TTL_MIN_S)
+        lease = leases.grant(ttl_s * 1000, self.keys.time_ms, request.ID or leases.new_id(_CHOSEN_IDS_FROM))
+        return etcd.LeaseGrantResponse(self._header(), lease.id, ttl_s)
+
+    def _revoke(self, request: etcd.LeaseRevokeRequest) -> etcd.Result:
+        lease = self.keys.lease(request.ID)
+        if lease is None:
+            raise EtcdError(*etcd.LEASE_NOT_FOUND)
+        self._end_lease(lease)
+        return etcd.LeaseRevokeResponse(self._header())
+
+    def _renew(self, request: etcd.LeaseKeepAliveRequest) -> etcd.Result:
+        lease = self.keys.lease(request.ID)
+        if lease is None or lease.is_retired:
+            return etcd.LeaseKeepAliveResponse(self._header(), request.ID)
+        self.keys.leases.renew(lease, self.keys.time_ms)
+        return etcd.LeaseKeepAliveResponse(self._header(), lease.id, lease.ttl_ms // 1000)
+
+    def _time_to_live(self, request: etcd.LeaseTimeToLiveRequest) -> etcd.Result:
+        lease = self.keys.lease(request.ID)
+        if lease is None:
+            return etcd.LeaseTimeToLiveResponse(self._header(), request.ID, -1)
+        keys = lease.keys if request.keys else {}
+        if len(keys) > LISTED_LEASE_KEYS_MAX or sum(map(len, keys)) > TXN_ANSWER_BYTES_MAX:
+            raise EtcdError(etcd.INVALID_ARGUMENT, "quorate: the lease has too many keys to list: ask without them")
+        # Rounded down, and some time has passed since the last entry: a new lease of 10 s has 9 left, as in etcd.
+        left_s = (lease.ends_ms - self.keys.time_ms - 1) // 1000
+        return etcd.LeaseTimeToLiveResponse(self._header(), lease.id, left_s, lease.ttl_ms // 1000, list(keys))
+
+    def _leases(self, _: etcd.LeaseLeasesRequest) -> etcd.Result:
+        leases = sorted(self.keys.leases, key=attrgetter("ends_ms"))
+        lasting = [etcd.LeaseStatus(lease.id) for lease in leases if lease.ends_ms > self.keys.time_ms]
+        return etcd.LeaseLeasesResponse(self._header(), lasting)

@@ -1,0 +1,206 @@
+"""One transaction of etcd's API, from its comparisons to its commit.
+
+1. All comparisons, nested ones too, see the state before the transaction. They choose the operations.
+2. The chosen operations are checked, and then done in order. Each sees what those before it did.
+3. Work and answer are bounded. A transaction that exceeds a bound is undone, the same on every server.
+4. A read at a given revision is checked but left empty, and the gateway fills it in (actors/etcd/store_client.py).
+   Answers are replicated with the sessions, so they must not depend on how much history a server has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final, NamedTuple
+
+from storage.kv.etcd import etcd_rules as rules
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages.etcd_protocol import EtcdError, KeyValue, ResponseHeader, ResponseOp
+from storage.kv.messages.keys import span_of
+from storage.kv.messages.protocol import TXN_ANSWER_BYTES_MAX
+from storage.kv.state.keyspace import Keyspace, Sweep
+from storage.kv.state.records import next_record
+from transport import frozen_texts
+
+_RANGE_VISITS: Final = 32
+"""Finding the start of a range, and counting it, costs about as much as this many keys."""
+DELETED_KEY_WEIGHT: Final = 4
+"""A deleted key counts this many times, so that the change fits into one frame for a watcher, also spelled as text."""
+
+
+class _Branch(NamedTuple):
+    succeeded: bool
+    steps: list[etcd.RangeRequest | etcd.PutRequest | etcd.DeleteRangeRequest | _Branch]
+
+
+def check_revision(keys: Keyspace, revision: int) -> None:
+    """Raise EtcdError unless a read at this revision is allowed."""
+    if revision > keys.revision:
+        raise EtcdError(*etcd.FUTURE_REVISION)
+    if revision and revision < keys.compacted:
+        raise EtcdError(*etcd.COMPACTED)
+
+
+def check_lease(keys: Keyspace, lease: int) -> None:
+    """Raise EtcdError unless a key can be put with this lease."""
+    if lease and keys.lease(lease) is None:
+        raise EtcdError(*etcd.LEASE_NOT_FOUND)
+
+
+def value_and_lease(put: etcd.PutRequest, before: KeyValue | None) -> tuple[bytes, int]:
+    """What a put writes. Raises EtcdError if it keeps something of a key that is not there."""
+    if before is not None:
+        return before.value if put.ignore_value else put.value, before.lease if put.ignore_lease else put.lease
+    if put.ignore_value or put.ignore_lease:
+        raise EtcdError(*etcd.KEY_NOT_FOUND)
+    return put.value, put.lease
+
+
+class Transaction:
+    """A transaction in progress.  It changes records at once; revision, history and leases follow at its commit."""
+
+    def __init__(self, keys: Keyspace, sweeps_max: int) -> None:
+        self._keys, self._sweeps_max = keys, sweeps_max
+        self._sweeps: list[Sweep] = []
+        self._changes: list[tuple[bytes, bytes | None, bytes | None, int]] = []
+        """(key, the record before, the record after, lease)."""
+        self._visits = 0
+        self._bytes = 0
+
+    def run(self, request: etcd.TxnRequest) -> etcd.TxnResponse:
+        """Do all of it, or raise EtcdError and change nothing."""
+        if (put := rules.put_of_update(request)) and self._holds_for_key(request.compare[0]):
+            return self._update(put)
+        rules.check_txn(request, self._keys.value_bytes_max)
+        branch = self._choose(request)
+        self._check([*_operations(branch)])
+        try:
+            response = self._do(branch)
+        except EtcdError:
+            self._undo()
+            raise
+        response.header = self._header()
+        self._commit()
+        return response
+
+    def _holds_for_key(self, compare: etcd.Compare) -> bool:
+        keys, with_value = self._keys, compare.target == etcd.CompareTarget.VALUE
+        record = keys.record(compare.key)
+        return rules.holds(
+            compare, () if record is None else [keys.key_value(compare.key, record, with_value=with_value)]
+        )
+
+    def _update(self, put: etcd.PutRequest) -> etcd.TxnResponse:
+        """The most frequent transaction, without the steps that cannot matter to it."""
+        rules.check_put(put, self._keys.value_bytes_max)
+        check_lease(self._keys, put.lease)
+        response = self._put(put)
+        self._commit()
+        return etcd.TxnResponse(response.header, True, [ResponseOp(response_put=response)])
+
+    def _choose(self, txn: etcd.TxnRequest) -> _Branch:
+        succeeded = all(
+            rules.holds(compare, self._read(compare, with_values=compare.target == etcd.CompareTarget.VALUE))
+            for compare in txn.compare
+        )
+        ops = filter(None, map(etcd.operation_of, txn.success if succeeded else txn.failure))
+        return _Branch(succeeded, [self._choose(op) if isinstance(op, etcd.TxnRequest) else op for op in ops])
+
+    def _check(self, ops: list[etcd.Operation]) -> None:
+        for op in ops:
+            if isinstance(op, etcd.PutRequest):
+                if (op.ignore_value or op.ignore_lease) and self._keys.record(op.key) is None:
+                    raise EtcdError(*etcd.KEY_NOT_FOUND)
+                check_lease(self._keys, op.lease)
+        for op in ops:
+            if isinstance(op, etcd.RangeRequest):
+                check_revision(self._keys, op.revision)
+
+    def _do(self, branch: _Branch) -> etcd.TxnResponse:
+        responses = []
+        for step in branch.steps:
+            match step:
+                case etcd.PutRequest():
+                    responses.append(ResponseOp(response_put=self._put(step)))
+                case etcd.RangeRequest():
+                    responses.append(ResponseOp(response_range=self._range(step)))
+                case etcd.DeleteRangeRequest():
+                    responses.append(ResponseOp(response_delete_range=self._delete(step)))
+                case _Branch():
+                    responses.append(ResponseOp(response_txn=self._do(step)))
+        return etcd.TxnResponse(ResponseHeader(), branch.succeeded, responses)
+
+    def _put(self, put: etcd.PutRequest) -> etcd.PutResponse:
+        keys = self._keys
+        before = keys.record(put.key)
+        old = None if before is None else keys.key_value(put.key, before, with_value=put.prev_kv or put.ignore_value)
+        value, lease = value_and_lease(put, old)
+        self._spend(1, len(old.value) if old else 0)
+        record = next_record(before, keys.revision + 1, value, lease)
+        keys.records.put(put.key, record)
+        self._changes.append((put.key, before, record, lease))
+        return etcd.PutResponse(self._header(), old if put.prev_kv else None)
+
+    def _range(self, request: etcd.RangeRequest) -> etcd.RangeResponse:
+        if request.revision > 0:
+            return etcd.RangeResponse(self._header())
+        read = self._read(request, with_values=rules.needs_values(request))
+        kvs = [*islice((kv for kv in read if rules.passes(request, kv)), rules.keys_needed(request))]
+        count = self._keys.count(span_of(request.key, request.range_end))
+        return rules.arranged(request, kvs, count, self._header().revision)
+
+    def _delete(self, request: etcd.DeleteRangeRequest) -> etcd.DeleteRangeResponse:
+        kvs = [*self._read(request, with_values=request.prev_kv)]
+        self._spend(0, (DELETED_KEY_WEIGHT - 1) * sum(len(kv.key) for kv in kvs))
+        self._changes += [(kv.key, self._keys.records.delete(kv.key), None, 0) for kv in kvs]
+        if self._keys.may_have_items_due(span := span_of(request.key, request.range_end)):
+            self._sweeps.append(Sweep(*span, self._keys.revision))
+        return etcd.DeleteRangeResponse(self._header(), len(kvs), kvs if request.prev_kv else [])
+
+    def _read(
+        self, part: etcd.Compare | etcd.RangeRequest | etcd.DeleteRangeRequest, *, with_values: bool
+    ) -> Iterator[KeyValue]:
+        def visit(pair: tuple[bytes, bytes]) -> KeyValue:
+            kv = self._keys.key_value(*pair, with_value=with_values)
+            self._spend(1, len(kv.key) + len(kv.value))
+            return kv
+
+        self._spend(_RANGE_VISITS if part.range_end else 0, 0)
+        return map(visit, self._keys.pairs(span_of(part.key, part.range_end)))
+
+    def _spend(self, visits: int, size: int) -> None:
+        self._visits += visits
+        self._bytes += size
+        if self._visits > etcd.VISITS_MAX or self._bytes > TXN_ANSWER_BYTES_MAX:
+            raise EtcdError(
+                etcd.INVALID_ARGUMENT,
+                frozen_texts.TXN_TOO_LARGE.format(etcd.VISITS_MAX, TXN_ANSWER_BYTES_MAX >> 20),
+            )
+
+    def _header(self) -> ResponseHeader:
+        return ResponseHeader(revision=self._keys.revision + bool(self._changes))
+
+    def _undo(self) -> None:
+        for key, before, _, _ in reversed(self._changes):
+            if before is None:
+                self._keys.records.delete(key)
+            else:
+                self._keys.records.put(key, before)
+
+    def _commit(self) -> None:
+        keys = self._keys
+        keys.revision += bool(self._changes)
+        if self._sweeps:
+            keys.sweeps += self._sweeps[: max(0, self._sweeps_max - len(keys.sweeps))]
+        for key, before, after, lease in self._changes:
+            keys.history.add(keys.revision, key, before, after)
+            keys.leases.attach(key, lease)
+            keys.indexes.note(keys.records, key, before, after)
+
+
+def _operations(branch: _Branch) -> Iterator[etcd.Operation]:
+    for step in branch.steps:
+        if isinstance(step, _Branch):
+            yield from _operations(step)
+        else:
+            yield step

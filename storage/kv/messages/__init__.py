@@ -1,0 +1,10 @@
+"""What clients and the store say to each other. Nothing here has state.
+
+- protocol.py: commands, queries and results, and the level of each
+- commit_protocol.py, claim_protocol.py: those of transactions, and of consumers
+- etcd_protocol.py, watch_protocol.py, catalog_protocol.py: those of etcd's API, of watches and of the status page
+- keys.py: keys as bytes and as text
+- index_entries.py: the definition of an index, and a row's entry in it
+- json_codec.py: keys, changes and transactions as JSON
+- nesting.py: the limit on how deeply a command is nested
+"""

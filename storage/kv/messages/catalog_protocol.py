@@ -1,0 +1,67 @@
+"""The query with which the status page and the metrics look at replicated classes.
+
+storage/kv/tables/catalog.py answers it.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, TypeAlias
+
+from msgspec import Struct
+
+ROOT: Final = "replicated/"
+WITHIN_MAX: Final = 256
+
+Kind: TypeAlias = Literal["name", "value", "table", "ready", "delayed", "claimed", "failed"]
+
+
+class Browse(Struct, tag="list_catalog", array_like=True, frozen=True):
+    """Ask for a page of what lies under a prefix. A server of an earlier release answers "bad_request".
+
+    of: "names" are classes or instances, "fields" are those of instances, and "queues" are only their queues.
+    within: the prefixes that a client needs a right to. All other keys count as absent.
+    start: the first key of the page; "" for the first one or, with `reverse`, the last.
+    reverse: the page ends before `start`. It is in ascending order too.
+    """
+
+    of: Literal["names", "fields", "queues", "rows"]
+    prefix: str
+    within: list[str]
+    start: str = ""
+    reverse: bool = False
+
+
+class Row(Struct, array_like=True, frozen=True):
+    """A key with the beginning of its value. deadline_ms: 0 for none. failure: of an item that was set aside."""
+
+    key: str
+    value: bytes
+    size: int
+    revision: int
+    deadline_ms: int = 0
+    failure: tuple[str, int] | None = None
+
+
+class Group(Struct, array_like=True, frozen=True):
+    """The keys of a class, an instance or a field. For items in any state, `prefix` is that of the ready ones."""
+
+    prefix: str
+    kind: Kind
+    count: int
+    first: Row | None = None
+
+
+class Catalog(Struct, tag="catalog", array_like=True):
+    """The answer to `Browse`.
+
+    previous, next: the `start` of the pages around it, or "".
+    total, before: how many rows there are, and how many of them come before this page.
+    """
+
+    revision: int
+    groups: list[Group] = []
+    rows: list[Row] = []
+    previous: str = ""
+    next: str = ""
+    total: int = 0
+    before: int = 0

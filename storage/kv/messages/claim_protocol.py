@@ -1,0 +1,67 @@
+"""The messages with which consumers claim the items of a queue. What they do: storage/kv/state/claims.py."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, Literal
+
+from msgspec import Struct
+
+CLAIMS_MAX: Final = 2_000
+"""Items that one command takes, renews and ends in all."""
+ERROR_CHARS_MAX: Final = 1_000
+QUEUE_BYTES_MAX: Final = 1_600
+"""The longest prefix of a queue that leaves room for the keys of its claims."""
+SIDE: Final = "~queue"
+WAITING_KEY: Final = re.compile(rb"(replicated/[^/]+/[^/]+/)~queue/([^/]+/)(delayed|claimed)/[^/]*/")
+"""The start of the key of an item that returns to its queue when it is due."""
+
+
+def side_prefix(queue: str) -> str:
+    """The prefix of a queue's items that are not ready. queue: the prefix of the ready ones, which ends in a slash."""
+    instance, _, name = queue[:-1].rpartition("/")
+    return f"{instance}/{SIDE}/{name}/"
+
+
+class Ending(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """What becomes of a claimed item. "retry" and "set_aside" count a failure, and "give_back" does not."""
+
+    claim: str
+    """Its name. "give_back" also takes a token alone, whose answer may never have come."""
+    how: Literal["done", "give_back", "retry", "set_aside"]
+    delay_ms: int = 0
+    """For "retry"."""
+    error: str = ""
+    """For "set_aside"."""
+
+
+class Claim(Struct, tag="claim", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """End and renew claims, and then take the oldest items. The result is `Claimed`.
+
+    It can be sent again after an unknown outcome: a token that has an item gets that one again.
+    """
+
+    queue: str
+    ttl_ms: int
+    tokens: list[str] = []
+    """A random text for each item to take."""
+    endings: list[Ending] = []
+    renewals: list[str] = []
+    """Names of claims, or tokens alone."""
+
+    @property
+    def named_keys(self) -> list[str]:
+        """The prefixes that a client needs a right to."""
+        return [self.queue, side_prefix(self.queue)]
+
+
+class Claimed(Struct, tag="claimed", array_like=True, frozen=True):
+    """The result of a `Claim`, or of a commit that has some."""
+
+    revision: int
+    items: dict[str, tuple[str, bytes]]
+    """The name of the claim and the item, for each token that has got one."""
+    lost: list[str]
+    """The claims to end or renew that did not hold any more."""
+    drained: list[str]
+    """The queues that have no ready item left."""

@@ -1,0 +1,211 @@
+"""The messages of optimistic transactions, which replicated classes use.
+
+A client fetches what it needs at one revision and computes its writes. The store commits them if all that was read
+still holds. A range is the keys from its start up to, but without, its end.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, TypeAlias
+
+from msgspec import Struct
+
+from storage.kv.messages.claim_protocol import Claim
+from storage.kv.messages.index_entries import table_of
+from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, key_text
+
+ROWS_READ_MAX: Final = 10_000
+"""Keys that one commit validates, alone or in ranges."""
+ROWS_WRITTEN_MAX: Final = 5_000
+RANGES_MAX: Final = 1_000
+"""Ranges and counts in one commit or fetch."""
+BEING_DELETED: Final = 0
+"""The revision of a fetch's "compacted" if a large delete is under way in its keys. No history ends there."""
+
+Range: TypeAlias = tuple[str, str]
+PageRequest: TypeAlias = tuple[str, str, bool, int]
+"""A range, whether to read it in falling order, and how many rows."""
+Rows: TypeAlias = tuple[list[tuple[str, bytes]], bool]
+"""A page's keys with their values, and whether more follow."""
+Row: TypeAlias = tuple[bytes | None, int]
+"""A key's value and the revision of its last change; None and 0 if it is absent."""
+Write: TypeAlias = bytes | int | None
+"""A new value, a number to add to a counter, or None to delete the key."""
+
+
+class Fetch(Struct, tag="fetch_list", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Ask for keys, pages and the sizes of ranges at one revision; None: the present one."""
+
+    keys: list[str]
+    pages: list[PageRequest]
+    counts: list[Range]
+    revision: int | None = None
+
+    @property
+    def named_keys(self) -> list[str]:
+        """The keys that a client needs a right to."""
+        return self.keys
+
+    @property
+    def named_spans(self) -> list[Range]:
+        """The ranges that it needs a right to."""
+        return [page[:2] for page in self.pages] + self.counts
+
+
+class ViewFetch(Fetch, tag="view_list", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A long call's fetch: the server keeps a frozen view of the revision for the next ones, if it has room.
+
+    Releases before 0.4.0 refuse it.
+    """
+
+    reader: int = 0
+    """A random number that names the call's view. A fetch of another revision replaces the view."""
+
+
+class IndexFetch(ViewFetch, tag="index_list", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A fetch whose pages may be ranges of virtual keys (index_entries.py). Reader 0 asks for no view.
+
+    The answer is `Unindexed` unless all their indexes are ready. Releases before 0.4.0 refuse it.
+    """
+
+    @property
+    def named_spans(self) -> list[Range]:
+        """The ranges that it needs a right to."""
+        return [guarded(start, end) for start, end, _, _ in self.pages] + self.counts
+
+
+class Unindexed(Struct, tag="unindexed", array_like=True, frozen=True):
+    """The index with this definition's key cannot answer.
+
+    unavailable: the cluster is below level 4, the table has too many indexes, or the key holds no definition.
+    done, rows: how many of the table's rows a build has passed.
+    """
+
+    key: str
+    state: Literal["missing", "building", "unavailable"]
+    done: int = 0
+    rows: int = 0
+
+
+class CloseView(Struct, tag="close_view", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Tell a server that a call needs its view no more. The answer is an empty `Fetched`."""
+
+    reader: int
+
+
+class Fetched(Struct, tag="fetched", array_like=True, frozen=True):
+    """The answers in the order of the questions. A large answer ends early, but has at least one row or page."""
+
+    rows: list[Row]
+    pages: list[Rows]
+    counts: list[int]
+    revision: int
+
+
+class Ticket(Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Makes a commit respect the reservations in a key (storage/kv/tables/reservations.py)."""
+
+    key: str
+    owner: int
+    hold_ms: int
+    """How long to reserve the contested keys if it loses; 0: none."""
+    commit_ms: int = 0
+    """How long this client's commits take."""
+
+    @property
+    def keys(self) -> list[str]:
+        """All keys with reservations that it respects."""
+        return [self.key]
+
+
+class WideTicket(Ticket, array_like=True, frozen=True, forbid_unknown_fields=True):
+    """The ticket of a commit that spans instances, from level 4 on."""
+
+    other_keys: list[str] = []
+    """Each holds the reservations of the rows that share its prefix up to the last slash."""
+
+    @property
+    def keys(self) -> list[str]:
+        """All keys with reservations that it respects."""
+        return [self.key, *self.other_keys]
+
+
+class Commit(Struct, tag="commit_txn", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """Write at one new revision, if what was read at `revision` still holds. The result is `Changed` or `Retry`."""
+
+    revision: int = 0
+    present: list[str] = []
+    absent: list[str] = []
+    scans: list[tuple[str, str, int]] = []
+    """Ranges whose rows were read, each with their number."""
+    counts: list[tuple[str, str, int]] = []
+    """Ranges of which only the number of rows was read."""
+    writes: dict[str, Write] = {}
+    appends: list[tuple[str, bytes]] = []
+    """Prefixes with values. The store names their keys, from level 4 on after all keys with the prefix."""
+    ticket: Ticket | None = None
+
+    @property
+    def named_keys(self) -> list[str]:
+        """The keys and prefixes that a client needs a right to."""
+        reservations = self.ticket.keys if self.ticket else []
+        queues = [key for claim in getattr(self, "claims", ()) for key in claim.named_keys]
+        return [*self.present, *self.absent, *self.writes, *dict(self.appends), *reservations, *queues]
+
+    @property
+    def named_spans(self) -> list[Range]:
+        """The ranges that it needs a right to."""
+        return [one[:2] for one in self.scans + self.counts]
+
+
+class TimedCommit(Commit, tag="commit_timed", array_like=True, frozen=True, forbid_unknown_fields=True):
+    """A commit with what level 4 has brought. A cluster below that level refuses it as an unknown command."""
+
+    ticket: WideTicket | None = None
+    expiries: dict[str, int] = {}
+    """For keys that it writes: in how many milliseconds each ends; 0: never. Other keys keep their deadlines."""
+    claims: list[Claim] = []
+    """Carried out after the writes, if those are made. The result is then `Claimed`."""
+    lookups: list[tuple[str, str, int]] = []
+    """Ranges of virtual keys whose rows were read, each with their number. An empty one counts as one key."""
+
+    @property
+    def named_spans(self) -> list[Range]:
+        """The ranges that it needs a right to."""
+        return [*super().named_spans, *{guarded(start, end) for start, end, _ in self.lookups}]
+
+
+class Retry(Struct, tag="retry", array_like=True, frozen=True):
+    """A commit has lost, and none of its writes was made. is_blocked: it came during another client's reservation."""
+
+    wait_ms: int = 0
+    is_blocked: bool = False
+
+
+def guarded(start: str, end: str) -> Range:
+    """What a client needs a right to for a range: for one of virtual keys, the whole table."""
+    table = table_of(start)
+    return (table, table[:-1] + "0") if table else (start, end)
+
+
+def appended_key(prefix: str, revision: int, position: int) -> str:
+    """The key of an appended value. Such keys of one prefix sort in the order of their commits."""
+    return f"{prefix}{revision:019d}{position:05d}"
+
+
+def stem_after(last: bytes, prefix: str, revision: int) -> str | None:
+    """A start of keys that puts this revision's numbers after the last key; None if all would be too long.
+
+    The last key's own stem comes first, so that keys do not grow with each append. The whole key comes next, because
+    clients of 0.3.0 expect a queue's keys to stay below the digits of NUMBER_MAX. A key that is too long for that is
+    cut off after the first character that can be raised.
+    """
+    rest = key_text(last)[len(prefix) :]
+    stems = [rest[: -len(appended_key("", 0, 0))], rest]
+    if tail := rest.lstrip("\U0010ffff"):
+        stems.append(rest[: -len(tail)] + ("\ue000" if tail[0] == "\ud7ff" else chr(ord(tail[0]) + 1)))
+    for stem in stems:
+        key = appended_key(prefix + stem, revision, 0)
+        if key_bytes(key) > last and len(key.encode()) <= KEY_BYTES_MAX:
+            return prefix + stem
+    return None

@@ -1,0 +1,247 @@
+"""What an index is: its definition, and its entry for a row. This is a stored format: it must never change.
+
+    replicated/NAME/INSTANCE/TABLE/ROW                       a row, whose value is JSON
+    replicated/NAME/INSTANCE/~index/TABLE/DIGEST             a definition, named after its value
+    replicated/NAME/INSTANCE/~index/TABLE/DIGEST/ENTRY ROW   a virtual key, with the row's value
+
+No virtual key is stored: servers derive them from the rows (storage/kv/state/indexes.py), and clients from their own
+writes. An entry has one text for each part of the definition, and each ends in "#". So entries sort as tuples of the
+values do.
+
+Commits are validated against entries, so every server must get the same ones from any bytes, whatever its version of
+Python and msgspec.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Sequence
+from datetime import datetime, timedelta
+from hashlib import sha256
+from itertools import accumulate
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+import msgspec
+
+from transport.util.decoding import UNDECODABLE
+
+MARK: Final = "/~index/"
+PARTS_MAX: Final = 8
+DEFINITION_BYTES_MAX: Final = 4 << 10
+DEFAULTS_CHARS_MAX: Final = 512
+TEXT_CHARS_MAX: Final = 256
+"""A longer string is cut and ends in its digest. It is still found exactly, but sorts by this beginning alone."""
+INT_DIGITS_MAX: Final = 40
+ROW_DEPTH_MAX: Final = 256
+"""A row that is nested more deeply has no entry. A decoder's own limit depends on its caller's stack."""
+
+Kind: TypeAlias = Literal["plain", "uuid", "datetime"]
+"""A plain value is None, a bool, an int or a str, in this order. Dates and enums are stored as those."""
+
+_INT_END: Final[int] = 10**INT_DIGITS_MAX
+_DIGEST_CHARS: Final = 16
+_LOOKUP: Final = re.compile(f"(replicated/[^/]+/[^/]+/)~index/([^/]+/)[0-9a-f]{{{_DIGEST_CHARS}}}/").match
+_ESCAPES: Final = {code: f"%{code:02X}" for code in range(ord("&"))} | {0xFFFD: "\ufffd!"}
+"""Every character that remains sorts after "#". keys.py gives U+FFFD a meaning of its own."""
+_NEEDS_ESCAPE: Final = re.compile("[\0-%\ufffd]").search
+_UUID: Final = re.compile("[0-9a-fA-F]{32}").fullmatch
+_DATETIME: Final = re.compile(
+    r"(\d{4})-(\d\d)-(\d\d)[Tt ](\d\d):(\d\d):(\d\d)(?:\.(\d{1,32}))?(?:([Zz])|([+-])(\d\d):?(\d\d))?", re.ASCII
+).fullmatch
+_MICROSECOND: Final = timedelta(microseconds=1)
+_NO_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
+_STEPS: Final = {ord("["): 1, ord("{"): 1, ord("]"): -1, ord("}"): -1}
+_ABSENT: Final = object()
+
+
+class Part(NamedTuple):
+    """An attribute of the rows."""
+
+    name: str | int
+    """Its name in a JSON object, or its place in an array."""
+    kind: Kind = "plain"
+    default: bytes | None = None
+    """The JSON of its value in a row that lacks it. Without one, such a row has no entry."""
+
+
+class Definition:
+    """The attributes by which an index orders a table. Raises ValueError for what no index can have."""
+
+    def __init__(self, parts: Sequence[Part]) -> None:
+        self.parts = tuple(parts)
+        stored = [[name, kind, None if default is None else default.decode()] for name, kind, default in parts]
+        self.value = json.dumps(stored, separators=(",", ":")).encode()
+        """What is stored at its key."""
+        if not 1 <= len(parts) <= PARTS_MAX:
+            raise ValueError(f"an index has 1 to {PARTS_MAX} attributes, not {len(parts)}")
+        if len(self.value) > DEFINITION_BYTES_MAX:
+            raise ValueError(f"the names and defaults of an index's attributes are over {DEFINITION_BYTES_MAX} bytes")
+        self.digest = sha256(self.value).hexdigest()[:_DIGEST_CHARS]
+        self._readers = [(name, _TEXTS[kind], _TEXTS[kind](tree_of(default or b""))) for name, kind, default in parts]
+        # Else a small row could cost every server much work and memory.
+        if len({part.name for part in parts}) < len(parts):
+            raise ValueError("an index names an attribute twice")
+        if sum(len(text or "") for _, _, text in self._readers) > DEFAULTS_CHARS_MAX:
+            raise ValueError(f"the defaults of an index's attributes are over {DEFAULTS_CHARS_MAX} characters")
+
+    def key(self, table: str) -> str:
+        """Its key, for the table with this prefix."""
+        instance, name, _ = table.rsplit("/", 2)
+        return f"{instance}{MARK}{name}/{self.digest}"
+
+    def entry(self, row: bytes) -> str | None:
+        """The entry of a row's JSON; None if the row has none, because an attribute is missing or of another kind."""
+        return self.entry_of_tree(tree_of(row))
+
+    def entry_of_tree(self, tree: Any) -> str | None:
+        """The same of a row that `tree_of` has decoded."""
+        entry = ""
+        for name, text_of, default in self._readers:
+            if type(tree) is dict and type(name) is str:
+                value = tree.get(name, _ABSENT)
+            elif type(tree) is list and type(name) is int:
+                value = tree[name] if 0 <= name < len(tree) else _ABSENT
+            else:
+                return None
+            if (text := default if value is _ABSENT else text_of(value)) is None:
+                return None
+            entry += text
+        return entry
+
+    def text(self, values: Sequence[Any]) -> str:
+        """How the entries with these first values begin. They are as JSON has them. Raises ValueError."""
+        texts = [text_of(value) for (_, text_of, _), value in zip(self._readers, values, strict=False)]
+        if len(texts) < len(values) or None in texts:
+            raise ValueError(f"this index can have no entry for {values!r:.80}")
+        return "".join(filter(None, texts))
+
+
+_decode_parts: Final = msgspec.json.Decoder(list[tuple[str | int, Kind, str | None]]).decode
+
+
+def definition_in(value: bytes) -> Definition | None:
+    """The definition that is stored as exactly these bytes, if there is one."""
+    if len(value) > DEFINITION_BYTES_MAX:
+        return None
+    try:
+        stored = _decode_parts(value)
+        made = Definition([Part(name, kind, None if text is None else text.encode()) for name, kind, text in stored])
+    except UNDECODABLE:
+        return None
+    is_small = all(type(part.name) is str or abs(int(part.name)) < DEFINITION_BYTES_MAX for part in made.parts)
+    return made if is_small and made.value == value else None
+
+
+def is_lookup(start: str) -> bool:
+    """Whether a range that begins here is one of virtual keys."""
+    return MARK in start and _LOOKUP(start) is not None
+
+
+def index_of(virtual: str) -> str:
+    """The key of the definition that a virtual key belongs to; "" for any other key."""
+    found = _LOOKUP(virtual)
+    return found[0][:-1] if found else ""
+
+
+def table_of(virtual: str) -> str:
+    """The prefix of the table that a virtual key belongs to; "" for any other key."""
+    found = _LOOKUP(virtual)
+    return found[1] + found[2] if found else ""
+
+
+def row_key(definition: Definition, virtual: str) -> str:
+    """The key of the row that a virtual key stands for."""
+    return table_of(virtual) + virtual[len(index_of(virtual)) + 1 :].split("#", len(definition.parts))[-1]
+
+
+# --- decoding a row ---------------------------------------------------------------------------------------------------
+
+_decode_quickly: Final = msgspec.json.Decoder().decode
+# How many digits `int` takes is a setting of the process.
+_decode_surely: Final = json.JSONDecoder(
+    parse_int=lambda text: int(text) if len(text) <= INT_DIGITS_MAX + 1 else _INT_END
+).decode
+
+
+def tree_of(row: bytes) -> Any:
+    """A row's JSON as dicts and lists. Any other bytes give an object of which no entry can be made.
+
+    The standard library says what is JSON. msgspec is quicker, and agrees with it on all that it accepts.
+    """
+    if len(row) > ROW_DEPTH_MAX and _is_too_deep(row):
+        return _ABSENT
+    try:
+        return _decode_quickly(row)
+    except ValueError:
+        try:
+            return _decode_surely(row.decode())
+        except ValueError:
+            return _ABSENT
+
+
+def _is_too_deep(row: bytes) -> bool:
+    if row.count(b"[") + row.count(b"{") <= ROW_DEPTH_MAX:
+        return False
+    outside_strings = b"".join(row.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2])
+    brackets = outside_strings.translate(None, _NO_BRACKETS)
+    return max(accumulate(map(_STEPS.__getitem__, brackets)), default=0) > ROW_DEPTH_MAX
+
+
+# --- the text of one value --------------------------------------------------------------------------------------------
+
+
+def _plain_text(value: Any) -> str | None:
+    if type(value) is str:
+        return _str_text(value)
+    if type(value) is int:
+        return _int_text(value) + "#" if abs(value) < _INT_END else None
+    if type(value) is bool:
+        return "c#" if value else "b#"
+    return "a#" if value is None else None
+
+
+def _str_text(value: str) -> str | None:
+    if len(value) > TEXT_CHARS_MAX or not value.isascii():
+        try:
+            raw = value.encode()
+        except UnicodeEncodeError:
+            return None
+        if len(value) > TEXT_CHARS_MAX:
+            value = value[:TEXT_CHARS_MAX] + sha256(raw).hexdigest()
+    return f"s{value.translate(_ESCAPES) if _NEEDS_ESCAPE(value) else value}#"
+
+
+def _int_text(value: int) -> str:
+    """The sign, the number of digits, and the digits. A negative number has the complements of both."""
+    digits = len(str(abs(value)))
+    return f"i{digits:02d}{value}" if value >= 0 else f"h{99 - digits}{10**digits + value:0{digits}d}"
+
+
+def _uuid_text(value: Any) -> str | None:
+    if type(value) is not str:
+        return "a#" if value is None else None
+    return f"u{digits.lower()}#" if _UUID(digits := value.replace("-", "")) else None
+
+
+def _datetime_text(value: Any) -> str | None:
+    """The instant. A time without a zone sorts as if it were UTC, and equals none with a zone."""
+    if type(value) is not str or not (found := _DATETIME(value)):
+        return "a#" if value is None else None
+    year, month, day, hour, minute, second = map(int, found.groups()[:6])
+    fraction, utc, sign, hours, minutes = found.groups()[6:]
+    try:
+        since = datetime(year, month, day, hour, minute, second) - datetime.min
+    except ValueError:
+        return None
+    if sign:
+        since -= timedelta(hours=int(sign + hours), minutes=int(sign + minutes))
+    text = _int_text(since // _MICROSECOND + int((fraction or "")[:6].ljust(6, "0")))
+    return text + ("#" if utc or sign else "n#")
+
+
+_TEXTS: Final[dict[str, Callable[[Any], str | None]]] = {
+    "plain": _plain_text,
+    "uuid": _uuid_text,
+    "datetime": _datetime_text,
+}

@@ -1,0 +1,11 @@
+"""What the store holds. Every change goes through `Keyspace`, which keeps the other parts in step.
+
+- keyspace.py, sorted_map.py: the keys, and the map that holds them
+- records.py: the binary format of a key's value, revisions and lease
+- indexes.py: builds the indexes of tables, and keeps them current
+- claims.py: delayed, claimed and failed items of queues
+- timers.py: keys with a deadline in real time
+- leases.py: leases and their keys
+- history.py, history_block.py: the latest changes
+- tombstones.py, read_views.py: what watches and paged reads need beyond those
+"""

@@ -1,0 +1,257 @@
+"""The items of a queue that are not ready, and the claims of consumers (storage/kv/messages/claim_protocol.py).
+
+This is a stored format. An item's value is the same plain JSON in every state, and all else is in its key:
+
+    …/outbox/NAME                          ready
+    …/~queue/outbox/delayed/TOKEN/NAME     has a deadline, at which it becomes ready
+    …/~queue/outbox/claimed/TOKEN/NAME     has a deadline that its consumer renews; `TOKEN/NAME` names the claim
+    …/~queue/outbox/failed/ID              set aside
+    …/~queue/outbox/errors/ID              why, as `Failure`
+
+NAME is the item's place in the queue, followed by `~failures=N` once it has failed, and by `~lost` if its last claim
+ran out. So nothing is left behind when a program pops a ready item. An item without a place goes to the end.
+
+A token is random. So no two claims have one key, whatever a restore does to revisions, and a claim holds as long as
+its key exists. How often to retry, and when, is for consumers to decide.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from itertools import count
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, TypeAlias
+
+from msgspec import Struct, json
+
+from storage.kv.messages.claim_protocol import (
+    CLAIMS_MAX,
+    ERROR_CHARS_MAX,
+    QUEUE_BYTES_MAX,
+    WAITING_KEY,
+    Claim,
+    Claimed,
+    Ending,
+    side_prefix,
+)
+from storage.kv.messages.commit_protocol import appended_key, stem_after
+from storage.kv.messages.keys import KEY_BYTES_MAX, key_bytes, key_text, prefix_span
+from storage.kv.messages.protocol import LIST_BYTES_MAX, Failed, shown
+from storage.kv.state.records import value_of
+from storage.kv.state.timers import EXPIRY_MAX_MS
+from transport import frozen_texts
+from transport.util.decoding import UNDECODABLE
+
+if TYPE_CHECKING:
+    from storage.kv.state.keyspace import Keyspace
+
+State: TypeAlias = Literal["delayed", "claimed", "failed", "errors"]
+
+_MARKS: Final = re.compile(r"(.*?)(?:~failures=([1-9][0-9]{0,17}))?(~lost)?", re.DOTALL)
+_QUEUE: Final = re.compile("replicated/([^/\ufffd]+/){3}")
+_TOKEN: Final = re.compile("[0-9A-Za-z]{1,64}")
+_PLACE_BYTES_MAX: Final = 256
+"""An item with a longer key, which only a put by hand gives it, loses its place when it is claimed."""
+_FAILURES_MAX: Final = 10**18 - 1
+
+
+class Name(NamedTuple):
+    """What the end of an item's key says."""
+
+    place: str
+    failures: int = 0
+    is_lost: bool = False
+    """Whether its last claim ran out. `failures` does not count that yet."""
+
+    @classmethod
+    def of(cls, text: str) -> Name:
+        """Read any text."""
+        found = _MARKS.fullmatch(text)
+        assert found is not None
+        return cls(found[1], int(found[2] or 0), bool(found[3]))
+
+    @classmethod
+    def of_claim(cls, claim: str) -> Name:
+        """Read what follows the token."""
+        return cls.of(claim.partition("/")[2])
+
+    def __str__(self) -> str:
+        return self.place + (f"~failures={self.failures}" if self.failures else "") + "~lost" * self.is_lost
+
+
+class Failure(Struct, frozen=True):
+    """Why an item was set aside."""
+
+    error: str = ""
+    attempts: int = 0
+
+    @classmethod
+    def of(cls, value: bytes | None) -> Failure:
+        """Read a key under `errors/`, which may be absent or hold anything."""
+        try:
+            return json.decode(value or b"{}", type=cls)
+        except UNDECODABLE:
+            return cls()
+
+
+def state_prefix(queue: str, state: State) -> str:
+    """The prefix of a queue's keys in one state. queue: the prefix of its ready items."""
+    return f"{side_prefix(queue)}{state}/"
+
+
+def apply_claim(keys: Keyspace, claim: Claim) -> Claimed | Failed:
+    """Carry out a claim that comes alone."""
+    if error := claims_error([claim]):
+        return error
+    if keys.sweeps and any(_is_being_deleted(keys, prefix.encode()) for prefix in claim.named_keys):
+        return Failed("conflict", frozen_texts.QUEUE_BEING_DELETED.format(shown(claim.queue)))
+    return apply_claims(keys, [claim])
+
+
+def apply_claims(keys: Keyspace, claims: Sequence[Claim], revision: int | None = None) -> Claimed:
+    """Carry out claims that have no error. revision: the one to answer with, if not the last."""
+    items: dict[str, tuple[str, bytes]] = {}
+    lost, room = list[str](), LIST_BYTES_MAX
+    for claim in claims:
+        lost += _end_and_renew(keys, claim)
+        room = _take(keys, claim, items, room)
+    drained = [queue for queue in dict.fromkeys(one.queue for one in claims) if not _first(keys, queue)]
+    return Claimed(keys.revision if revision is None else revision, items, lost, drained)
+
+
+def claims_error(claims: Sequence[Claim]) -> Failed | None:
+    """Why the store refuses these claims, whatever its state; None if it does not."""
+    items = sum(1 + len(claim.tokens) + len(claim.endings) + len(claim.renewals) for claim in claims)
+    if items <= CLAIMS_MAX + 1 and all(map(_is_valid, claims)):
+        return None
+    limits = QUEUE_BYTES_MAX, CLAIMS_MAX, ERROR_CHARS_MAX, EXPIRY_MAX_MS
+    return Failed("bad_request", frozen_texts.BAD_CLAIM.format(*limits))
+
+
+def make_ready(keys: Keyspace, revision: int, key: bytes, record: bytes) -> None:
+    """Put a delayed or claimed item, which was due and has been removed, into its queue."""
+    found = WAITING_KEY.match(key)
+    assert found is not None
+    if any(sweep.takes(key, record) for sweep in keys.sweeps):
+        return
+    name = _name_in(key[found.end() :])
+    name = name._replace(is_lost=name.is_lost or found[3] == b"claimed")
+    _put_ready(keys, revision, key_text(found[1] + found[2]), name, value_of(record))
+
+
+def _is_valid(claim: Claim) -> bool:
+    return (
+        _QUEUE.fullmatch(claim.queue) is not None
+        and len(claim.queue.encode()) <= QUEUE_BYTES_MAX
+        and 0 < claim.ttl_ms <= EXPIRY_MAX_MS
+        and all(map(_TOKEN.fullmatch, claim.tokens))
+        and all(0 <= one.delay_ms <= EXPIRY_MAX_MS and len(one.error) <= ERROR_CHARS_MAX for one in claim.endings)
+    )
+
+
+def _is_being_deleted(keys: Keyspace, prefix: bytes) -> bool:
+    start, end = prefix_span(prefix)
+    return any(sweep.start < end and start < sweep.end for sweep in keys.sweeps)
+
+
+def _end_and_renew(keys: Keyspace, claim: Claim) -> list[str]:
+    """Returns the claims that did not hold."""
+    prefix, revision, lost = state_prefix(claim.queue, "claimed"), keys.revision + 1, []
+    for ending in claim.endings:
+        held = _held(keys, prefix, ending.claim, may_be_token=ending.how == "give_back")
+        if held is None:
+            lost.append(ending.claim)
+            continue
+        keys.remove(revision, held[0])
+        if ending.how != "done":
+            token, _, name = held[0][len(prefix.encode()) :].partition(b"/")
+            _keep(keys, revision, claim.queue, ending, (token, _name_in(name), value_of(held[1])))
+    renewed = {one: _held(keys, prefix, one, may_be_token=True) for one in claim.renewals}
+    for key, record in dict(filter(None, renewed.values())).items():
+        keys.put(revision, key, value_of(record), deadline=keys.wall_ms + claim.ttl_ms)
+    return lost + [one for one, held in renewed.items() if held is None]
+
+
+def _held(keys: Keyspace, prefix: str, claim: str, *, may_be_token: bool) -> tuple[bytes, bytes] | None:
+    """The key and the record of a claim that holds."""
+    if may_be_token and "/" not in claim:
+        return _first(keys, f"{prefix}{claim}/")
+    key = key_bytes(prefix + claim)
+    return (key, record) if (record := keys.record(key)) else None
+
+
+def _keep(keys: Keyspace, revision: int, queue: str, ending: Ending, item: tuple[bytes, Name, bytes]) -> None:
+    """Find a place for an item that is not done. item: its token, name and value."""
+    token, name, value = item
+    if ending.how != "give_back":
+        name = Name(name.place, min(name.failures + 1, _FAILURES_MAX))
+    delayed = b"%s%s/%s" % (state_prefix(queue, "delayed").encode(), token, str(name).encode())
+    if ending.how == "set_aside":
+        prefix = state_prefix(queue, "failed")
+        key = _last_key(keys, revision, prefix)
+        keys.put(revision, key_bytes(key), value)
+        why = key_bytes(state_prefix(queue, "errors") + key[len(prefix) :])
+        if keys.records.get(why) == keys.record(why):  # else it is overdue, and cannot be written
+            keys.put(revision, why, json.encode(Failure(ending.error, name.failures)))
+    elif ending.how == "retry" and ending.delay_ms and len(delayed) <= KEY_BYTES_MAX and not keys.records.get(delayed):
+        keys.put(revision, delayed, value, deadline=keys.wall_ms + ending.delay_ms)
+    else:
+        _put_ready(keys, revision, queue, name, value)
+
+
+def _take(keys: Keyspace, claim: Claim, items: dict[str, tuple[str, bytes]], room: int) -> int:
+    """Add the item of each token, while the answer has room; returns the room that is left."""
+    prefix, revision = state_prefix(claim.queue, "claimed").encode(), keys.revision + 1
+    for token in dict.fromkeys(claim.tokens):
+        if room <= 0:
+            break
+        start = b"%s%s/" % (prefix, token.encode())
+        if held := next(keys.records.pairs(*prefix_span(start)), None):
+            key, record = held
+            if keys.record(key) is None:
+                continue  # its claim has run out, and the item is about to return
+        elif ready := _first(keys, claim.queue):
+            key, record = start + str(_name_in(ready[0][len(claim.queue.encode()) :])).encode(), ready[1]
+            keys.remove(revision, ready[0])
+        else:
+            continue
+        value = value_of(record)
+        keys.put(revision, key, value, deadline=keys.wall_ms + claim.ttl_ms)
+        items[token] = key[len(prefix) :].decode(errors="replace"), value
+        room -= len(key) + len(value)
+    return room
+
+
+def _first(keys: Keyspace, prefix: str) -> tuple[bytes, bytes] | None:
+    return next(keys.visible.pairs(*prefix_span(key_bytes(prefix))), None)
+
+
+def _name_in(end_of_key: bytes) -> Name:
+    """Without a place that would not fit into the keys of claims."""
+    name = Name.of(end_of_key.decode(errors="replace"))
+    fits = "\ufffd" not in name.place and len(name.place.encode()) <= _PLACE_BYTES_MAX
+    return name if fits else name._replace(place="")
+
+
+def _put_ready(keys: Keyspace, revision: int, queue: str, name: Name, value: bytes) -> None:
+    key = queue + str(name)
+    if not name.place or keys.records.get(key_bytes(key)):
+        key = _last_key(keys, revision, queue, str(name._replace(place="")))
+    keys.put(revision, key_bytes(key), value)
+
+
+def _last_key(keys: Keyspace, revision: int, prefix: str, marks: str = "") -> str:
+    """A free key after all others of a prefix, numbered as an append is. If none fits there, any free one."""
+    first, end = key_bytes(appended_key(prefix, revision, 0)), prefix_span(key_bytes(prefix))[1]
+    last = next(keys.records.pairs(first, end, reverse=True), (b"",))[0]
+    stem, position = prefix, 0
+    if last:
+        place = Name.of(key_text(last)[len(prefix) :]).place
+        if same := re.fullmatch(f"(.*){revision:019d}([0-9]{{5}})", place, re.DOTALL):
+            stem, position = prefix + same[1], int(same[2]) + 1
+        else:
+            stem = stem_after(last, prefix, revision) or prefix
+    if len((appended_key(stem, revision, position) + marks).encode()) > KEY_BYTES_MAX:
+        stem = prefix
+    names = (appended_key(stem, revision, at) + marks for at in count(position))
+    return next(key for key in names if not keys.records.get(key_bytes(key)))

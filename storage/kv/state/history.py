@@ -1,0 +1,290 @@
+"""The latest changes of the key-value store, for watches and for reads at an earlier revision.
+
+They are a server's own, not replicated state: no command depends on them, so servers may keep different amounts. A
+question that reaches further back is told the revision from which on everything is known, and never gets a history with
+a gap. A watch may reach further back if its own keys have not changed since (tombstones.py).
+
+1. Changes stay while they are younger than the server's `Retention` says, as far as they fit into its size.
+2. Older ones stay within CHANGES_MAX and BYTES_MAX, so a quiet store has a long past.
+3. A compaction drops changes of any age, except the tail: running watches may not have read that yet.
+4. Snapshots have the history, unless the store has shrunk much since: deleted data must not keep the disk. Below
+   level 3 they have only the tail.
+5. Changes are dropped in whole blocks (history_block.py), and only so many at a time.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Iterator, Sequence
+from heapq import merge
+from itertools import chain, compress, groupby
+from operator import not_
+from sys import maxsize
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from storage.kv.messages.keys import Span
+from storage.kv.state.history_block import Block
+from storage.kv.state.history_block import KeyChange as KeyChange
+from storage.kv.state.read_views import CallViews, ReadViews
+from storage.kv.state.records import revision_of
+from storage.kv.state.tombstones import Tombstones
+
+CHANGES_MAX = 65_536
+BYTES_MAX = 32 << 20
+TAIL_CHANGES_MAX = 4_096
+TAIL_BYTES_MAX = 1 << 20
+ROOM_PER_CHANGE: Final = 2 << 10
+"""A retention allows one change for this many bytes of its size: small ones cost searches and snapshots too."""
+SHRUNK_BYTES: Final = 4 << 20
+"""A store has shrunk much if it was twice as large, and this many bytes more."""
+SPARED_MS = 1_000
+"""Removals count towards the limits only after one to two such periods. Else one large delete would push out changes
+that no watcher had time to read. Their records were in memory before, too."""
+SPARED_WINDOWS = 4
+"""At most this many times CHANGES_MAX removals are spared."""
+CHANGE_BYTES = 100
+"""About what a change takes beside its key and the record before it."""
+REMOVALS_PER_STEP = 16_384
+"""This many removals become tombstones at a time: that holds the server up."""
+LEFT_OUT: Final = b""
+"""In an answer, it stands for a record before a change that there was no room for."""
+_CHANGES_PER_STEP: Final = 65_536
+_FEW_CHANGES: Final = 128
+_BLOCKS: Final = 32
+"""A block is full at this fraction of CHANGES_MAX or BYTES_MAX."""
+
+
+class Retention(NamedTuple):
+    """How long a server keeps changes, by the log's time, and in how many bytes."""
+
+    age_ms: int = 0
+    size: int = maxsize
+
+
+class KeyChanges(Struct, tag="key_changes", array_like=True, frozen=True):
+    """The answer to `ChangesIn`: changes in order, in whole revisions. revision: nothing up to it is missing."""
+
+    changes: list[KeyChange]
+    revision: int
+
+
+class History:
+    """A window over the changes. floor: everything after this revision is known."""
+
+    def __init__(self, floor: int = 0, blocks: Sequence[Block] = (), retention: Retention | None = None) -> None:
+        self.floor = floor
+        self.retention = retention or Retention()
+        self._blocks = [*blocks]
+        """The full blocks. The open one comes after them."""
+        self._full_count = sum(len(block.keys) for block in blocks)
+        self._full_bytes = sum(block.size for block in blocks)
+        self._begin_block()
+        self._compacted = 0
+        """Changes before this revision are to be dropped."""
+        self.grown = 0
+        """By how many bytes of keys and records all added changes have grown the store."""
+        self.tombstones = Tombstones(floor)
+        """The tombstones of the removals up to the floor."""
+        self.views = ReadViews()
+        self.call_views = CallViews()
+        self._time_ms = blocks[-1].time_ms if blocks else 0
+        self.period = 0
+        """The number of the present SPARED_MS, from 1; 0 until the time is known."""
+        self._spared = self._spared_bytes = 0
+        """The removals that do not count yet."""
+        self._spared_before = 0, 0
+        """The share of earlier periods."""
+
+    def __len__(self) -> int:
+        return self._full_count + len(self._keys)
+
+    @property
+    def size(self) -> int:
+        """About how many bytes it takes."""
+        return self._full_bytes + self._bytes
+
+    # --- adding and dropping ------------------------------------------------------------------------------------------
+
+    def add(self, revision: int, key: bytes, before: bytes | None, after: bytes | None) -> None:
+        """Add the change of a key, at the last revision or the next."""
+        is_full = self._bytes * _BLOCKS > BYTES_MAX or len(self._keys) * _BLOCKS >= CHANGES_MAX
+        if is_full and revision != self._revisions[-1]:
+            self._end_block()
+        self._revisions.append(revision)
+        self._keys.append(key)
+        self._before.append(before)
+        self._after.append(after)
+        cost = CHANGE_BYTES + len(key) + (len(before) if before else 0)
+        self._bytes += cost
+        self.grown += (len(after) if after else -len(key)) - (len(before) if before else -len(key))
+        if after is None and self.period and self._spared < SPARED_WINDOWS * CHANGES_MAX:
+            self._spared += 1
+            self._spared_bytes += cost
+
+    def add_all(
+        self, revisions: list[int], keys: Collection[bytes], before: Collection[bytes | None], after: Collection[bytes]
+    ) -> None:
+        """Add the changes of keys at later revisions, with their records before and after in the same order."""
+        is_full = self._bytes * _BLOCKS > BYTES_MAX or len(self._keys) * _BLOCKS >= CHANGES_MAX
+        if is_full and revisions[0] != self._revisions[-1]:
+            self._end_block()
+        self._revisions.fromlist(revisions)
+        self._keys += keys
+        self._before += before
+        self._after += after
+        replaced = sum(map(len, filter(None, before)))
+        self._bytes += CHANGE_BYTES * len(keys) + len(b"".join(keys)) + replaced
+        self.grown += sum(map(len, after)) - replaced
+        if not all(before):
+            self.grown += sum(map(len, compress(keys, map(not_, before))))
+
+    def advance(self, time_ms: int) -> None:
+        """Drop what was kept only for a while."""
+        period = time_ms // SPARED_MS + 1
+        if period == self.period:
+            return
+        count, size = self._spared_before if period == self.period + 1 else (self._spared, self._spared_bytes)
+        self._spared_before = self._spared, self._spared_bytes = self._spared - count, self._spared_bytes - size
+        self.period, self._time_ms = period, time_ms
+        self.views.expire(time_ms)
+        self.call_views.expire(time_ms)
+        self._drop()
+
+    def compact(self, before: int) -> None:
+        """Drop the changes before a revision, except the tail."""
+        count, size = len(self._keys), self._bytes
+        for block in reversed(self._blocks):
+            if count >= TAIL_CHANGES_MAX or size >= TAIL_BYTES_MAX:
+                self._compacted = min(before, block.revisions[-1] + 1)
+                break
+            count, size = count + len(block.keys), size + block.size
+        self._drop()
+
+    def _begin_block(self) -> None:
+        self._revisions = array("Q")
+        self._keys: list[bytes] = []
+        self._before: list[bytes | None] = []
+        self._after: list[bytes | None] = []
+        self._bytes = 0
+        self._open = Block(self._revisions, self._keys, self._before, self._after)
+
+    def _frozen_block(self) -> Block:
+        columns = self._revisions[:], tuple(self._keys), tuple(self._before), tuple(self._after)
+        return Block(*columns, self._bytes, self._time_ms, self.grown)
+
+    def _end_block(self) -> None:
+        self._blocks.append(self._frozen_block())
+        self._full_count, self._full_bytes = len(self), self.size
+        self._begin_block()
+        self._drop()
+
+    def _drop(self) -> None:
+        removals: list[tuple[bytes, int]] = []
+        least = self._full_count - _CHANGES_PER_STEP
+        while self._blocks and self._is_due(self._blocks[0]):
+            block = self._blocks.pop(0)
+            self._full_count -= len(block.keys)
+            self._full_bytes -= block.size
+            self.floor = block.revisions[-1]
+            removals += block.removals()
+            if len(removals) >= REMOVALS_PER_STEP or self._full_count <= least:
+                break
+        self.tombstones = self.tombstones.plus(removals)
+
+    def _is_due(self, oldest: Block) -> bool:
+        count, size, retention = len(self) - self._spared, self.size - self._spared_bytes, self.retention
+        if oldest.revisions[-1] < self._compacted or size > retention.size or count > retention.size // ROOM_PER_CHANGE:
+            return True
+        return (count > CHANGES_MAX or size > BYTES_MAX) and oldest.time_ms + retention.age_ms <= self._time_ms
+
+    # --- questions: each is about a revision that is not below the floor ----------------------------------------------
+
+    def after(self, revision: int) -> Iterator[KeyChange]:
+        """The changes after a revision, in order."""
+        for block, first in self._since(revision):
+            yield from map(block.change, range(first, len(block.keys)))
+
+    def within(self, span: Span, revision: int) -> Iterator[KeyChange]:
+        """The changes after a revision of the keys of a span, in order."""
+        for block, first in self._since(revision):
+            yield from map(block.change, block.places(span, first))
+
+    def within_but(self, span: Span, revision: int, is_skipped: Callable[[int], bool]) -> Iterator[KeyChange]:
+        """As `within`, but without some revisions, whose changes cost nothing."""
+        for block, first in self._since(revision):
+            while first < len(block.keys):
+                end = bisect_right(block.revisions, block.revisions[first], first)
+                if not is_skipped(block.revisions[first]):
+                    yield from (block.change(at) for at in range(first, end) if span[0] <= block.keys[at] < span[1])
+                first = end
+
+    def is_surely_unchanged(self, span: Span, revision: int) -> bool:
+        """Whether there are few changes after a revision, and none in a span. It is a quick test."""
+        first = bisect_right(self._revisions, revision)
+        if len(self._keys) - first > _FEW_CHANGES or (self._blocks and revision < self._blocks[-1].revisions[-1]):
+            return False
+        return not any(span[0] <= key < span[1] for key in self._keys[first:])
+
+    def growth(self, span: Span, revision: int) -> int:
+        """How many keys more a span has now than at a revision."""
+        return sum(block.growth(span, first) for block, first in self._since(revision))
+
+    def then(self, key: bytes, revision: int, now: bytes | None) -> bytes | None:
+        """A key's record as of a revision. now: its present record."""
+        if now is None or revision_of(now) > revision:
+            for block, first in self._since(revision):
+                if (place := block.find(key, first)) is not None:
+                    return block.before[place]
+        return now
+
+    def removed(self, span: Span, revision: int, *, reverse: bool = False) -> Iterator[bytes]:
+        """In order, the keys of a span that were removed after a revision, and perhaps some removed before it."""
+        keys = merge(*(block.removed(span, reverse=reverse) for block, _ in self._since(revision)), reverse=reverse)
+        return (key for key, _ in groupby(keys))
+
+    def _since(self, revision: int) -> Iterator[tuple[Block, int]]:
+        """The blocks with changes after a revision, each with the place of the first."""
+        blocks = self._blocks
+        if blocks and revision < blocks[-1].revisions[-1]:
+            number = bisect_right(blocks, revision, key=lambda block: block.revisions[-1])
+            yield blocks[number], bisect_right(blocks[number].revisions, revision)
+            for block in blocks[number + 1 :]:
+                yield block, 0
+        yield self._open, bisect_right(self._revisions, revision)
+
+    # --- for snapshots ------------------------------------------------------------------------------------------------
+
+    def frozen(self, store_bytes: int) -> tuple[list[Block], list[Block]]:
+        """All blocks as of now: those that a snapshot leaves out, and the later ones that it has."""
+        blocks = [*self._blocks, self._frozen_block()] if self._keys else [*self._blocks]
+        first = len(blocks)
+        for block in reversed(blocks):
+            # Within a block, the store was at most so much larger than it is now.
+            excess = block.grown + block.size - self.grown
+            if excess > store_bytes + SHRUNK_BYTES or block.revisions[-1] < self._compacted:
+                break
+            first -= 1
+        return blocks[:first], blocks[first:]
+
+    def tail(self) -> list[KeyChange]:
+        """The last changes within TAIL_CHANGES_MAX and TAIL_BYTES_MAX, in whole revisions."""
+        changes: list[KeyChange] = []
+        size = 0
+        for block in chain([self._open], reversed(self._blocks)):
+            for one in map(block.change, reversed(range(len(block.keys)))):
+                if len(changes) >= TAIL_CHANGES_MAX or size >= TAIL_BYTES_MAX:
+                    return [kept for kept in reversed(changes) if kept.revision != one.revision]
+                changes.append(one)
+                size += CHANGE_BYTES + len(one.before or b"")
+        return changes[::-1]
+
+
+def block_of(
+    revisions: Sequence[int], keys: Sequence[bytes], before: Sequence[bytes | None], after: Sequence[bytes | None]
+) -> Block:
+    """A full block with these columns."""
+    size = CHANGE_BYTES * len(keys) + sum(map(len, keys)) + sum(map(len, filter(None, before)))
+    return Block(array("Q", revisions), tuple(keys), tuple(before), tuple(after), size)

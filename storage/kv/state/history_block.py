@@ -1,0 +1,98 @@
+"""Consecutive changes of the store, in columns. The history (history.py) is a row of such blocks.
+
+An object for each change would cost a fifth of a put. The columns of a full block are tuples of bytes, which the
+garbage collector does not visit, and which a snapshot can write while the history goes on.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import compress, count
+from operator import not_
+
+from attrs import define, field
+from msgspec import Struct
+
+from storage.kv.messages.keys import Span, is_one_key
+
+
+class KeyChange(Struct, array_like=True, frozen=True, gc=False):
+    """One key of a change, with the records before and after it; None: there was none."""
+
+    revision: int
+    key: bytes
+    before: bytes | None
+    after: bytes | None
+
+
+@define(eq=False)
+class Block:
+    """Changes in whole revisions. Its indexes are made by the first question that needs them, and cost puts nothing."""
+
+    revisions: Sequence[int]
+    keys: Sequence[bytes]
+    before: Sequence[bytes | None]
+    after: Sequence[bytes | None]
+    size: int = 0
+    """About how many bytes it keeps in memory. A record after a change is in the store, or before a later change."""
+    time_ms: int = 0
+    """The log's time at its end."""
+    grown: int = 0
+    """The history's `grown` at its end."""
+    _first_places: dict[bytes, int] = field(factory=dict, init=False)
+    _indexed: int = field(default=0, init=False)
+    _removed: tuple[bytes, ...] = field(default=(), init=False)
+    _sorted: int = field(default=0, init=False)
+
+    def change(self, place: int) -> KeyChange:
+        """The change at a place."""
+        return KeyChange(self.revisions[place], self.keys[place], self.before[place], self.after[place])
+
+    def places(self, span: Span, first: int) -> Iterable[int]:
+        """The places of the changes of a span, from `first` on."""
+        start, end = span
+        if is_one_key(span):
+            return self._places_of(start, first)
+        return [place for place, key in enumerate(self.keys[first:], first) if start <= key < end]
+
+    def find(self, key: bytes, first: int) -> int | None:
+        """The place of a key's next change, from `first` on."""
+        if self._indexed < len(self.keys):
+            deque(map(self._first_places.setdefault, self.keys[self._indexed :], count(self._indexed)), maxlen=0)
+            self._indexed = len(self.keys)
+        place = self._first_places.get(key)
+        if place is None or place >= first:
+            return place
+        with suppress(ValueError):
+            return self.keys.index(key, first)
+        return None
+
+    def growth(self, span: Span, first: int) -> int:
+        """How many keys of a span were created from `first` on, less those that were removed."""
+        (start, end), keys = span, self.keys[first:]
+        created, removed = (
+            len([key for key in compress(keys, map(not_, records[first:])) if start <= key < end])
+            for records in (self.before, self.after)
+        )
+        return created - removed
+
+    def removals(self) -> list[tuple[bytes, int]]:
+        """The keys that were removed, each with the revision."""
+        if all(self.after):
+            return []
+        return [*compress(zip(self.keys, self.revisions, strict=True), map(not_, self.after))]
+
+    def removed(self, span: Span, *, reverse: bool) -> Iterator[bytes]:
+        """The keys of a span that were removed, in order."""
+        if self._sorted < len(self.keys):
+            self._removed, self._sorted = tuple(sorted(compress(self.keys, map(not_, self.after)))), len(self.keys)
+        places = range(bisect_left(self._removed, span[0]), bisect_left(self._removed, span[1]))
+        return map(self._removed.__getitem__, reversed(places) if reverse else places)
+
+    def _places_of(self, key: bytes, first: int) -> Iterator[int]:
+        while (place := self.find(key, first)) is not None:
+            yield place
+            first = place + 1

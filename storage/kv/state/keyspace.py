@@ -1,0 +1,389 @@
+"""The state of the key-value store, on which Quorate's own commands and etcd's work."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from heapq import merge
+from itertools import chain, groupby, islice
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from attrs import define, field
+
+from storage.kv.messages.catalog_protocol import ROOT
+from storage.kv.messages.etcd_protocol import KeyValue
+from storage.kv.messages.keys import Span, is_one_key, is_text, prefix_span
+from storage.kv.messages.protocol import OLD_VALUE_BYTES_MAX
+from storage.kv.state.claims import make_ready
+from storage.kv.state.history import History, KeyChange
+from storage.kv.state.indexes import DEFINITION_MARK, Indexes
+from storage.kv.state.leases import Lease, Leases
+from storage.kv.state.read_views import CALL_VIEWS_MAX, UNDONE_CHANGES_MAX
+from storage.kv.state.records import (
+    deadline_of,
+    deadlines_in,
+    first_head,
+    is_lock,
+    key_value,
+    next_record,
+    put_records,
+    record_of,
+    revision_of,
+    with_deadline,
+)
+from storage.kv.state.timers import EXPIRED_KEYS_MAX, Cuts, RecordMap, View, moves, unless_overdue, view_of
+
+CHECKED_KEYS_MAX = 262_144
+"""How many keys are looked at to tell that a watch has missed nothing."""
+PLAUSIBLE_US: Final = range(1_767_225_600 * 10**6, 7_258_118_400 * 10**6)
+"""The years 2026 to 2199, in microseconds since 1970. All are well below 2**53, and so exact in JavaScript."""
+LOST_REVISIONS_MAX: Final = 1 << 32
+"""How far a lost epoch is taken to have gone on, if the clock cannot tell."""
+_STEPS_NOTED: Final = 1_024
+_INSTANCES: Final = prefix_span(ROOT.encode())
+
+
+class Sweep(NamedTuple):
+    """What is left of a large delete: the keys of a span that have not changed after a revision."""
+
+    start: bytes
+    end: bytes
+    revision: int
+
+    def takes(self, key: bytes, record: bytes) -> bool:
+        """Whether it will remove this key."""
+        return self.start <= key < self.end and revision_of(record) <= self.revision
+
+
+@define
+class Keyspace:
+    """The keys with their records, their latest changes, and the leases."""
+
+    revision: int = 0
+    records: RecordMap = field(factory=RecordMap)
+    """All records, also of overdue keys. Reads use `visible`."""
+    history: History = field(factory=History)
+    leases: Leases = field(factory=Leases)
+    indexes: Indexes = field(factory=Indexes)
+    compacted: int = -1
+    """The revision of the last compaction. Unlike the floor of the history, it is the same on every server."""
+    time_ms: int = 0
+    has_versions: bool = False
+    """Whether the cluster is at level 2 or above."""
+    has_wide_records: bool = False
+    """Whether the cluster is at level 3 or above."""
+    finishes_steps: bool = False
+    """Whether it is at level 3 or above, where a large delete goes on by itself and a lease's locks go last."""
+    value_bytes_max: int = OLD_VALUE_BYTES_MAX
+    """The size limit of a value at the cluster's level."""
+    sweeps: list[Sweep] = field(factory=list)
+    """The large deletes in progress, the oldest first."""
+    swept: deque[tuple[Sweep, int]] = field(factory=deque, eq=False)
+    """The latest steps of large deletes, each with the revision after it. Only this server's reads depend on them."""
+    has_spelled_keys: bool = False
+    """Whether a key of level 1 is not its text (storage/kv/messages/keys.py).
+    Snapshots of that level are in the order of the texts."""
+    loaded_bytes: int = 0
+    """The size before the first change that was added to the history."""
+    wall_ms: int = 0
+    """The leader's clock at the last entry, in milliseconds since 1970; 0 below level 4."""
+    overdue_ms: int = 0
+    """The wall time while overdue keys are left over (timers.py), else 0."""
+    cuts: Cuts = field(factory=Cuts)
+
+    @property
+    def visible(self) -> View:
+        """The present records, without those of overdue keys."""
+        return view_of(self.records, self.overdue_ms) if self.overdue_ms else self.records
+
+    @property
+    def has_items_due(self) -> bool:
+        """Whether overdue items are left over that have yet to return to their queues."""
+        return bool(self.overdue_ms) and any(map(moves, self.records.due(self.overdue_ms, 1)))
+
+    def may_have_items_due(self, span: Span) -> bool:
+        """Whether such items may be in a range. A delete does not see them, and only a sweep keeps them away."""
+        is_of_instances = max(span[0], _INSTANCES[0]) < min(span[1], _INSTANCES[1])
+        return self.has_items_due and is_of_instances and not is_one_key(span)
+
+    @property
+    def size(self) -> int:
+        """The bytes of all keys and their records."""
+        return self.loaded_bytes + self.history.grown
+
+    @property
+    def charged_bytes(self) -> int:
+        """What counts towards the quota: the size, and the entries of indexes."""
+        return self.size + self.indexes.size
+
+    @property
+    def snapshot_bytes(self) -> int:
+        """About how many bytes of keys, records and history a snapshot would have."""
+        return self.size + sum(block.size for block in self.history.frozen(self.size)[1] if self.finishes_steps)
+
+    def put(self, revision: int, key: bytes, value: bytes, lease: int = 0, deadline: int | None = None) -> None:
+        """Set a key, at the store's revision or the next. It must not be overdue: `settle` comes first.
+
+        deadline: a wall time after the present one, 0 for none, or None to keep the key's.
+        """
+        block = self.records.block_for(key)
+        before = block.get(key)
+        if not self.has_versions:
+            record = first_head(revision) + value
+            self.has_spelled_keys |= not (key.isascii() or is_text(key))
+        elif before is None and not lease:
+            record = first_head(revision) + value
+        else:
+            record = next_record(before, revision, value, lease, wide=self.has_wide_records)
+        block[key] = record
+        if deadline is not None:
+            self.records.put(key, record := with_deadline(record, deadline))
+        self.revision = revision
+        self.history.add(revision, key, before, record)
+        if self.indexes.of_table or 126 in key:  # the "~" of DEFINITION_MARK, which is much quicker to find
+            self.indexes.note(self.records, key, before, record)
+        if lease or key in self.leases.of_key:
+            self.leases.attach(key, lease)
+
+    def put_all(self, revisions: list[int], keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Set each key to the value at its place, without a lease. The revisions begin with the next one."""
+        self.revision = revisions[-1]
+        if self.has_versions:
+            olds, news = put_records(self.records, revisions, keys, values, wide=self.has_wide_records)
+        else:
+            news = [first_head(revision) + value for revision, value in zip(revisions, values, strict=True)]
+            olds = [*map(self.records.put, keys, news)]
+            self.has_spelled_keys |= not all(key.isascii() or is_text(key) for key in keys)
+        self.history.add_all(revisions, keys, olds, news)
+        self.leases.detach_all(keys)
+        if self.indexes.of_table or DEFINITION_MARK in b"".join(keys):
+            self.indexes.note_all(self.records, keys, olds, news)
+
+    def remove(self, revision: int, key: bytes) -> bool:
+        """Remove a key, at the store's revision or the next; False if it is not there, or overdue."""
+        if self.overdue_ms and self.visible.get(key) is None:
+            return False
+        return self._remove(revision, key)
+
+    def _remove(self, revision: int, key: bytes) -> bool:
+        before = self.records.delete(key)
+        if before is None:
+            return False
+        self.revision = revision
+        self.history.add(revision, key, before, None)
+        self.leases.detach(key)
+        if self.indexes.of_table:
+            self.indexes.note(self.records, key, before, None)
+        return True
+
+    def advance_wall(self, wall_ms: int) -> None:
+        """Set the wall time, and take a step in removing the overdue keys."""
+        self.wall_ms = wall_ms = max(wall_ms, self.overdue_ms)
+        first = self.records.next_deadline() if self.records.timed_count else None
+        if first is not None and first <= wall_ms:
+            self._expire_all(self.records.due(wall_ms, EXPIRED_KEYS_MAX))
+            self._note_overdue()
+
+    def settle(self, keys: Iterable[bytes]) -> None:
+        """Expire those of these keys that are overdue, at a revision of their own, so that they can be written."""
+        overdue = [key for key in dict.fromkeys(keys) if 0 < deadline_of(self.records.get(key)) <= self.overdue_ms]
+        if overdue:
+            self._expire_all(overdue)
+            self._note_overdue()
+
+    def _expire_all(self, keys: Sequence[bytes]) -> None:
+        revision = self.revision + 1
+        if self.overdue_ms and not any(map(moves, keys)):
+            self.cuts.steps[revision] = max(deadlines_in(filter(None, self.records.get_all(keys))))
+        for key in keys:
+            self.expire(revision, key)
+
+    def expire(self, revision: int, key: bytes) -> None:
+        """End a key that is due. A delayed or claimed item returns to its queue."""
+        record = self.records.get(key)
+        if self._remove(revision, key) and record and moves(key):
+            make_ready(self, revision, key, record)
+
+    def _note_overdue(self) -> None:
+        first = self.records.next_deadline()
+        overdue_ms = self.wall_ms if first is not None and first <= self.wall_ms else 0
+        if overdue_ms != self.overdue_ms:
+            self.overdue_ms = overdue_ms
+            self.cuts.add(self.revision, overdue_ms, self.history.floor)
+
+    def load(self, revision: int, kvs: Sequence[KeyValue]) -> None:
+        """Take over keys of another store as they are. How they came about is unknown, so the history begins anew."""
+        for kv in kvs:
+            if kv.version:
+                record = record_of(kv)
+                before = self.records.put(kv.key, record)
+                self.history.add(revision, kv.key, before, record)
+                self.indexes.note(self.records, kv.key, before, record)
+                self.leases.attach(kv.key, kv.lease)
+            else:
+                self._remove(revision, kv.key)
+        self.revision = self.compacted = revision
+        self.loaded_bytes, self.history = self.size, History(revision, retention=self.history.retention)
+        self._note_overdue()
+
+    def begin_epoch(self, wall_us: int, reached: int = 0) -> None:
+        """Go on above every revision of a lost epoch, with the past compacted and with other lease ids.
+
+        The new revision is the wall time in microseconds. No store makes a million revisions a second, so no epoch
+        that began earlier has got there. reached: the last revision that is known of the lost epoch.
+        """
+        revision = wall_us if wall_us in PLAUSIBLE_US else PLAUSIBLE_US.start
+        if revision <= reached:
+            revision = reached + LOST_REVISIONS_MAX
+        # One revision is left out, so that a watch from the next one is compacted too.
+        self.load(max(revision, self.revision + 2), ())
+        self.leases.seed_ids(str(wall_us))
+
+    def renumber_locks(self) -> None:
+        """Give the keys of locks new revisions, in their old order.
+
+        A lost epoch may have passed a lock on. The guards of all its holders would hold again with the old revisions.
+        """
+        keys = (key for key, lease in self.leases.of_key.items() if is_lock(key, lease.id))
+        locks = [key_value(key, record) for key in keys if (record := self.records.get(key))]
+        locks.sort(key=lambda kv: (kv.create_revision, kv.key))
+        for revision, kv in enumerate(locks, self.revision + 1):
+            kv.create_revision = kv.mod_revision = revision
+            kv.lease = self.leases.of_key[kv.key].id  # a record of level 1 does not name it
+        self.load(self.revision + len(locks), locks)
+
+    def note_step(self, step: Sweep) -> None:
+        """Note a step of a large delete. The oldest ones are joined: a frozen view may be older than all of them."""
+        self.swept.append((step, self.revision))
+        if len(self.swept) > _STEPS_NOTED:
+            (one, _), (other, done) = self.swept.popleft(), self.swept.popleft()
+            both = Sweep(min(one.start, other.start), max(one.end, other.end), min(one.revision, other.revision))
+            self.swept.appendleft((both, done))
+
+    def doomed(self, revision: int) -> list[Span]:
+        """The spans that large deletes had yet to get to at a revision."""
+        left = [*self.sweeps, *(step for step, done in self.swept if revision < done)]
+        return [(one.start, one.end) for one in left if one.revision <= revision]
+
+    def lease(self, lease_id: int) -> Lease | None:
+        """A lease that has not ended. `leases` also has ended ones whose keys are not all removed yet."""
+        lease = self.leases.get(lease_id)
+        return None if lease is None or lease.ends_ms <= self.time_ms else lease
+
+    def record(self, key: bytes, revision: int = 0) -> bytes | None:
+        """A key's record at a revision that the history knows; 0: now."""
+        record = self.records.get(key)
+        if 0 < revision < self.revision:
+            return unless_overdue(self.history.then(key, revision, record), self.cuts.at(revision))
+        return unless_overdue(record, self.overdue_ms) if self.overdue_ms else record
+
+    def records_at(self, keys: Sequence[bytes], revision: int) -> list[bytes | None]:
+        """The records of keys at a past revision that the history knows."""
+        if self.cuts.at(revision):
+            return [self.record(key, revision) for key in keys]
+        then = self.history.then
+        return [then(key, revision, now) for key, now in zip(keys, self.records.get_all(keys), strict=True)]
+
+    def pairs(self, span: Span, revision: int = 0, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """The keys of a span in order, with their records at a revision that the history knows; 0: now."""
+        if is_one_key(span):
+            record = self.record(span[0], revision)
+            return iter(() if record is None else ((span[0], record),))
+        if not 0 < revision < self.revision:
+            return self.visible.pairs(*span, reverse=reverse)
+        if cut_ms := self.cuts.at(revision):
+            return self._unexpired_pairs(span, revision, cut_ms, reverse=reverse)
+        pairs = self.records.pairs(*span, reverse=reverse)
+        if self.history.is_surely_unchanged(span, revision):
+            return pairs
+        gone = self.history.removed(span, revision, reverse=reverse)
+        removed = ((key, None) for key in gone if self.records.get(key) is None)
+        both = merge(pairs, removed, key=itemgetter(0), reverse=reverse)
+        then = ((key, self.history.then(key, revision, record)) for key, record in both)
+        return ((key, record) for key, record in then if record is not None)
+
+    def _unexpired_pairs(
+        self, span: Span, revision: int, cut_ms: int, *, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """`pairs` at a past revision at which keys were left over."""
+        changed = {one.key for one in self._changes_above(span, revision, cut_ms) if unless_overdue(one.before, cut_ms)}
+        present = map(itemgetter(0), view_of(self.records, cut_ms).pairs(*span, reverse=reverse))
+        for key, _ in groupby(merge(present, sorted(changed, reverse=reverse), reverse=reverse)):
+            if record := self.record(key, revision):
+                yield key, record
+
+    def _changes_above(self, span: Span, revision: int, cut_ms: int) -> Iterator[KeyChange]:
+        """The changes after a revision, without the steps that removed only what was overdue at this time."""
+        steps = self.cuts.steps
+        return self.history.within_but(span, revision, lambda later: 0 < steps.get(later, 0) <= cut_ms)
+
+    def page_pairs(self, span: Span, revision: int, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """As `pairs`, but from the frozen view of the revision if there is one."""
+        if revision in self.history.views:
+            return self.history.views.read(revision).pairs(*span, reverse=reverse)
+        return self.pairs(span, revision, reverse=reverse)
+
+    def note_page(self, revision: int, *, is_first: bool, has_next: bool) -> None:
+        """Keep a frozen view from the first page of a read of the present until its last page."""
+        if is_first and has_next and (revision <= 0 or revision == self.revision or revision in self.history.views):
+            self.history.views.open(max(revision, 0) or self.revision, self.records, self.overdue_ms)
+        elif not is_first and not has_next:
+            self.history.views.close(revision)
+
+    def call_view(self, reader: int, revision: int) -> View | None:
+        """A long call's frozen view of a revision, which is opened if need be; None if it cannot have one."""
+        views = self.history.call_views
+        if (view := views.read(reader, revision)) is not None:
+            return view
+        views.close(reader)
+        if len(views) >= CALL_VIEWS_MAX or not self.history.floor <= revision <= self.revision:
+            return None
+        changes = [*islice(self.history.after(revision), UNDONE_CHANGES_MAX + 1)]
+        if len(changes) > UNDONE_CHANGES_MAX:
+            return None
+        records = self.records.copy()
+        for change in reversed(changes):
+            if change.before is None:
+                records.delete(change.key)
+            else:
+                records.put(change.key, change.before)
+        view = view_of(records, self.cuts.at(revision))
+        views.open(reader, revision, view)
+        return view
+
+    def is_untouched(self, span: Span, revision: int) -> bool:
+        """Whether it is certain that no key of a span changed after a revision and up to the floor of the history."""
+        history, floor = self.history, self.history.floor
+        if revision < history.tombstones.since:
+            return False
+        if is_one_key(span) and (record := self.record(span[0], floor)):
+            return revision_of(record) <= revision
+        if history.tombstones.any_after(span, revision) or self.records.count(*span) > CHECKED_KEYS_MAX:
+            return False
+        # A key's record as of the floor is still in the store, or a known change has replaced it.
+        replaced = (change.before for change in history.within(span, floor))
+        records = chain(replaced, map(itemgetter(1), self.records.pairs(*span)))
+        return not any(revision < changed <= floor for changed in map(revision_of, records))
+
+    def count(self, span: Span, revision: int = 0) -> int:
+        """How many keys `pairs` would yield, without visiting each."""
+        if is_one_key(span):
+            return int(self.record(span[0], revision) is not None)
+        if revision <= 0:
+            return self.visible.count(*span)
+        if not (cut_ms := self.cuts.at(revision)):
+            return self.records.count(*span) - self.history.growth(span, revision)
+        growth = sum(
+            bool(unless_overdue(one.after, cut_ms)) - bool(unless_overdue(one.before, cut_ms))
+            for one in self._changes_above(span, revision, cut_ms)
+        )
+        return view_of(self.records, cut_ms).count(*span) - growth
+
+    def key_value(self, key: bytes, record: bytes, *, with_value: bool = True) -> KeyValue:
+        """A key as etcd shows it, also with a lease of level 1, which is not in its record."""
+        shown = key_value(key, record, with_value=with_value)
+        if not shown.lease and key in self.leases.of_key:
+            is_present = shown.mod_revision <= self.revision and record == self.records.get(key)
+            shown.lease = self.leases.of_key[key].id if is_present else 0
+        return shown

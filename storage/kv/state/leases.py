@@ -1,0 +1,226 @@
+"""The leases of the key-value store: which there are, when they end, and which keys are attached to them.
+
+They end by the log's time (actors/raft/turn.py), so at the same entry on every server.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from hashlib import blake2b
+from itertools import islice
+
+from attrs import define, field
+
+from storage.kv.messages.protocol import Rights
+
+LEASES_MAX = 65_536
+TTL_MIN_MS = 1_000
+"""A shorter lease could end by an election alone, or by a pause of the garbage collector."""
+TTL_MAX_MS = 24 * 3600 * 1000
+
+ENDED_KEYS_MAX = 4_096
+"""How many keys of ended leases are removed at a time, in a cluster of level 2 (storage/levels.py)."""
+
+_FIRST_IDS = range(1 << 44, (1 << 52) - (1 << 44))
+"""Where the ids of an epoch may begin: above those of earlier releases, which count from 1, and so far below 2**52
+that they stay exact in JavaScript after etcd's API has added 2**52."""
+
+_FEW_KEYS = 32
+
+LeaseRow = tuple[int, int, int, list[bytes]]
+"""(id, ttl_ms, the log's time at which it ends, its keys). The ttl_ms of a retired lease is negated."""
+
+
+OwnerRow = tuple[Rights, list[int]]
+"""A client, and the ids of the leases that it was granted."""
+
+
+@define
+class Lease:
+    """One lease. ends_ms: by the log's time."""
+
+    id: int
+    ttl_ms: int
+    ends_ms: int
+    keys: dict[bytes, None] = field(factory=dict)
+    is_retired: bool = False
+    """Whether it is of a lost epoch, and cannot be renewed."""
+    owner: Rights | None = None
+    _outside: dict[tuple[bytes, ...], int] | None = field(default=None, init=False, eq=False)
+    """How many keys are outside some prefixes, so that a large lease is not searched for each put."""
+
+    def is_within(self, prefixes: tuple[bytes, ...]) -> bool:
+        """Whether each of its keys begins with one of these prefixes."""
+        if len(self.keys) <= _FEW_KEYS:
+            return all(key.startswith(prefixes) for key in self.keys)
+        self._outside = self._outside or {}
+        if prefixes not in self._outside:
+            self._outside[prefixes] = sum(not key.startswith(prefixes) for key in self.keys)
+        return not self._outside[prefixes]
+
+    def count(self, key: bytes, step: int) -> None:
+        """Note that a key was attached (1) or detached (-1)."""
+        if self._outside:
+            for prefixes in self._outside:
+                if not key.startswith(prefixes):
+                    self._outside[prefixes] += step
+
+
+class Leases:
+    """All leases of a store."""
+
+    def __init__(self, last_id: int = 0, rows: Iterable[LeaseRow] = (), owners: Iterable[OwnerRow] = ()) -> None:
+        self.last_id = last_id
+        self.next: Lease | None = None
+        """The lease that ends next."""
+        self.of_key: dict[bytes, Lease] = {}
+        """The lease of each leased key."""
+        self.held: Counter[str] = Counter()
+        """How many leases each client owns."""
+        self._leases: dict[int, Lease] = {}
+        self._ends: list[tuple[int, int]] = []
+        """A heap of (expiry time, id).  Renewals leave stale items in it."""
+        for lease_id, ttl_ms, ends_ms, keys in rows:
+            self._add(Lease(lease_id, abs(ttl_ms), ends_ms, is_retired=ttl_ms < 0))
+            for key in keys:
+                self.attach(key, lease_id)
+        for owner, ids in owners:
+            for lease_id in ids:
+                self.set_owner(lease_id, owner)
+
+    def __len__(self) -> int:
+        return len(self._leases)
+
+    def __iter__(self) -> Iterator[Lease]:
+        return iter(self._leases.values())
+
+    def get(self, lease_id: int) -> Lease | None:
+        """A lease that has not ended."""
+        return self._leases.get(lease_id)
+
+    def seed_ids(self, seed: str) -> None:
+        """Count ids from a place that the seed and the last id choose, far from those of any other epoch."""
+        digest = blake2b(f"{self.last_id} {seed}".encode(), digest_size=16).digest()
+        self.last_id = _FIRST_IDS[int.from_bytes(digest) % (_FIRST_IDS.stop - _FIRST_IDS.start)]
+
+    def new_id(self, base: int = 0) -> int:
+        """An id above `base` that was never given here, and that no client has chosen for a present lease."""
+        self.last_id += 1
+        while base + self.last_id in self._leases:
+            self.last_id += 1
+        return base + self.last_id
+
+    def grant(self, ttl_ms: int, now_ms: int, lease_id: int = 0) -> Lease:
+        """A new lease, with this id, which is free, or with a new one."""
+        return self._add(Lease(lease_id or self.new_id(), ttl_ms, now_ms + ttl_ms))
+
+    def set_owner(self, lease_id: int, owner: Rights) -> None:
+        """Note the client that a new lease was granted to."""
+        self._leases[lease_id].owner = owner
+        self.held[owner.client] += 1
+
+    def renew(self, lease: Lease, now_ms: int) -> None:
+        """Restart the TTL of a lease."""
+        lease.ends_ms = now_ms + lease.ttl_ms
+        heapq.heappush(self._ends, (lease.ends_ms, lease.id))
+        if len(self._ends) > 2 * len(self._leases) + 64:
+            self._ends = [(one.ends_ms, one.id) for one in self._leases.values()]
+            heapq.heapify(self._ends)
+        self._find_next()
+
+    def retire(self, lease: Lease, now_ms: int) -> None:
+        """Let a lease of a lost epoch last for one more TTL, and refuse its renewal.
+
+        Its holder may rely on a renewal that was lost, so it must not end sooner. The holder may also rely on keys that
+        were lost, such as a lock's, and only a refused renewal tells it.
+        """
+        lease.is_retired = True
+        self.renew(lease, now_ms)
+
+    def add_retired(self, lease_id: int, ttl_ms: int, now_ms: int, keys: list[bytes]) -> None:
+        """Add a lease of a backup, as `retire` leaves it. Its id is free, and its keys have no other lease."""
+        lease = self._add(Lease(lease_id, ttl_ms, now_ms + ttl_ms, dict.fromkeys(keys), is_retired=True))
+        self.of_key.update(dict.fromkeys(lease.keys, lease))
+
+    def end(self, lease: Lease, now_ms: int) -> None:
+        """End a lease now; its keys are still to be taken."""
+        lease.ends_ms = now_ms
+        heapq.heappush(self._ends, (now_ms, lease.id))
+        self._find_next()
+
+    def take_keys(self, lease: Lease, most: int, *, locks_last: bool = False) -> list[bytes]:
+        """Take some keys from a lease that has ended. It is removed with its last key."""
+        keys = list(islice(_locks_last(lease) if locks_last else lease.keys, most))
+        for key in keys:
+            del self.of_key[key], lease.keys[key]
+        if not lease.keys:
+            del self._leases[lease.id]
+            if lease.owner:
+                self.held[lease.owner.client] -= 1
+                if not self.held[lease.owner.client]:
+                    del self.held[lease.owner.client]
+            self._find_next()
+        return keys
+
+    def attach(self, key: bytes, lease_id: int) -> None:
+        """Attach a written key to this lease; 0 for none."""
+        self.detach(key)
+        lease = self._leases.get(lease_id)
+        if lease is not None:
+            lease.keys[key] = None
+            lease.count(key, 1)
+            self.of_key[key] = lease
+
+    def detach_all(self, keys: Iterable[bytes]) -> None:
+        """Detach written keys from their leases."""
+        if self.of_key:
+            for key in keys:
+                self.detach(key)
+
+    def detach(self, key: bytes) -> None:
+        """Detach a key from its lease."""
+        lease = self.of_key.pop(key, None)
+        if lease is not None:
+            del lease.keys[key]
+            lease.count(key, -1)
+
+    def rows(self) -> list[LeaseRow]:
+        """All leases, for a snapshot."""
+        return [(one.id, -one.ttl_ms if one.is_retired else one.ttl_ms, one.ends_ms, list(one.keys)) for one in self]
+
+    def owner_rows(self) -> list[OwnerRow]:
+        """All owners, for a snapshot."""
+        ids: dict[Rights, list[int]] = {}
+        for lease in self:
+            if lease.owner:
+                ids.setdefault(lease.owner, []).append(lease.id)
+        return [*ids.items()]
+
+    def _add(self, lease: Lease) -> Lease:
+        self._leases[lease.id] = lease
+        heapq.heappush(self._ends, (lease.ends_ms, lease.id))
+        self._find_next()
+        return lease
+
+    def _find_next(self) -> None:
+        ends = self._ends
+        while ends:
+            ends_ms, lease_id = ends[0]
+            self.next = self._leases.get(lease_id)
+            if self.next is not None and self.next.ends_ms == ends_ms:
+                return
+            heapq.heappop(ends)
+        self.next = None
+
+
+def _locks_last(lease: Lease) -> Iterator[bytes]:
+    """A lease's keys in an order in which a lock's next holder finds none of the others.
+
+    The key of a lock or an election ends with its lease. A lock of another make is written before the keys that it
+    protects, so the newest keys come first.
+    """
+    endings = b"/%x" % lease.id, b"/%016x" % lease.id
+    yield from (key for key in reversed(lease.keys) if not key.endswith(endings))
+    yield from (key for key in reversed(lease.keys) if key.endswith(endings))

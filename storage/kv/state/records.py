@@ -1,0 +1,186 @@
+"""The binary format of a key's value, revisions, lease and deadline.
+
+The store keeps one bytes object for a key, which the garbage collector never looks at.
+This record is a head and the value. The head has one of five forms, told apart by its first byte:
+
+    first    8 bytes   revision: the key has version 1, so it was created at this revision
+    short   13 bytes   0x80, revision, create_revision, version: without a lease, and while each fits into 32 bits
+    wide    21 bytes   0x82, the same with revisions of 64 bits, as after a restore; from level 3 on
+    full    33 bytes   0x81, revision, create_revision, version, lease
+    timed   41 bytes   0x83, the same and the deadline, in milliseconds since 1970 (timers.py); from level 4 on
+
+Level 1 (storage/levels.py) writes only the first form. So its data needs no rewrite, and all servers agree on the
+versions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from struct import Struct, error
+from typing import Final
+
+from storage.kv.messages.etcd_protocol import KeyValue
+from storage.kv.messages.keys import key_text
+from storage.kv.messages.protocol import Found
+from storage.kv.state.sorted_map import SortedMap
+
+REVISION_MAX: Final = (1 << 62) - 1
+
+_FIRST: Final = Struct(">Q")
+_SHORT: Final = Struct("<BIII")
+_FULL: Final = Struct("<BQQQq")
+_WIDE: Final = Struct("<BQQI")
+_TIMED: Final = Struct("<BQQQqQ")
+_DEADLINE: Final = Struct("<Q")
+_IS_SHORT: Final = 0x80
+_IS_FULL: Final = 0x81
+_IS_WIDE: Final = 0x82
+IS_TIMED: Final = 0x83
+_SHORT_MAX: Final = (1 << 32) - 1
+_HEAD_BYTES: Final = (_FIRST.size,) * _IS_SHORT + (_SHORT.size, _FULL.size, _WIDE.size, _TIMED.size)
+"""The length of a record's head, indexed by the record's first byte."""
+_READ_REVISION: Final = tuple(Struct(form).unpack_from for form in (">Q",) * _IS_SHORT + ("<xI", "<xQ", "<xQ", "<xQ"))
+
+first_head = _FIRST.pack
+"""The head of a new key without a lease, made of its revision."""
+
+
+def next_record(before: bytes | None, revision: int, value: bytes, lease: int = 0, *, wide: bool = False) -> bytes:
+    """A key's record after a put, which keeps its deadline. wide: whether that form may be used."""
+    if before is None:
+        if not lease:
+            return first_head(revision) + value
+        created, version = revision, 0
+    elif before[0] == _IS_SHORT:
+        _, _, created, version = _SHORT.unpack_from(before)
+    elif before[0] == _IS_WIDE:
+        _, _, created, version = _WIDE.unpack_from(before)
+    elif before[0] == _IS_FULL:
+        _, _, created, version, _ = _FULL.unpack_from(before)
+    elif before[0] == IS_TIMED:
+        _, _, created, version, _, deadline = _TIMED.unpack_from(before)
+        return _TIMED.pack(IS_TIMED, revision, created, version + 1, lease, deadline) + value
+    else:
+        created, version = _FIRST.unpack_from(before)[0], 1
+    if not lease:
+        try:
+            if wide and revision > _SHORT_MAX:
+                return _WIDE.pack(_IS_WIDE, revision, created, version + 1) + value
+            return _SHORT.pack(_IS_SHORT, revision, created, version + 1) + value
+        except error:
+            pass  # a number has more than 32 bits
+    return _FULL.pack(_IS_FULL, revision, created, version + 1, lease) + value
+
+
+def with_deadline(record: bytes, deadline: int) -> bytes:
+    """The same record with this deadline; 0: without one."""
+    if deadline == deadline_of(record):
+        return record
+    return record_of(key_value(b"", record), deadline)
+
+
+def deadline_of(record: bytes | None) -> int:
+    """When a key ends, in milliseconds since 1970; 0 for never, and for no record."""
+    return _DEADLINE.unpack_from(record, _FULL.size)[0] if record and record[0] == IS_TIMED else 0
+
+
+def deadlines_in(records: Iterable[bytes]) -> list[int]:
+    """The deadlines of the records that have one."""
+    read, offset = _DEADLINE.unpack_from, _FULL.size
+    return [read(record, offset)[0] for record in records if record[0] == IS_TIMED]
+
+
+def put_records(
+    records: SortedMap, revisions: Sequence[int], keys: Sequence[bytes], values: Sequence[bytes], *, wide: bool = False
+) -> tuple[list[bytes | None], list[bytes]]:
+    """Give each key its `next_record`, without a call in the usual cases. Returns the records before and after."""
+    mark, form = (_IS_WIDE, _WIDE) if wide and revisions[0] > _SHORT_MAX else (_IS_SHORT, _SHORT)
+    pack, unpack, block_for = form.pack, form.unpack_from, records.block_for
+    olds, news = [], []
+    block: dict[bytes, bytes] = {}
+    for revision, key, value in zip(revisions, keys, values, strict=True):
+        # Keys that are written together are often neighbours: one that is in the last block needs no search.
+        before = block.get(key) or (block := block_for(key)).get(key)
+        if before is None:
+            record = first_head(revision) + value
+        elif before[0] == mark:
+            _, _, created, version = unpack(before)
+            try:
+                record = pack(mark, revision, created, version + 1) + value
+            except error:
+                record = next_record(before, revision, value, wide=wide)
+        else:
+            record = next_record(before, revision, value, wide=wide)
+        block[key] = record
+        olds.append(before)
+        news.append(record)
+    return olds, news
+
+
+def record_of(kv: KeyValue, deadline: int = 0) -> bytes:
+    """The record of a key from another store."""
+    numbers = kv.mod_revision, kv.create_revision, kv.version
+    if deadline:
+        return _TIMED.pack(IS_TIMED, *numbers, kv.lease, deadline) + kv.value
+    if kv.lease or max(numbers) >> 32:
+        return _FULL.pack(_IS_FULL, *numbers, kv.lease) + kv.value
+    return _SHORT.pack(_IS_SHORT, *numbers) + kv.value
+
+
+def leases_in(keys: Sequence[bytes], records: Sequence[bytes]) -> dict[bytes, int]:
+    """The lease of each key whose record names one. Raises ValueError unless each key has a record."""
+    pairs = zip(keys, records, strict=True)
+    full = _IS_FULL, IS_TIMED
+    return {key: lease for key, record in pairs if record[0] in full and (lease := _FULL.unpack_from(record)[-1])}
+
+
+def is_lock(key: bytes, lease: int) -> bool:
+    """Whether this is the key of a lock or an election: both APIs name it after its lease."""
+    return key.endswith((b"/%x" % lease, b"/%016x" % lease))
+
+
+def is_whole(record: bytes) -> bool:
+    """Whether these bytes have a whole head."""
+    if record and record[0] <= _IS_WIDE:
+        return len(record) >= _HEAD_BYTES[record[0]]
+    return len(record) >= _TIMED.size and 0 < deadline_of(record) <= REVISION_MAX
+
+
+def value_of(record: bytes) -> bytes:
+    """The value in a record."""
+    return record[_HEAD_BYTES[record[0]] :]
+
+
+def revision_of(record: bytes | None) -> int:
+    """The revision of a key's last change, 0 for no record."""
+    return 0 if record is None else _READ_REVISION[record[0]](record)[0]
+
+
+def rows_of(records: Iterable[bytes | None]) -> list[tuple[bytes | None, int]]:
+    """The value and the revision of each record; None and 0 for no record."""
+    return [(one[_HEAD_BYTES[one[0]] :], _READ_REVISION[one[0]](one)[0]) if one else (None, 0) for one in records]
+
+
+def text_rows(pairs: Iterable[tuple[bytes, bytes]]) -> list[tuple[str, bytes]]:
+    """The text of each key, and the value in its record."""
+    return [(key.decode() if key.isascii() else key_text(key), one[_HEAD_BYTES[one[0]] :]) for key, one in pairs]
+
+
+def found(key: str, record: bytes) -> Found:
+    """A key and its record as Quorate's own API shows them."""
+    return Found(key, record[_HEAD_BYTES[record[0]] :], _READ_REVISION[record[0]](record)[0])
+
+
+def key_value(key: bytes, record: bytes, *, with_value: bool = True) -> KeyValue:
+    """A key and its record as etcd shows them."""
+    size, lease = _HEAD_BYTES[record[0]], 0
+    if size == _FIRST.size:
+        revision = created = _FIRST.unpack_from(record)[0]
+        version = 1
+    elif size == _SHORT.size:
+        _, revision, created, version = _SHORT.unpack_from(record)
+    elif size == _WIDE.size:
+        _, revision, created, version = _WIDE.unpack_from(record)
+    else:
+        _, revision, created, version, lease = _FULL.unpack_from(record)
+    return KeyValue(key, created, revision, version, record[size:] if with_value else b"", lease)

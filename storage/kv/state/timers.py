@@ -1,0 +1,246 @@
+"""Keys with a deadline in real time: their order, and how reads pass over those that are overdue.
+
+1. Only the store's wall time decides, which comes with the entries of the log. A key is overdue from its deadline on.
+2. An entry removes EXPIRED_KEYS_MAX overdue keys at most. While some are left over, every read sees `Unexpired`.
+3. The set of overdue keys grows only together with a new revision, so a revision always shows the same keys (`Cuts`).
+4. The wall time follows the leader's clock back, but not while keys are left over: none of them may come back.
+
+All that is kept here follows from the records. What a step removes does not depend on how they lie in blocks.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from heapq import merge
+from itertools import chain, islice, repeat, takewhile
+from operator import itemgetter
+from typing import Final, Self, TypeAlias
+
+from storage.kv.messages.claim_protocol import WAITING_KEY
+from storage.kv.state.records import IS_TIMED, deadline_of, deadlines_in
+from storage.kv.state.sorted_map import SortedMap
+
+EXPIRED_KEYS_MAX = 256
+"""How many overdue keys one entry of the log removes: the commands of that entry wait for it."""
+EXPIRY_MAX_MS: Final = 100 * 366 * 86_400_000
+"""The longest time until a deadline."""
+
+_NO_DEADLINES: Final = array("Q")
+_SORTED_MAX: Final = 65_536
+_END: Final = b"\xff"
+"""Above every place in an order."""
+
+
+def moves(key: bytes) -> bool:
+    """Whether a key goes somewhere else when it is due (`Keyspace.expire`). Such keys go first in a step."""
+    return WAITING_KEY.match(key) is not None
+
+
+class RecordMap(SortedMap):
+    """The store's records, which also knows their deadlines. A write through `block_for` must keep the deadline."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.timed_count = 0
+        """How many keys have a deadline."""
+        self._deadlines = [_NO_DEADLINES]
+        """The deadlines in each block, rising. An array is replaced and never changed, since copies share it."""
+        self._orders = SortedMap(), SortedMap()
+        """The places of the keys that move, and of the others. A place is the deadline and the key."""
+        self._next: tuple[int, int | None] | None = None
+        """The last question to `next_deadline`, and its answer."""
+
+    @classmethod
+    def of_sorted(cls, pairs: Iterator[tuple[bytes, bytes]]) -> Self:
+        """Build the map from records in ascending key order."""
+        made = super().of_sorted(pairs)
+        made._deadlines = []
+        first, second = map(_in_order, made._take_new_blocks())
+        made._orders = SortedMap.of_sorted(zip(first, repeat(b""))), SortedMap.of_sorted(zip(second, repeat(b"")))
+        return made
+
+    def put(self, key: bytes, value: bytes) -> bytes | None:
+        """Set the record of a key; returns the one before."""
+        before = super().put(key, value)
+        if value[0] == IS_TIMED or (before and before[0] == IS_TIMED):
+            self._retime(key, deadline_of(before), deadline_of(value))
+        return before
+
+    def delete(self, key: bytes) -> bytes | None:
+        """Remove a key; returns its record."""
+        before = super().delete(key)
+        if before and before[0] == IS_TIMED:
+            self._retime(key, deadline_of(before), 0)
+        return before
+
+    def update(self, keys: Sequence[bytes], values: Sequence[bytes]) -> int:
+        """Put records in ascending key order; returns by how much `size` has grown."""
+        grown = super().update(keys, values)
+        for order, places in zip(self._orders, self._take_new_blocks(), strict=True):
+            for place in places:
+                order.put(place, b"")
+        self._next = None
+        return grown
+
+    def copy(self) -> Self:
+        """A map with the same records, which shares the blocks."""
+        made = super().copy()
+        made.timed_count = self.timed_count
+        made._deadlines, made._orders = [*self._deadlines], (self._orders[0].copy(), self._orders[1].copy())
+        return made
+
+    def next_deadline(self, after_ms: int = 0) -> int | None:
+        """The first deadline after this time; None if there is none."""
+        if self._next is None or self._next[0] != after_ms:
+            firsts = (first for order in self._orders for first in islice(order.pairs(_place(after_ms + 1), _END), 1))
+            self._next = after_ms, min((int.from_bytes(place[:8]) for place, _ in firsts), default=None)
+        return self._next[1]
+
+    def due(self, wall_ms: int, most: int) -> list[bytes]:
+        """The first keys that are overdue at this time."""
+        places = chain.from_iterable(order.pairs(b"", _place(wall_ms + 1)) for order in self._orders)
+        return [place[8:] for place, _ in islice(places, most)]
+
+    def live_blocks(self, start: bytes, end: bytes, cut_ms: int, step: int) -> Iterator[dict[bytes, bytes]]:
+        """The blocks of a range that have a key which is not overdue at this time."""
+        numbers = self._numbers_of(start, end)
+        for block, deadlines in zip(self._blocks[numbers][::step], self._deadlines[numbers][::step], strict=True):
+            if len(deadlines) < len(block) or (deadlines and deadlines[-1] > cut_ms):
+                yield block
+
+    def count_overdue(self, start: bytes, end: bytes, cut_ms: int) -> int:
+        """How many keys of a range are overdue at this time. Only the first and the last block are scanned."""
+        numbers = self._numbers_of(start, end)
+        blocks = self._blocks[numbers]
+        outer = blocks if len(blocks) < 2 else (blocks[0], blocks[-1])
+        records = [record for block in outer for key, record in block.items() if start <= key < end]
+        inner = sum(map(bisect_right, self._deadlines[numbers][1:-1], repeat(cut_ms)))
+        return inner + sum(deadline <= cut_ms for deadline in deadlines_in(records))
+
+    def _retime(self, key: bytes, old: int, new: int) -> None:
+        if old == new:
+            return
+        number, order = bisect_right(self._firsts, key) - 1, self._orders[not moves(key)]
+        deadlines = self._deadlines[number] = self._deadlines[number][:]
+        self.timed_count += bool(new) - bool(old)
+        if old:
+            del deadlines[bisect_left(deadlines, old)]
+            order.delete(_place(old, key))
+        if new:
+            deadlines.insert(bisect_right(deadlines, new), new)
+            order.put(_place(new, key), b"")
+        if self._next is not None:
+            after_ms, first = self._next
+            if old == first:
+                self._next = None
+            elif after_ms < new and (first is None or new < first):
+                self._next = after_ms, new
+
+    def _take_new_blocks(self) -> tuple[list[bytes], list[bytes]]:
+        """Note the deadlines of blocks that were appended whole; returns the places for each order."""
+        places: tuple[list[bytes], list[bytes]] = [], []
+        for block in self._blocks[len(self._deadlines) :]:
+            deadlines = deadlines_in(block.values())
+            self._deadlines.append(array("Q", sorted(deadlines)) if deadlines else _NO_DEADLINES)
+            self.timed_count += len(deadlines)
+            if deadlines:
+                keys = [key for key, record in block.items() if record[0] == IS_TIMED]
+                for key, deadline in zip(keys, deadlines, strict=True):
+                    places[not moves(key)].append(deadline.to_bytes(8) + key)
+        return places
+
+    def _split(self, number: int, new: bytes) -> dict[bytes, bytes]:
+        home = super()._split(number, new)
+        halves = self._blocks[number : number + 2]
+        self._deadlines[number : number + 1] = (
+            map(_deadlines_of, halves) if self._deadlines[number] else [_NO_DEADLINES] * 2
+        )
+        return home
+
+    def _merge(self, number: int) -> None:
+        super()._merge(number)
+        if len(self._blocks) < len(self._deadlines):
+            self._deadlines[number : number + 2] = [array("Q", sorted(chain(*self._deadlines[number : number + 2])))]
+
+
+def _place(deadline: int, key: bytes = b"") -> bytes:
+    return deadline.to_bytes(8) + key
+
+
+def _in_order(places: list[bytes]) -> Iterator[bytes]:
+    """Sorted in parts: a snapshot is loaded by a thread, and one sort of a million would stop the server's loop."""
+    return merge(*(sorted(places[first : first + _SORTED_MAX]) for first in range(0, len(places), _SORTED_MAX)))
+
+
+def _deadlines_of(block: dict[bytes, bytes]) -> array[int]:
+    deadlines = deadlines_in(block.values())
+    return array("Q", sorted(deadlines)) if deadlines else _NO_DEADLINES
+
+
+def unless_overdue(record: bytes | None, cut_ms: int) -> bytes | None:
+    """The record, or None if it is overdue at this time."""
+    return None if 0 < deadline_of(record) <= cut_ms else record
+
+
+class Unexpired:
+    """Reads records as if those were gone that are overdue at a time. It passes over them block by block."""
+
+    def __init__(self, records: RecordMap, cut_ms: int) -> None:
+        self._records = records
+        self._cut_ms = cut_ms
+
+    def get(self, key: bytes) -> bytes | None:
+        """The record of a key, None when there is none."""
+        return unless_overdue(self._records.get(key), self._cut_ms)
+
+    def get_all(self, keys: Iterable[bytes]) -> list[bytes | None]:
+        """`get` of each key."""
+        return [*map(self.get, keys)]
+
+    def pairs(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """The keys of a range in order, with their records."""
+        cut_ms = self._cut_ms
+        for block in self._records.live_blocks(start, end, cut_ms, -1 if reverse else 1):
+            keys = sorted([key for key in block if start <= key < end], reverse=reverse)
+            yield from ((key, block[key]) for key in keys if not 0 < deadline_of(block[key]) <= cut_ms)
+
+    def count(self, start: bytes, end: bytes) -> int:
+        """The number of keys in a range."""
+        return self._records.count(start, end) - self._records.count_overdue(start, end, self._cut_ms)
+
+
+View: TypeAlias = SortedMap | Unexpired
+"""What reads see."""
+
+
+def view_of(records: RecordMap, cut_ms: int) -> View:
+    """The records without those that are overdue at this time; 0: all."""
+    return Unexpired(records, cut_ms) if cut_ms else records
+
+
+class Cuts:
+    """Up to which deadline keys were left over at each revision, 0 if none were. Like the history, a server's own."""
+
+    def __init__(self, rows: Iterable[tuple[int, int]] = ()) -> None:
+        self.rows = [*rows]
+        """(from this revision on, the time)."""
+        self.steps: dict[int, int] = {}
+        """Revisions that only removed overdue keys, each with their last deadline. Reads of the past skip them."""
+
+    def after(self, floor: int) -> list[tuple[int, int]]:
+        """The rows that reads from this revision on need."""
+        return [*self.rows] if self.rows and (self.rows[-1][1] or self.rows[-1][0] > floor) else []
+
+    def at(self, revision: int) -> int:
+        """The time for a revision that the history knows."""
+        place = bisect_right(self.rows, revision, key=itemgetter(0))
+        return self.rows[place - 1][1] if place else 0
+
+    def add(self, revision: int, cut_ms: int, floor: int) -> None:
+        """Note the time from a revision on, and forget what was before the floor of the history."""
+        del self.rows[: max(0, bisect_right(self.rows, floor, key=itemgetter(0)) - 1)]
+        self.rows.append((revision, cut_ms))
+        for old in [*takewhile(floor.__ge__, self.steps)]:
+            del self.steps[old]

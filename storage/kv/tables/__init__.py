@@ -1,0 +1,7 @@
+"""What the store does for replicated classes.
+
+- commits.py: fetches rows, and validates and applies a transaction
+- reservations.py: gives a call that has lost a conflict its turn
+- lookups.py: reads an index as a range of keys
+- catalog.py: finds the classes, fields and queues among the keys, for the status page
+"""

@@ -1,0 +1,195 @@
+"""Finds classes, instances, fields and queues among the keys, for the status page and the metrics.
+
+Servers know no classes. All of this follows from the layout of keys (quorate/replicated/layout.py,
+storage/kv/state/claims.py). A field's keys are counted and skipped as a range, and an answer ends after a bounded
+amount of work.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import chain, islice
+from typing import Final
+
+from storage.kv.messages.catalog_protocol import ROOT, WITHIN_MAX, Browse, Catalog, Group, Kind, Row
+from storage.kv.messages.claim_protocol import ERROR_CHARS_MAX, SIDE
+from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
+from storage.kv.messages.protocol import Failed
+from storage.kv.state.claims import Failure
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.records import deadline_of, revision_of, value_of
+
+PAGE: Final = 50
+PREVIEW_BYTES: Final = 400
+_STEPS_MAX: Final = 1_000
+"""The groups and stray keys that one answer passes."""
+_SEARCHES_MAX: Final = 2 * PAGE + 8
+"""Its searches in the store, of about 50 microseconds each."""
+_WINDOW: Final = 256
+"""The keys that one search brings. Small fields and instances that follow each other need no search of their own."""
+
+_SIDE: Final = SIDE.encode()
+_STATES: Final[dict[bytes, Kind]] = {b"delayed": "delayed", b"claimed": "claimed", b"failed": "failed"}
+_ITEM: Final = re.compile(rb"000[0-9]{21}(~failures=[0-9]+)?(~lost)?\Z")
+"""How the key of a queue's item ends (`appended_key`). No revision has over 16 digits, and an int key has 20 in all."""
+
+
+def browse(keys: Keyspace, query: Browse) -> Catalog | Failed:
+    """The answer to a query."""
+    if len(query.within) > WITHIN_MAX:
+        return Failed("too_large", f"rights to {len(query.within)} prefixes are over the limit of {WITHIN_MAX} here")
+    if not (query.prefix.startswith(ROOT) and query.prefix.endswith("/")):
+        return Failed("bad_request", f"the prefix must begin with {ROOT} and end in a slash")
+    view = _View(keys, query)
+    answer = Catalog(keys.revision)
+    start = key_bytes(query.start)
+    if query.of == "rows":
+        _add_rows(answer, view, start, reverse=query.reverse)
+    elif query.of == "names":
+        _add_names(answer, view, _names_before(view, start) if query.reverse else start)
+    else:
+        _add_fields(answer, view, start, only_queues=query.of == "queues")
+    return answer
+
+
+class _View:
+    """The keys under a query's prefix that its rights cover."""
+
+    def __init__(self, keys: Keyspace, query: Browse) -> None:
+        self.keys = keys
+        self.start, self.end = prefix_span(key_bytes(query.prefix))
+        self.searches = 0
+        self.allowed: list[Span] = []
+        for start, end in sorted(prefix_span(key_bytes(prefix)) for prefix in query.within):
+            if not self.allowed or start >= self.allowed[-1][1]:
+                self.allowed.append((start, end))
+        self._place = b""
+        self._window: list[tuple[bytes, bytes]] = []
+        self._covered: Span = b"", b""
+
+    def pairs(self, start: bytes, end: bytes, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """The keys of a range with their records."""
+        spans = self._spans(start, end)[:: -1 if reverse else 1]
+        return chain.from_iterable(self._search(span, reverse=reverse) for span in spans)
+
+    def walk(self, start: bytes, answer: Catalog) -> Iterator[tuple[bytes, bytes]]:
+        """The keys from `start` on, but for those that `skip` passes. Sets `next` if it has to end early."""
+        self._place, steps = start, 0
+        while pair := self._first(self._place):
+            if steps == _STEPS_MAX or (steps and self.searches > _SEARCHES_MAX):
+                answer.next = key_text(pair[0])
+                return
+            steps += 1
+            self._place = pair[0] + b"\0"
+            yield pair
+
+    def skip(self, prefix: bytes) -> None:
+        """Let the walk go on after the keys with a prefix."""
+        self._place = prefix_span(prefix)[1]
+
+    def _first(self, start: bytes) -> tuple[bytes, bytes] | None:
+        at = bisect_left(self._window, (start,))
+        if not (self._covered[0] <= start and (at < len(self._window) or self._covered[1] == self.end)):
+            self._window, at = [*islice(self.pairs(start, self.end), _WINDOW)], 0
+            self._covered = start, self._window[-1][0] if len(self._window) == _WINDOW else self.end
+        return self._window[at] if at < len(self._window) else None
+
+    def count(self, start: bytes, end: bytes) -> int:
+        """How many keys a range has."""
+        if self._covered[0] <= start <= end <= self._covered[1]:
+            return bisect_left(self._window, (end,)) - bisect_left(self._window, (start,))
+        spans = self._spans(start, end)
+        self.searches += len(spans)
+        return sum(map(self.keys.count, spans))
+
+    def _search(self, span: Span, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        self.searches += 1
+        return self.keys.pairs(span, reverse=reverse)
+
+    def _spans(self, start: bytes, end: bytes) -> list[Span]:
+        start, end = max(start, self.start), min(end, self.end)
+        return [span for low, high in self.allowed if (span := (max(start, low), min(end, high)))[0] < span[1]]
+
+
+def _add_names(answer: Catalog, view: _View, start: bytes) -> None:
+    if next(view.pairs(view.start, start, reverse=True), None):
+        answer.previous = key_text(start)
+    for key, _ in view.walk(start, answer):
+        if len(answer.groups) == PAGE:
+            answer.next = key_text(key)
+            return
+        if prefix := _named(view, key):
+            answer.groups.append(Group(key_text(prefix), "name", view.count(*prefix_span(prefix))))
+            view.skip(prefix)
+
+
+def _names_before(view: _View, end: bytes) -> bytes:
+    """Where the page of names begins that ends before a key."""
+    end = end or view.end
+    for _ in range(PAGE):
+        pair = next(view.pairs(view.start, end, reverse=True), None)
+        if pair is None:
+            return b""
+        end = _named(view, pair[0]) or pair[0]
+        if view.searches > _SEARCHES_MAX:
+            break
+    view.searches = 0
+    return end
+
+
+def _named(view: _View, key: bytes) -> bytes:
+    """The prefix of a key's class or instance; empty for a stray key."""
+    return key[: key.find(b"/", len(view.start)) + 1]
+
+
+def _add_fields(answer: Catalog, view: _View, start: bytes, *, only_queues: bool) -> None:
+    for key, record in view.walk(start, answer):
+        # replicated/CLASS/INSTANCE/FIELD/KEY
+        parts = key.split(b"/", 4)
+        if len(parts) < 5:
+            if len(parts) == 4 and not (only_queues or parts[3].startswith(b"~")):
+                answer.groups.append(Group(key_text(key), "value", 1, _row(key, record)))
+            continue
+        prefix = own = key[: len(key) - len(parts[4])]
+        kind: Kind | None = None
+        if parts[3] == _SIDE and len(side := parts[4].split(b"/", 2)) == 3:
+            prefix, own = b"/".join([*parts[:3], side[0], b""]), key[: len(key) - len(side[2])]
+            kind = _STATES.get(side[1])
+        elif parts[3] == _SIDE:
+            continue
+        elif not parts[3].startswith(b"~"):
+            kind = "ready" if _ITEM.search(parts[4]) else None if only_queues else "table"
+        if kind:
+            first = _row(key, record, 0 if only_queues else PREVIEW_BYTES) if kind in ("ready", "table") else None
+            answer.groups.append(Group(key_text(prefix), kind, view.count(*prefix_span(own)), first))
+        view.skip(own)
+
+
+def _add_rows(answer: Catalog, view: _View, start: bytes, *, reverse: bool) -> None:
+    if reverse:
+        start = min(islice(view.pairs(view.start, start or view.end, reverse=True), PAGE), default=(b"",))[0]
+    pairs = [*islice(view.pairs(start, view.end), PAGE + 1)]
+    answer.rows = [_row(key, record, failure=_failure(view, key)) for key, record in pairs[:PAGE]]
+    answer.total, answer.before = view.count(view.start, view.end), view.count(view.start, start)
+    answer.previous = key_text(start) if answer.before else ""
+    answer.next = key_text(pairs[PAGE][0]) if len(pairs) > PAGE else ""
+
+
+def _row(key: bytes, record: bytes, most: int = PREVIEW_BYTES, failure: tuple[str, int] | None = None) -> Row:
+    value = value_of(record)
+    return Row(key_text(key), value[:most], len(value), revision_of(record), deadline_of(record), failure)
+
+
+def _failure(view: _View, key: bytes) -> tuple[str, int] | None:
+    """The error and the attempts of an item that was set aside, if the rights cover them."""
+    parts = key.split(b"/", 6)
+    if len(parts) < 7 or parts[3] != _SIDE or parts[5] != b"failed":
+        return None
+    noted = b"/".join([*parts[:5], b"errors", parts[6]])
+    record = view.keys.record(noted) if any(start <= noted < end for start, end in view.allowed) else None
+    if record is None:
+        return None
+    failure = Failure.of(value_of(record))
+    return failure.error[:ERROR_CHARS_MAX], failure.attempts

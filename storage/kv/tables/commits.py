@@ -1,0 +1,279 @@
+"""Answers fetches and applies commits (storage/kv/messages/commit_protocol.py).
+
+A commit is validated against the present records alone, because servers keep different amounts of history. A range is
+unchanged if it has as many rows as before and none is newer than the read: that also reveals a deleted row.
+"""
+
+from __future__ import annotations
+
+import re
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from itertools import accumulate, chain, islice
+from typing import Final
+
+from storage.kv.messages.claim_protocol import Claimed
+from storage.kv.messages.commit_protocol import (
+    BEING_DELETED,
+    RANGES_MAX,
+    ROWS_READ_MAX,
+    ROWS_WRITTEN_MAX,
+    Commit,
+    Fetch,
+    Fetched,
+    IndexFetch,
+    Range,
+    Retry,
+    Rows,
+    TimedCommit,
+    Unindexed,
+    Write,
+    appended_key,
+    stem_after,
+)
+from storage.kv.messages.index_entries import is_lookup
+from storage.kv.messages.keys import Span, all_key_bytes, key_bytes, key_text, prefix_span
+from storage.kv.messages.protocol import LIST_BYTES_MAX, NUMBER_MAX, Changed, Failed, put_error, shown
+from storage.kv.state.claims import apply_claims, claims_error
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.records import revision_of, rows_of, text_rows, value_of
+from storage.kv.state.sorted_map import SortedMap
+from storage.kv.state.timers import EXPIRY_MAX_MS, View
+from storage.kv.tables.lookups import Lookups, holds, touched
+from storage.kv.tables.reservations import reservations_of
+from transport import frozen_texts
+
+_INTEGER: Final = re.compile(rb"-?[0-9]{1,19}\n?")
+_ROW_BYTES: Final = 128
+"""What a row counts beyond its size, so that the limit on an answer's bytes also bounds the work."""
+_PAST_COUNTS: Final = 16
+"""Counts at an earlier revision in one answer. Each one searches the changes since."""
+_SWEEP_WAIT_MS: Final = 50
+
+
+def fetch(keys: Keyspace, query: Fetch, view: View | None = None) -> Fetched | Unindexed | Failed:
+    """The answer at a revision that the history knows, or of which this is the frozen view."""
+    if len(query.keys) > ROWS_READ_MAX or len(query.pages) + len(query.counts) > RANGES_MAX:
+        return Failed("too_large", f"a fetch may ask for {ROWS_READ_MAX} keys and {RANGES_MAX} ranges: split it")
+    revision = keys.revision if query.revision is None else query.revision
+    if (keys.sweeps or (keys.swept and revision < keys.swept[-1][1])) and _meets(query, keys.doomed(revision)):
+        return Failed("compacted", "these keys are being deleted; ask again soon", BEING_DELETED)
+    lookups = Lookups(keys, revision, view) if type(query) is IndexFetch else None
+    if view is None and revision in (keys.revision, 0):
+        view = keys.visible if revision else SortedMap()  # to the keyspace, 0 means the present
+    elif view is None and revision in keys.history.views:
+        view = keys.history.views.read(revision)  # the history may have dropped this revision
+    answer = Fetched([], [], [], revision)
+    for start, end in query.counts if view is not None else query.counts[:_PAST_COUNTS]:
+        span = key_bytes(start), key_bytes(end)
+        answer.counts.append(keys.count(span, revision) if view is None else view.count(*span))
+    room = LIST_BYTES_MAX
+    if query.keys:
+        raw = all_key_bytes(query.keys)
+        records = keys.records_at(raw, revision) if view is None else view.get_all(raw)
+        room -= sum(map(len, filter(None, records)))
+        if room <= 0:
+            del records[_fitting((len(record or b"") for record in records), LIST_BYTES_MAX) :]
+        answer.rows.extend(rows_of(records))
+    for start, end, reverse, limit in query.pages:
+        if room <= 0:
+            break
+        if lookups and is_lookup(start):
+            pairs = lookups.pairs(start, end, reverse=reverse)
+        else:
+            pairs = _stored_pairs(keys, (key_bytes(start), key_bytes(end)), revision, view, reverse=reverse)
+        if isinstance(pairs, (Unindexed, Failed)):
+            return pairs
+        page, size = _page(pairs, limit, room)
+        answer.pages.append(page)
+        room -= size
+    return answer
+
+
+def _stored_pairs(
+    keys: Keyspace, span: Span, revision: int, view: View | None, *, reverse: bool
+) -> Iterator[tuple[bytes, bytes]]:
+    return keys.pairs(span, revision, reverse=reverse) if view is None else view.pairs(*span, reverse=reverse)
+
+
+def _page(pairs: Iterator[tuple[bytes, bytes]], limit: int, room: int) -> tuple[Rows, int]:
+    """The first rows that fit into an answer, and the room that they take."""
+    page = [*islice(pairs, max(1, min(limit, room // _ROW_BYTES)))]
+    size, has_more = _ROW_BYTES * len(page) + sum(map(len, chain.from_iterable(page))), any(islice(pairs, 1))
+    if size > room:
+        fit = _fitting((_ROW_BYTES + len(key) + len(record) for key, record in page), room)
+        page, has_more = page[:fit], has_more or fit < len(page)
+    return (text_rows(page), has_more), size
+
+
+def _meets(request: Fetch | Commit, doomed: list[Span]) -> bool:
+    """Whether a request names a key of these spans."""
+    named = [(key, key + b"\0") for key in all_key_bytes(request.named_keys)]
+    named += [(key_bytes(start), key_bytes(end)) for start, end in request.named_spans]
+    claims = request.claims if isinstance(request, TimedCommit) else ()
+    named += [prefix_span(key_bytes(prefix)) for claim in claims for prefix in claim.named_keys]
+    return any(start < last and first < end for start, end in doomed for first, last in named)
+
+
+def _fitting(sizes: Iterable[int], room: int) -> int:
+    """How many rows of these sizes go into an answer. The last one may pass the limit."""
+    return bisect_left([*accumulate(sizes)], room) + 1
+
+
+def apply_commit(keys: Keyspace, commit: Commit, *, level: int) -> Changed | Claimed | Retry | Failed:
+    """Make all writes of a commit, or none, by the rules of the cluster's level."""
+    if error := commit_error(commit):
+        return error
+    # A large delete would spare a row that is written now, and so leave a part of an instance.
+    if keys.sweeps and level >= 4 and _meets(commit, [one[:2] for one in keys.sweeps]):
+        return Retry(_SWEEP_WAIT_MS, is_blocked=True)
+    revision = keys.revision + 1
+    stems = _stems(keys, commit, revision) if level >= 4 and commit.appends else {}
+    if isinstance(stems, Failed):
+        return stems
+    writes = commit.writes | {
+        appended_key(stems.get(prefix, prefix), revision, at): value
+        for at, (prefix, value) in enumerate(commit.appends)
+    }
+    reservations = reservations_of(keys, commit.ticket, level) if commit.ticket else None
+    lost = _outdated(keys, commit)
+    written = [*writes, *touched(keys, writes)] if reservations and reservations.has_any else writes
+    if reservations and ((blocker := reservations.blocker(written)) or lost):
+        if level >= 4 and not _can_validate(keys, commit):
+            lost = _changed(keys, commit)  # no writer contests the other reads
+        return Retry(reservations.book(lost, _reads(commit), blocker), is_blocked=blocker is not None)
+    if lost:
+        return Retry()
+    if error := _write(keys, writes, revision, commit.expiries if isinstance(commit, TimedCommit) else {}):
+        return error
+    if reservations:
+        reservations.leave(revision)
+    if isinstance(commit, TimedCommit) and commit.claims:
+        # The client knows its rows as of the commit's revision, which the claims come after.
+        return apply_claims(keys, commit.claims, keys.revision)
+    return Changed(keys.revision)
+
+
+def _stems(keys: Keyspace, commit: Commit, revision: int) -> dict[str, str] | Failed:
+    """What the appended keys begin with, for each prefix that has a key in the way of this revision's numbers.
+
+    Such a key was put by hand, or came with a restore or a move from a store that had reached a higher revision.
+    """
+    written = sorted(all_key_bytes([*commit.writes]))
+    stems = {}
+    for prefix in dict(commit.appends):
+        first, end = key_bytes(appended_key(prefix, revision, 0)), prefix_span(key_bytes(prefix))[1]
+        last = next(keys.records.pairs(first, end, reverse=True), (b"",))[0]
+        if below := bisect_left(written, end):
+            last = max(last, written[below - 1])
+        if last < first:
+            continue
+        stem = stem_after(last, prefix, revision)
+        if stem is None:
+            return Failed("too_large", frozen_texts.NO_KEY_FITS.format(shown(key_text(last))))
+        stems[prefix] = stem
+    return stems
+
+
+def _write(keys: Keyspace, writes: dict[str, Write], revision: int, expiries: dict[str, int]) -> Failed | None:
+    values: dict[bytes, bytes] = {}
+    for key, write in writes.items():
+        if write is None:
+            continue
+        raw = key_bytes(key)
+        if isinstance(write, int):
+            record = keys.record(raw)
+            value = added(key, record and value_of(record), write)
+            if isinstance(value, Failed):
+                return value
+        else:
+            value = write
+        if error := put_error(key, value):
+            return error
+        values[raw] = value
+    for key, in_ms in expiries.items():
+        raw = key_bytes(key)
+        if raw in values:
+            keys.put(revision, raw, values.pop(raw), deadline=in_ms and keys.wall_ms + in_ms)
+    if values:
+        keys.put_all([revision] * len(values), [*values], [*values.values()])
+    for key, write in writes.items():
+        if write is None:
+            keys.remove(revision, key_bytes(key))
+    return None
+
+
+def added(key: str, value: bytes | None, amount: int) -> bytes | Failed:
+    """A counter's value after an addition. An absent counter is 0."""
+    if value is not None and not _INTEGER.fullmatch(value):
+        return Failed("bad_request", frozen_texts.NO_INTEGER.format(shown(key)))
+    total = int(value or 0) + amount
+    if abs(total) > NUMBER_MAX:
+        return Failed("too_large", frozen_texts.COUNTER_OVERFLOW.format(shown(key)))
+    return b"%d" % total
+
+
+def commit_error(commit: Commit) -> Failed | None:
+    """Why the store refuses a commit, whatever its state; None if it does not."""
+    if len(commit.writes) + len(commit.appends) > ROWS_WRITTEN_MAX:
+        return _over_limit(frozen_texts.WRITE_ROWS_LIMIT.format(ROWS_WRITTEN_MAX))
+    rows = sum(abs(scan[2]) for scan in commit.scans) + sum(abs(one[2]) or 1 for one in _lookups(commit))
+    if len(commit.present) + len(commit.absent) + rows > ROWS_READ_MAX:
+        return _over_limit(frozen_texts.READ_ROWS_LIMIT.format(ROWS_READ_MAX))
+    if len(commit.scans) + len(commit.counts) > RANGES_MAX:
+        return _over_limit(frozen_texts.READ_RANGES_LIMIT.format(RANGES_MAX))
+    if isinstance(commit, TimedCommit) and not all(0 <= in_ms <= EXPIRY_MAX_MS for in_ms in commit.expiries.values()):
+        return Failed("bad_request", frozen_texts.BAD_EXPIRY.format(EXPIRY_MAX_MS))
+    if isinstance(commit, TimedCommit) and commit.claims and (error := claims_error(commit.claims)):
+        return error
+    return _ticket_error(commit.ticket.keys, commit) if commit.ticket else None
+
+
+def _ticket_error(keys: list[str], commit: Commit) -> Failed | None:
+    if len(keys) > RANGES_MAX:
+        return _over_limit(frozen_texts.READ_RANGES_LIMIT.format(RANGES_MAX))
+    for key in keys:
+        if key in commit.writes:
+            return Failed("bad_request", frozen_texts.WRITES_RESERVATION)
+        if error := put_error(key, b""):
+            return error
+    return None
+
+
+def _over_limit(limit: str) -> Failed:
+    return Failed("too_large", frozen_texts.COMMIT_OVER_LIMIT.format(limit))
+
+
+def _reads(commit: Commit) -> list[Range]:
+    ranges = [one[:2] for one in commit.scans + commit.counts + _lookups(commit)]
+    return [(key, key + "\0") for key in commit.present + commit.absent] + ranges
+
+
+def _lookups(commit: Commit) -> list[tuple[str, str, int]]:
+    return commit.lookups if isinstance(commit, TimedCommit) else []
+
+
+def _outdated(keys: Keyspace, commit: Commit) -> list[Range]:
+    """The reads of a commit that no longer hold."""
+    return _changed(keys, commit) if _can_validate(keys, commit) else _reads(commit)
+
+
+def _can_validate(keys: Keyspace, commit: Commit) -> bool:
+    """A restore brings back records with old revisions, and counts as a compaction."""
+    return keys.compacted <= commit.revision <= keys.revision
+
+
+def _changed(keys: Keyspace, commit: Commit) -> list[Range]:
+    revision, records = commit.revision, keys.visible
+    changed = [key for key in commit.present if not 0 < revision_of(records.get(key_bytes(key))) <= revision]
+    changed += [key for key in commit.absent if records.get(key_bytes(key))]
+    lost = [(key, key + "\0") for key in changed]
+    for start, end, count in commit.scans:
+        pairs = [*islice(records.pairs(key_bytes(start), key_bytes(end)), abs(count) + 1)]
+        if len(pairs) != count or any(revision_of(record) > revision for _, record in pairs):
+            lost.append((start, end))
+    lost += [one[:2] for one in _lookups(commit) if not holds(keys, *one, revision)]
+    for start, end, count in commit.counts:
+        if records.count(key_bytes(start), key_bytes(end)) != count:
+            lost.append((start, end))
+    return lost

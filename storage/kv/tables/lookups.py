@@ -1,0 +1,132 @@
+"""Reads of indexes: the rows of a range of virtual keys at a revision, and their validation.
+
+An index has only its present entries. For an earlier revision, the history tells which rows have changed since.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping
+from heapq import merge
+from itertools import chain, islice
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from storage.kv.messages.commit_protocol import Unindexed, Write
+from storage.kv.messages.index_entries import index_of, tree_of
+from storage.kv.messages.keys import Span, key_bytes, key_text, prefix_span
+from storage.kv.messages.protocol import Failed
+from storage.kv.state.indexes import Index
+from storage.kv.state.keyspace import Keyspace
+from storage.kv.state.records import revision_of, value_of
+from storage.kv.state.timers import View, unless_overdue, view_of
+
+UNDONE_ROWS_MAX: Final = 4_096
+"""A lookup at an earlier revision is "compacted" if its table has had more changes since."""
+UNDONE_BYTES_MAX: Final = 32 << 20
+"""The same for the size of the changed rows, then and now."""
+
+
+class _AtRevision(NamedTuple):
+    """An index at one revision."""
+
+    entries: View
+    """Of this or a later revision."""
+    changed: set[bytes | None]
+    """Among them, the places of the rows that have changed between the two."""
+    before: list[tuple[bytes, bytes]]
+    """The places and records that those rows had, in order."""
+
+    def pairs(self, start: bytes, end: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        pairs = self.entries.pairs(start, end, reverse=reverse)
+        if not (self.changed or self.before):
+            return pairs
+        before = self.before[bisect_left(self.before, (start,)) : bisect_left(self.before, (end,))]
+        kept = (pair for pair in pairs if pair[0] not in self.changed)
+        return merge(kept, reversed(before) if reverse else before, reverse=reverse)
+
+
+_frozen: Final[WeakKeyDictionary[View, dict[bytes, _AtRevision]]] = WeakKeyDictionary()
+"""For each frozen view, the indexes that were read in it. They end with the view."""
+
+
+class Lookups:
+    """The indexes that one fetch reads, at its revision."""
+
+    def __init__(self, keys: Keyspace, revision: int, view: View | None) -> None:
+        self._keys, self._revision = keys, revision
+        self._read: dict[bytes, _AtRevision] = {} if view is None else _frozen.setdefault(view, {})
+        self._is_frozen = view is not None
+
+    def pairs(self, start: str, end: str, *, reverse: bool) -> Iterator[tuple[bytes, bytes]] | Unindexed | Failed:
+        """The virtual keys of a range in order, with the records of their rows."""
+        name = index_of(start)
+        key = key_bytes(name)
+        if key not in self._read:
+            index = _ready(self._keys, name)
+            if isinstance(index, Unindexed):
+                return index
+            if (then := self._then(index)) is None:
+                now = self._keys.revision
+                return Failed("compacted", f"the index is not known as of revision {self._revision} any more", now)
+            self._read[key] = then
+        pairs = self._read[key].pairs(*_span(key, start, end), reverse=reverse)
+        return ((key + b"/" + place, record) for place, record in pairs)
+
+    def _then(self, index: Index) -> _AtRevision | None:
+        keys, revision = self._keys, self._revision
+        entries = index.entries.copy() if self._is_frozen else index.entries
+        if revision == keys.revision:
+            return _AtRevision(view_of(entries, keys.overdue_ms), set(), [])
+        if revision < keys.history.floor:
+            return None
+        changes = [*islice(keys.history.within(prefix_span(index.table), revision), UNDONE_ROWS_MAX + 1)]
+        olds = {change.key: change.before for change in reversed(changes)}
+        news = keys.records.get_all(olds)
+        size = sum(map(len, filter(None, chain(olds.values(), news))))
+        if len(changes) > UNDONE_ROWS_MAX or size > UNDONE_BYTES_MAX:
+            return None
+        cut_ms = keys.cuts.at(revision)
+        shown = ((key, old) for key, old in olds.items() if old and unless_overdue(old, cut_ms))
+        changed = {*map(index.place_of_record, olds, news)}
+        return _AtRevision(view_of(entries, cut_ms), changed, sorted(index.places(shown)))
+
+
+def holds(keys: Keyspace, start: str, end: str, count: int, revision: int) -> bool:
+    """Whether a range of virtual keys has so many rows, none newer than the revision, in an index that is ready."""
+    index = keys.indexes.get(key_bytes(index_of(start)))
+    if index is None or index.next_row is not None:
+        return False
+    pairs = [*islice(view_of(index.entries, keys.overdue_ms).pairs(*_span(index.key, start, end)), abs(count) + 1)]
+    return len(pairs) == count and all(revision_of(record) <= revision for _, record in pairs)
+
+
+def touched(keys: Keyspace, writes: Mapping[str, Write]) -> list[str]:
+    """The virtual keys that these writes would add, change or remove."""
+    found = []
+    for text, write in writes.items() if keys.indexes.of_table else ():
+        if indexes := keys.indexes.of_row(key := key_bytes(text)):
+            record = keys.records.get(key)
+            trees = [tree_of(value) for value in (record and value_of(record), write) if isinstance(value, bytes)]
+            places = ((index, index.place(key, tree)) for index in indexes for tree in trees)
+            found += [key_text(index.key + b"/" + place) for index, place in places if place]
+    return found
+
+
+def _ready(keys: Keyspace, name: str) -> Index | Unindexed:
+    index = keys.indexes.get(key_bytes(name))
+    if index is None:
+        can_have = keys.indexes.is_on and keys.record(key_bytes(name)) is None
+        return Unindexed(name, "missing" if can_have else "unavailable")
+    if index.next_row is None:
+        return index
+    done, rows = keys.records.count(index.table, index.next_row), keys.records.count(*prefix_span(index.table))
+    return Unindexed(name, "building", done, rows)
+
+
+def _span(key: bytes, start: str, end: str) -> Span:
+    """The places of an index that lie in a range, which begins in that index."""
+    prefix, first, last = key + b"/", key_bytes(start), key_bytes(end)
+    if last.startswith(prefix):
+        return first[len(prefix) :], last[len(prefix) :]
+    return first[len(prefix) :], b"\xff" if last > prefix else b""

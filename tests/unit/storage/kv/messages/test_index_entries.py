@@ -1,0 +1,138 @@
+"""An entry sorts as its row's attributes do, and any bytes give one entry or none, on every server."""
+
+from __future__ import annotations
+
+import json
+import sys
+from datetime import UTC, datetime, timedelta, timezone
+from random import Random
+from typing import Any
+from uuid import UUID
+
+import msgspec
+import pytest
+
+from storage.kv.messages import index_entries
+from storage.kv.messages.index_entries import ROW_DEPTH_MAX, TEXT_CHARS_MAX, Definition, Part, definition_in, row_key
+
+ONE = Definition([Part("a")])
+
+
+def test_entries_sort_as_tuples_of_their_values() -> None:
+    rng = Random(1)
+    definition = Definition([Part(0), Part(1), Part(2, "datetime"), Part(3, "uuid")])
+
+    def row() -> tuple[Any, ...]:
+        text = "".join(rng.choices("\0 !#$%&a/\ufffdx8\U0001f512", k=rng.randrange(3)))
+        number = rng.choice((-1, 1)) * rng.choice((0, 1, 9, 10, 11, 99, 100, 10**39))
+        at = datetime(2026, 1, 1, tzinfo=UTC) + timedelta(hours=rng.randrange(3), microseconds=rng.choice((0, 500)))
+        zone = timezone(timedelta(minutes=rng.choice((0, -30, 330))))
+        return text, number, at.astimezone(zone), UUID(int=rng.randrange(3) << 125)
+
+    rows = sorted(row() for _ in range(3_000))
+    entries = [definition.entry(msgspec.json.encode(one)) or "" for one in rows]
+
+    assert all(entries)
+    assert entries == sorted(entries, key=str.encode)
+    assert len({*entries}) == len({*rows})
+
+
+def test_none_and_bools_sort_before_numbers_and_strings() -> None:
+    texts = [ONE.text([value]) for value in (None, False, True, -1, 0, 1, "", "1")]
+
+    assert texts == sorted({*texts})
+
+
+def test_a_row_without_the_attribute_has_the_entry_of_its_default() -> None:
+    assert Definition([Part("a", default=b'"free"')]).entry(b"{}") == ONE.text(["free"])
+    assert ONE.entry(b"{}") is None
+
+
+def test_long_strings_have_short_entries_that_still_differ() -> None:
+    one, other = (ONE.text(["x" * 1_000_000 + end]) for end in "ab")
+
+    assert one != other
+    assert len(one) < 2 * TEXT_CHARS_MAX
+
+
+def test_a_virtual_key_names_its_row() -> None:
+    table = "replicated/site/main/users/"
+
+    assert row_key(ONE, f"{ONE.key(table)}/{ONE.text(['#/'])}a#b/c") == table + "a#b/c"
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        *(b"", b"\xff", b"7", b"[1]", b'{"a":1', b'{"a":1}x', b'{"a":"\xff"}', b'{"a":"\\ud800"}'),
+        *(b'{"a":NaN}', b'{"a":1.0}', b'{"a":1e999}', b'{"a":[]}', b'{"a":{}}', b'{"a":1' + b"0" * 40 + b"}"),
+        pytest.param(b'{"a":' + b"9" * 100_000 + b"}", id="huge int"),
+        pytest.param(b"[" * 1_000_000, id="deep"),
+        pytest.param(b'{"a":1,"b":' + b"[" * ROW_DEPTH_MAX + b"]" * ROW_DEPTH_MAX + b"}", id="just too deep"),
+    ],
+)
+def test_an_unreadable_row_has_no_entry(row: bytes) -> None:
+    assert ONE.entry(row) is None
+
+
+@pytest.mark.parametrize("digits", [640, 0])
+@pytest.mark.parametrize(
+    "other",
+    [b"NaN", b"1e999", b'"\\ud800"', b"9" * 5_000, b'"\\\\\\"' + b"[" * 999 + b'"', b"[" + b"[]," * 999 + b"0]"],
+    ids=lambda other: repr(other[:8]),
+)
+def test_an_odd_value_beside_the_attribute_costs_no_entry(other: bytes, digits: int) -> None:
+    before = sys.get_int_max_str_digits()
+    sys.set_int_max_str_digits(digits)
+    try:
+        assert ONE.entry(b'{"b":%s,"a":1}' % other) == ONE.text([1])
+    finally:
+        sys.set_int_max_str_digits(before)
+
+
+def test_msgspec_changes_no_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+    rng = Random(2)
+    pieces = [b"1", b"-0", b"01", b"1e2", b"9" * 20, b"9" * 41, b'"', b"\\u0061", b"\\ud83d\\udd12", b"\\ud83d", b"a"]
+    pieces += [b"\n", b" ", b"\x0c", b"\xc3\xa9", b"\xed\xa0\x80", b"\\", b"null", b"true", b',"a":', b"-", b"\x7f"]
+    values = (b"".join(rng.choices(pieces, k=rng.randrange(1, 4))) for _ in range(5_000))
+    rows = [form % value for value in values for form in (b'{"a":%s}', b'{"a":"%s"}', b'{"a":1,"%s":2}')]
+    quickly = [*map(ONE.entry, rows)]
+
+    def refuse(_row: bytes) -> None:
+        raise ValueError
+
+    monkeypatch.setattr(index_entries, "_decode_quickly", refuse)
+
+    assert [*map(ONE.entry, rows)] == quickly
+    assert 1_000 < quickly.count(None) < len(rows) - 1_000
+
+
+def test_the_stored_forms_never_change() -> None:
+    definition = Definition([Part("é"), Part("n", default=b"-12"), Part("at", "datetime"), Part("id", "uuid")])
+    row = json.dumps({"é": "a#b", "at": "0001-01-01T01:00:01.5+01:00", "id": str(UUID(int=10)).upper()})
+
+    assert (
+        definition.value == b'[["\\u00e9","plain",null],["n","plain","-12"],["at","datetime",null],["id","uuid",null]]'
+    )
+    assert definition.key("replicated/a/b/c/") == "replicated/a/b/~index/c/805ed6f4a3c13ceb"
+    assert definition.entry(row.encode()) == f"sa%23b#h9788#i071500000#u{10:032x}#"
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        b"",
+        b"[]",
+        b"[" * 4000,
+        b'[["a","sql",null]]',
+        b'[["a", "plain",null]]',
+        b'[["a","plain","\\ud800"]]',
+        b"[" + b",".join(b'[%d,"plain",null]' % place for place in range(9)) + b"]",
+        b'[["a","plain",null],["a","plain",null]]',
+        b'[["a","plain","\\"' + b"%" * 200 + b'\\""]]',
+        b"[[" + b"9" * 999 + b',"plain",null]]',
+    ],
+    ids=lambda value: repr(value[:24]),
+)
+def test_other_bytes_are_no_definition(value: bytes) -> None:
+    assert definition_in(value) is None

@@ -1,0 +1,367 @@
+"""An index shows what a scan of its table would, however the rows were written, and is the same on every server."""
+
+from __future__ import annotations
+
+import json
+from random import Random
+from typing import Any
+
+import pytest
+
+from actors.gateway.admission.permissions import keys_in, missing_right
+from storage.backup.staging import StorePlan
+from storage.backup.store_draft import Draft, Records
+from storage.kv.messages import etcd_protocol as etcd
+from storage.kv.messages import protocol as kv
+from storage.kv.messages.commit_protocol import (
+    Fetch,
+    Fetched,
+    IndexFetch,
+    Retry,
+    Ticket,
+    TimedCommit,
+    Unindexed,
+)
+from storage.kv.messages.index_entries import Definition, Part, row_key
+from storage.kv.messages.protocol import Changed, KvResult, encode
+from storage.kv.state import indexes, keyspace
+from storage.kv.state.indexes import INDEXES_MAX, STEP_ROWS_MAX
+from storage.kv.state.records import first_head
+from storage.kv.store import KeyValueStore
+from storage.kv.tables import lookups
+from storage.quota import Quota
+from tests.unit.storage.kv.harness import apply, code, read
+
+TABLE = "replicated/site/main/users/"
+PLAN = Definition([Part("plan")])
+BOTH = Definition([Part("plan"), Part("age", default=b"0")])
+WALL_MS = 1_800_000_000_000
+
+
+def store_with(rows: int = 0, *definitions: Definition, level: int = 4) -> KeyValueStore:
+    store = KeyValueStore()
+    store.at_cluster_level(level)
+    for number in range(rows):
+        store.apply(kv.put(f"{TABLE}{number:05}", row(f"p{number}")))
+    for definition in definitions:
+        store.apply(kv.put(definition.key(TABLE), definition.value))
+    return store
+
+
+def row(plan: object, **more: object) -> bytes:
+    return json.dumps({"plan": plan, **more}).encode()
+
+
+def span(definition: Definition, *values: object) -> tuple[str, str]:
+    start = f"{definition.key(TABLE)}/{definition.text(values)}"
+    return start, start[:-1] + chr(ord(start[-1]) + 1)
+
+
+def look_up(store: KeyValueStore, where: tuple[str, str], revision: int | None = None, reader: int = 0) -> KvResult:
+    return read(store, encode(IndexFetch([], [(*where, False, 5_000)], [], revision, reader)))
+
+
+def found(store: KeyValueStore, definition: Definition, *values: object, **at: Any) -> list[str]:
+    answer = look_up(store, span(definition, *values), **at)
+    assert isinstance(answer, Fetched), answer
+    return [row_key(definition, key).removeprefix(TABLE) for key, _ in answer.pages[0][0]]
+
+
+def state(store: KeyValueStore, definition: Definition = PLAN) -> str:
+    answer = look_up(store, span(definition))
+    return answer.state if isinstance(answer, Unindexed) else "ready"
+
+
+def build(store: KeyValueStore) -> None:
+    while store.keyspace.indexes.building:
+        assert store.next_end_ms == store.time_ms
+        store.advance(store.time_ms + 100)
+
+
+def restarted(store: KeyValueStore, level: int = 4) -> KeyValueStore:
+    other = KeyValueStore()
+    other.restore(store.snapshot())
+    other.at_cluster_level(level)
+    return other
+
+
+def insert(store: KeyValueStore, name: str, plan: str, ticket: Ticket | None = None) -> KvResult:
+    """Add a row if no other has this plan."""
+    commit = TimedCommit(writes={TABLE + name: row(plan)}, lookups=[(*span(PLAN, plan), 0)], ticket=ticket)
+    return apply(store, encode(commit))
+
+
+class Story:
+    """Random writes of every kind, to a server that runs on and to one that keeps loading its own snapshot."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = Random(seed)
+        self.level = 3
+        self.steady, self.restarting = store_with(level=3), store_with(level=3)
+        self.checked = 0
+
+    def step(self, number: int) -> None:
+        if number == 40:
+            self.level = 4
+        passed_ms = self.rng.choice((0, 1, 1, 400))
+        for store in (self.steady, self.restarting):
+            store.at_cluster_level(self.level)
+            if passed_ms:
+                store.advance(store.time_ms + passed_ms)
+            if self.level == 4:
+                store.advance_wall(WALL_MS + store.time_ms)
+        if self.rng.random() < 0.1:
+            puts = [kv.put(*self._pair()) for _ in range(4)]
+            assert [*map(self.restarting.apply, puts)] == (
+                self.steady.apply_puts(puts) or [*map(self.steady.apply, puts)]
+            )
+        else:
+            command = self._command()
+            assert self.steady.apply(command) == self.restarting.apply(command)
+        if self.rng.random() < 0.15:
+            self.restarting = restarted(self.restarting, self.level)
+            assert b"".join(self.restarting.compared_state()) == b"".join(self.steady.compared_state())
+        for definition in (PLAN, BOTH):
+            assert state(self.steady, definition) == state(self.restarting, definition)
+            if state(self.steady, definition) == "ready":
+                self._check(self.rng.choice((self.steady, self.restarting)), definition)
+
+    def _check(self, store: KeyValueStore, definition: Definition) -> None:
+        rng = self.rng
+        revision = max(store.revision - rng.choice((0, 0, 1, 5, 20)), store.keyspace.history.floor, 1)
+        scan = read(store, encode(Fetch([], [(TABLE, TABLE[:-1] + "0", False, 999)], [], revision)))
+        if not isinstance(scan, Fetched):
+            return
+        start, end = span(definition, *rng.choice(((), ("a",), ("b",))))
+        entries = [(definition.entry(value), key, value) for key, value in scan.pages[0][0]]
+        virtual = [
+            (f"{span(definition)[0]}{entry}{key[len(TABLE) :]}", value) for entry, key, value in entries if entry
+        ]
+        reverse = rng.random() < 0.5
+        wanted = sorted((one for one in virtual if start <= one[0] < end), reverse=reverse)
+        answer = read(store, encode(IndexFetch([], [(start, end, reverse, 999)], [], revision, rng.randrange(3))))
+        assert answer == Fetched([], [(wanted, False)], [], revision)
+        self.checked += 1
+        if revision == store.revision:
+            for count in (len(wanted), len(wanted) + 1):
+                result = apply(store, encode(TimedCommit(revision, lookups=[(start, end, count)])))
+                assert isinstance(result, Changed) == (count == len(wanted))
+
+    def _pair(self) -> tuple[str, bytes]:
+        rng = self.rng
+        if rng.random() < 0.08:
+            definition = rng.choice((PLAN, BOTH))
+            return definition.key(TABLE), definition.value if rng.random() < 0.8 else b"other"
+        plan = rng.choice(("a", "a", "b", "a#", "é", None, 7, 0.5))
+        value = rng.choice((row(plan), row(plan, age=rng.randrange(3)), row(plan, age=1), b"{", b"5"))
+        table = rng.choice((TABLE,) * 9 + (TABLE[:-1] + "2/",))
+        return table + rng.choice(("", "x/", "é#")) + str(rng.randrange(9)), value
+
+    def _command(self) -> bytes:
+        rng, revision = self.rng, self.steady.revision
+        (key, value), (other, more) = self._pair(), self._pair()
+        leases = [lease for lease, *_ in self.steady.keyspace.leases.rows()]
+        put = etcd.PutRequest(key.encode(), value)
+        delete = etcd.DeleteRangeRequest(other.encode(), other.encode() + b"\xff")
+        too_late = etcd.RequestOp(request_put=etcd.PutRequest(b"absent", ignore_value=True))
+        operations = [etcd.RequestOp(request_put=put), etcd.RequestOp(request_delete_range=delete)]
+        loaded = etcd.KeyValue(key.encode(), 1, revision + 1, rng.randrange(2), value)
+        timed = TimedCommit(writes={key: value, other: more}, expiries=dict.fromkeys((key, other), 300))
+        commands = [
+            kv.Put(key, value),
+            kv.Put(key, value, rng.choice(leases or [0])),
+            kv.PutMany([key, other], [value, more]),
+            kv.Delete(key),
+            kv.Txn([], [kv.Put(key, value), kv.Delete(other)], []),
+            kv.Grant(1_000),
+            timed,
+            timed,
+            TimedCommit(revision, writes={key: rng.choice((value, None, 1))}, lookups=[(*span(PLAN, "b"), 0)]),
+            put,
+            etcd.TxnRequest([], operations + [too_late] * rng.randrange(2)),
+        ]
+        if rng.random() < 0.03:
+            wide = etcd.DeleteRangeRequest(TABLE.encode(), TABLE.encode() + b"x")
+            commands = [wide, etcd.LoadRequest([loaded], revision, revision + 1)]
+        return encode(rng.choice(commands))
+
+
+@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(4, 60))])
+def test_lookups_agree_with_a_scan_on_every_server(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(indexes, "AT_ONCE_ROWS", 6)
+    monkeypatch.setattr(indexes, "STEP_ROWS_MAX", 4)
+    monkeypatch.setattr(keyspace, "EXPIRED_KEYS_MAX", 1)
+    monkeypatch.setattr(etcd, "VISITS_MAX", 12)
+    story = Story(seed)
+
+    for number in range(500):
+        story.step(number)
+
+    assert story.checked > 50
+
+
+def test_a_large_table_is_indexed_in_steps_and_no_commit_relies_on_it_before() -> None:
+    store = store_with(2 * STEP_ROWS_MAX + 500, PLAN)
+    progress = []
+
+    while isinstance(answer := look_up(store, span(PLAN, "p7")), Unindexed):
+        assert insert(store, "new", "free") == Retry()
+        progress.append((answer.state, answer.done, answer.rows))
+        store.advance(store.time_ms + 60_000)
+
+    assert progress == [("building", indexes.AT_ONCE_ROWS + step * STEP_ROWS_MAX, 4_596) for step in range(3)]
+    assert found(store, PLAN, "p7") == ["00007"]
+    assert isinstance(insert(store, "new", "free"), Changed)
+    assert store.next_end_ms is None
+
+
+def test_a_store_in_memory_ends_a_build_although_its_clock_stands() -> None:
+    store = store_with(500, PLAN)
+
+    for _ in range(500 // indexes.ROWS_PER_MS):
+        store.advance(store.time_ms)
+
+    assert state(store) == "ready"
+
+
+def test_a_step_takes_few_large_rows() -> None:
+    store = store_with()
+    for name in "abcdef":
+        store.apply(kv.put(TABLE + name, row(name, text="x" * 600_000)))
+    store.apply(kv.put(PLAN.key(TABLE), PLAN.value))
+
+    store.advance(60_000)
+
+    assert look_up(store, span(PLAN)) == Unindexed(PLAN.key(TABLE), "building", 3, 6)
+
+
+def test_a_definition_that_was_stored_at_level_3_works_from_the_rise_on() -> None:
+    store = store_with(3, PLAN, level=3)
+    assert state(store) == "unavailable"
+
+    store.at_cluster_level(4)
+    build(store)
+
+    assert found(store, PLAN, "p1") == ["00001"]
+    assert state(store, BOTH) == "missing"
+
+
+def test_a_restored_table_is_indexed_anew() -> None:
+    store = store_with(3, PLAN)
+    pairs = {TABLE + "restored": row("p1"), BOTH.key(TABLE): BOTH.value}
+    draft = Draft(store.keyspace, StorePlan("overwrite", 0, 100, 100))
+    draft.add(encode(Records([key.encode() for key in pairs], [first_head(100) + value for value in pairs.values()])))
+
+    assert draft.install() == 0
+    build(store)
+
+    assert found(store, PLAN, "p1") == found(store, BOTH, "p1") == ["00001", "restored"]
+
+
+def test_a_lookup_loses_to_a_row_that_enters_leaves_or_changes_and_to_no_other() -> None:
+    writes = {"enters": ("9", row("p1")), "leaves": ("00001", row("x")), "changes": ("00001", row("p1", age=1))}
+    for name, (key, value) in (writes | {"other": ("00002", row("x"))}).items():
+        store = store_with(3, PLAN)
+        commit = TimedCommit(store.revision, writes={"out": b""}, lookups=[(*span(PLAN, "p1"), 1)])
+        store.apply(kv.put(TABLE + key, value))
+
+        assert isinstance(apply(store, encode(commit)), Retry) == (name in writes), name
+
+
+def test_a_lost_lookup_reserves_its_entries_against_other_calls() -> None:
+    store = store_with(3, PLAN)
+    loser, rival = (Ticket("replicated/site/main/~turns", owner, 1_000 * (owner == 1)) for owner in (1, 2))
+    assert isinstance(insert(store, "mine", "p1", loser), Retry)
+
+    def write(name: str, value: bytes | None) -> KvResult:
+        return apply(store, encode(TimedCommit(writes={TABLE + name: value}, ticket=rival)))
+
+    for blocked in (write("new", row("p1")), write("00001", None), write("00001", row("x"))):
+        assert isinstance(blocked, Retry)
+        assert blocked.is_blocked
+    assert isinstance(write("00002", row("x")), Changed)
+
+
+def test_a_commit_may_check_as_many_free_entries_as_keys() -> None:
+    store = store_with(0, PLAN)
+    free = [(*span(PLAN, number), 0) for number in range(10_001)]
+
+    assert isinstance(apply(store, encode(TimedCommit(lookups=free[1:]))), Changed)
+    assert code(apply(store, encode(TimedCommit(lookups=free)))) == "too_large"
+
+
+def test_a_frozen_view_keeps_its_index_however_much_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lookups, "UNDONE_ROWS_MAX", 2)
+    store = store_with(3, PLAN)
+    revision, before = store.revision, found(store, PLAN, reader=7)
+
+    for name in before:
+        store.apply(kv.delete(TABLE + name))
+
+    assert found(store, PLAN, revision=revision, reader=7) == before
+    assert code(look_up(store, span(PLAN), revision)) == "compacted"
+
+
+def test_a_definition_beyond_the_limit_waits_until_another_is_deleted() -> None:
+    others = [Definition([Part(f"a{number}")]) for number in range(INDEXES_MAX)]
+    store = restarted(store_with(3, *others, PLAN))
+    assert state(store) == "unavailable"
+
+    store.apply(kv.delete(others[0].key(TABLE)))
+
+    assert found(store, PLAN, "p2") == ["00002"]
+    assert state(store, others[0]) == "missing"
+
+
+def test_a_key_means_only_the_definition_that_it_is_named_after() -> None:
+    store = store_with(3, PLAN)
+
+    store.apply(kv.put(PLAN.key(TABLE), BOTH.value))
+
+    assert state(store) == "unavailable"
+
+
+def test_lookups_need_the_right_to_their_table_and_show_no_other() -> None:
+    store = store_with(2, PLAN, BOTH)
+    store.apply(kv.put("secret", row("p1")))
+    start = span(PLAN)[0]
+
+    for one in (IndexFetch([], [(start, "z", False, 9)], []), TimedCommit(lookups=[(start, "z", 0)])):
+        assert keys_in(one) == [TABLE]
+    assert keys_in(IndexFetch([], [], [(start, "z")])) == [""]
+    assert look_up(store, (start, "z")) == look_up(store, span(PLAN))
+
+
+def test_storing_a_definition_needs_the_right_to_its_table() -> None:
+    key, definitions = PLAN.key(TABLE), "replicated/site/main/~index/"
+
+    assert TABLE in missing_right("write", [definitions], "write", [key])
+    assert missing_right("write", [TABLE], "write", [key])
+    assert not missing_right("write", [definitions, TABLE], "write", [key])
+
+
+def test_entries_count_towards_the_quota_until_their_index_is_dropped() -> None:
+    store = store_with(50, PLAN)
+    quota = Quota(store.keyspace.size + 1)
+    quota.check(store.keyspace)
+    assert quota.is_full
+    assert restarted(store).keyspace.charged_bytes == store.keyspace.charged_bytes
+
+    store.apply(kv.delete(TABLE + "00001"))
+    store.apply(kv.delete(PLAN.key(TABLE)))
+
+    assert store.keyspace.charged_bytes == store.keyspace.size
+
+
+def test_a_waiting_definition_begins_on_every_server_whatever_keys_lie_before_it() -> None:
+    others = [Definition([Part(f"a{number}")]) for number in range(INDEXES_MAX)]
+    store = store_with(3, *others, PLAN)
+    for number in range(100):
+        store.apply(kv.put(f"{PLAN.key(TABLE)[:-16]}{number:016}", b"no definition"))
+    stores = [store, restarted(store)]
+
+    for one in stores:
+        for other in others:
+            one.apply(kv.delete(other.key(TABLE)))
+
+    assert [state(one) for one in (*stores, restarted(store))] == ["ready"] * 3
